@@ -28,10 +28,7 @@ use tokio::{
 use tokio_util::task::AbortOnDropHandle;
 
 use super::stream::EngineWriter;
-use crate::http::{
-    error::ApiError,
-    unix::{self, UnixReader},
-};
+use crate::http::{error::ApiError, unix};
 
 /// Time for an engine that starts to open its socket. From then on it holds requests by itself.
 const START_TIMEOUT: Duration = Duration::from_secs(5);
@@ -93,6 +90,9 @@ impl EngineClient {
     ) -> Result<(Response<Body>, Connection), NoAnswer> {
         let is_upgrade = request.headers().contains_key(header::UPGRADE);
         let socket = self.connect(if_down).await?;
+        if !request.body().is_end_stream() {
+            unix::enlarge_send_buffer(&socket);
+        }
         let (reader, socket) = unix::split(socket).map_err(|error| self.no_answer(error))?;
         let writer = EngineWriter {
             socket,
@@ -138,18 +138,15 @@ impl EngineClient {
         Ok((answer, connection))
     }
 
-    /// Sends a request without a body over a connection that ends with its answer, which is still to be read.
+    /// Sends an encoded request, and returns the connection on which it will be answered.
     ///
     /// # Errors
     /// [`NoAnswer`] if the engine cannot be reached.
-    pub(super) async fn ask(&self, head: &[u8]) -> Result<UnixReader, NoAnswer> {
-        let connection = self.connect(IfDown::Wait).await?;
-        let sent = async {
-            let (reader, mut writer) = unix::split(connection)?;
-            writer.write_all(head).await?;
-            io::Result::Ok(reader)
-        };
-        sent.await.map_err(|error| self.no_answer(error))
+    pub(super) async fn ask(&self, request: &[u8]) -> Result<UnixStream, NoAnswer> {
+        let mut connection = self.connect(IfDown::Wait).await?;
+        let sent = connection.write_all(request).await;
+        sent.map_err(|error| self.no_answer(error))?;
+        Ok(connection)
     }
 
     /// Returns true if the engine accepts connections.

@@ -5,7 +5,6 @@
 //! answers are merged: those of `system`, `events` and `networks`.
 
 mod client;
-mod download;
 mod events;
 mod facts;
 mod json;
@@ -13,6 +12,7 @@ mod lines;
 mod networks;
 mod pass;
 mod question;
+mod raw;
 mod stream;
 mod system;
 #[cfg(test)]
@@ -120,11 +120,16 @@ async fn swarm(State(api): State<Arc<WholeApi>>, request: Request) -> Response {
 
 /// The engine alone answers.
 async fn engine(State(api): State<Arc<WholeApi>>, request: Request) -> Response {
-    let is_download = download::is_download(&request);
+    let traffic = raw::traffic(&request);
     let request = Sent::restore(request);
-    let answer = match request.extensions().get::<RawAnswer>().cloned() {
-        Some(answer) if is_download => api.download(request, answer).await,
-        _ => api.pass(request).await,
+    let answer = match request
+        .extensions()
+        .get::<RawAnswer>()
+        .cloned()
+        .zip(traffic)
+    {
+        Some((answer, traffic)) => api.pass_raw(request, answer, traffic).await,
+        None => api.pass(request).await,
     };
     answer.into_response()
 }

@@ -4,17 +4,13 @@ use axum::{body::Body, response::Response};
 use http::{Request, StatusCode, Version, header};
 use hyper::{body::Body as _, upgrade::OnUpgrade};
 use hyper_util::rt::TokioIo;
-use tokio::io::copy_bidirectional_with_sizes;
 use tracing::debug;
 
 use super::{
     WholeApi,
     client::{Connection, IfDown, NoAnswer},
 };
-use crate::http::{error::ApiError, respond::Streamed, upgrade::AfterUpgrade};
-
-/// Size of the buffer for each direction of an upgraded connection.
-const BUFFER_BYTES: usize = 64 << 10;
+use crate::http::{error::ApiError, respond::Streamed, tunnel::tunnel, upgrade::AfterUpgrade};
 
 impl WholeApi {
     /// Sends a request to the engine, whose answer also shows whether it has changed.
@@ -61,14 +57,12 @@ impl WholeApi {
     }
 }
 
-/// Copies between client and engine until both have sent all, or one is gone. If one of them closes
-/// its sending side, the other one learns of it and may go on.
+/// Connects client and engine once both connections are upgraded.
 async fn copy_both(client: OnUpgrade, engine: OnUpgrade, _connection: Connection) {
     let copied = async {
         let client = client.await.map_err(std::io::Error::other)?;
         let engine = engine.await.map_err(std::io::Error::other)?;
-        let (mut client, mut engine) = (TokioIo::new(client), TokioIo::new(engine));
-        copy_bidirectional_with_sizes(&mut client, &mut engine, BUFFER_BYTES, BUFFER_BYTES).await
+        tunnel(TokioIo::new(client), TokioIo::new(engine)).await
     };
     if let Err(error) = copied.await {
         debug!(%error, "a connection to the engine ended early");

@@ -1,14 +1,14 @@
 //! A connection whose answer is read even if the engine does not take the whole request.
 
 use std::{
-    io::{self, ErrorKind, IoSlice},
+    io::{self, IoSlice},
     pin::Pin,
     task::{Context, Poll, ready},
 };
 
 use tokio::io::AsyncWrite;
 
-use crate::http::unix::UnixWriter;
+use crate::http::{tunnel::is_closed, unix::UnixWriter};
 
 /// The sending side of a connection to the engine.
 ///
@@ -23,15 +23,7 @@ pub(super) struct EngineWriter {
 impl EngineWriter {
     fn written(&self, length: usize, result: io::Result<usize>) -> io::Result<usize> {
         match result {
-            Err(error)
-                if self.drops_rest
-                    && matches!(
-                        error.kind(),
-                        ErrorKind::BrokenPipe | ErrorKind::ConnectionReset
-                    ) =>
-            {
-                Ok(length)
-            }
+            Err(error) if self.drops_rest && is_closed(&error) => Ok(length),
             result => result,
         }
     }

@@ -278,6 +278,25 @@ async fn an_upgraded_connection_passes_the_end_of_input() {
 }
 
 #[tokio::test]
+async fn a_refused_attach_does_not_leave_the_client_with_the_engine() {
+    let mut engine = FakeEngine::start("attach", Router::new());
+    let server = before(&engine).await;
+    let mut stream = server.connect().await;
+    let requests = "POST /containers/1/attach HTTP/1.1\r\nHost: d\r\n\r\n\
+                    GET /info HTTP/1.1\r\nHost: d\r\n\r\n";
+    stream.write_all(requests.as_bytes()).await.unwrap();
+    let mut answers = String::new();
+    let read = timeout(SOON, stream.read_to_string(&mut answers)).await;
+    read.unwrap().unwrap();
+    assert!(answers.starts_with("HTTP/1.1 404"), "{answers}");
+    assert!(answers.contains("connection: close"), "{answers}");
+    assert_eq!(answers.matches("HTTP/1.1").count(), 1, "{answers}");
+    drop(stream);
+    server.stop().await;
+    engine.stop().await;
+}
+
+#[tokio::test]
 async fn a_client_that_leaves_ends_its_request_in_the_engine() {
     struct Ended(mpsc::Sender<()>);
     impl Drop for Ended {

@@ -1,13 +1,16 @@
 //! Serves a single connection: its requests, and what follows an upgrade.
 
-use std::{convert::Infallible, pin::pin, sync::Arc, time::Duration};
+use std::{
+    convert::Infallible, io, os::unix::net::UnixStream as StdUnixStream, pin::pin, sync::Arc,
+    time::Duration,
+};
 
 use axum::response::Response;
 use http::{HeaderValue, Request, StatusCode, header};
 use hyper::{body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::{
-    io::{AsyncRead, AsyncWrite, join},
+    io::{AsyncRead, AsyncReadExt, AsyncWrite, join},
     net::UnixStream,
     time::timeout,
 };
@@ -17,15 +20,17 @@ use crate::{
     cluster::Cluster,
     http::{
         extract::Peer,
-        hangup::{self, StreamingFlag},
+        hangup::{self, AnswerKind, CurrentAnswer},
         listen::VerifiedConnection,
-        raw_answer::{self, RawAnswers},
+        raw_answer::{self, RawAnswers, Traffic},
         request_body::RequestBody,
         request_line::{EscapedFlag, EscapedLine},
         respond::Streamed,
         server::EngineService,
         shared::Shared,
-        unix::{self, UnixReader, UnixWriter},
+        splice,
+        tunnel::tunnel,
+        unix,
         upgrade::AfterUpgrade,
     },
 };
@@ -56,9 +61,10 @@ impl<C: Cluster> ConnectionServer<C> {
         let gone = hangup::unix_closed(&stream);
         match unix::split(stream) {
             Ok((reader, writer)) => {
-                let raw = Some(writer.again());
-                let streams = StreamingFlag::default();
-                self.serve((reader, writer), raw, peer, gone, streams).await;
+                let socket = Some(writer.socket());
+                let current = CurrentAnswer::default();
+                self.serve((reader, writer), socket, peer, gone, current)
+                    .await;
             }
             Err(error) => warn!(%error, "cannot serve an api connection"),
         }
@@ -73,11 +79,11 @@ impl<C: Cluster> ConnectionServer<C> {
             not_after,
             slot,
         } = connection;
-        let streams = StreamingFlag::default();
-        let gone = hangup::tcp_closed(stream.get_ref().0, streams.clone());
+        let current = CurrentAnswer::default();
+        let gone = hangup::tcp_closed(stream.get_ref().0, current.clone());
         let halves = tokio::io::split(stream);
         tokio::select! {
-            () = self.serve(halves, None, peer, gone, streams) => {}
+            () = self.serve(halves, None, peer, gone, current) => {}
             () = expiry(&*cluster, not_after) => {
                 debug!("the certificate of an api caller has expired; its connection is closed");
             }
@@ -85,15 +91,15 @@ impl<C: Cluster> ConnectionServer<C> {
         drop(slot);
     }
 
-    /// Serves a connection to its end, or until the client has `gone`. `raw` can take answers of other
-    /// sockets.
+    /// Serves a connection to its end, or until the client has `gone`. `socket` is the client's, if it is
+    /// a unix socket.
     async fn serve<R, W>(
         self,
         (reader, writer): (R, W),
-        raw: Option<UnixWriter>,
+        socket: Option<Arc<StdUnixStream>>,
         peer: Option<Peer>,
         gone: impl Future<Output = ()> + Send,
-        streams: StreamingFlag,
+        current: CurrentAnswer,
     ) where
         R: AsyncRead + Send + Unpin + 'static,
         W: AsyncWrite + Send + Unpin + 'static,
@@ -105,14 +111,12 @@ impl<C: Cluster> ConnectionServer<C> {
         let (raw_answer, mut raw_answers) = raw_answer::channel();
         let answer = |mut request: Request<Incoming>| {
             request.extensions_mut().insert(after_upgrade.clone());
-            if raw.is_some() {
-                request.extensions_mut().insert(raw_answer.clone());
-            }
+            request.extensions_mut().insert(raw_answer.clone());
             let answer = service.answer(RequestBody::of(request));
-            let (streams, closes) = (streams.clone(), escaped.get());
+            let (current, closes) = (current.clone(), escaped.get());
             async move {
                 let mut response = answer.await;
-                streams.set(may_not_end(&response));
+                current.set(kind_of(&response));
                 if closes && response.status() != StatusCode::SWITCHING_PROTOCOLS {
                     let close = HeaderValue::from_static("close");
                     response.headers_mut().insert(header::CONNECTION, close);
@@ -120,7 +124,7 @@ impl<C: Cluster> ConnectionServer<C> {
                 Ok::<_, Infallible>(response)
             }
         };
-        let connection = http1::Builder::new()
+        let mut connection = http1::Builder::new()
             .timer(TokioTimer::new())
             .header_read_timeout(HEAD_TIMEOUT)
             .max_buf_size(MAX_HEAD_BYTES)
@@ -128,43 +132,63 @@ impl<C: Cluster> ConnectionServer<C> {
             .half_close(true)
             .serve_connection(TokioIo::new(stream), service_fn(answer))
             .with_upgrades();
-        let mut connection = pin!(connection);
         let mut gone = pin!(gone);
-        let mut stopped = pin!(self.api.stopped());
-        let source = tokio::select! {
+        let raw = tokio::select! {
             // Requests that came before the client disconnected are answered if that takes no time.
             biased;
-            source = until_raw(connection.as_mut(), &mut raw_answers) => source,
+            raw = until_raw(&mut connection, &mut raw_answers) => raw,
             () = &mut gone => {
                 debug!("an api client disconnected before it was answered");
                 return;
             }
-            () = &mut stopped => {
-                connection.as_mut().graceful_shutdown();
-                until_raw(connection.as_mut(), &mut raw_answers).await
+            () = self.api.stopped() => {
+                std::pin::Pin::new(&mut connection).graceful_shutdown();
+                until_raw(&mut connection, &mut raw_answers).await
             }
         };
-        if let (Some(source), Some(mut client)) = (source, raw) {
+        if let Some(work) = after_upgrade.take() {
             tokio::select! {
-                passed = unix::pass(&source, &mut client) => {
-                    if let Err(error) = passed {
-                        debug!(%error, "an answer of another socket ended early");
-                    }
-                }
-                () = gone => {}
+                _ = with_last_bytes(work, gone) => {}
+                () = self.api.stopped() => {}
             }
-            return;
-        }
-        if let Some(mut work) = after_upgrade.take() {
-            tokio::select! {
-                () = &mut work => {}
-                () = gone => {
-                    // Its last bytes may still be on their way.
-                    let _ = timeout(LAST_BYTES_TIMEOUT, work).await;
-                }
-                () = stopped => {}
+        } else if let Some((raw, rest)) = raw.zip(connection.into_parts()) {
+            current.set(AnswerKind::Tunnel);
+            let (reader, writer) = rest.io.into_inner().into_inner();
+            let client = join(rest.read_buf[..].chain(reader), writer);
+            if let Err(error) = pass_raw(raw, client, socket, gone).await {
+                debug!(%error, "an answer of another socket ended early");
             }
         }
+    }
+}
+
+/// Leaves the rest of a client's connection to `source`.
+async fn pass_raw(
+    (traffic, source): (Traffic, UnixStream),
+    client: impl AsyncRead + AsyncWrite,
+    socket: Option<Arc<StdUnixStream>>,
+    gone: impl Future<Output = ()>,
+) -> io::Result<()> {
+    match (traffic, socket) {
+        (Traffic::Download, Some(socket)) => tokio::select! {
+            passed = splice::pass(source.into_std()?, socket) => passed,
+            () = gone => Ok(()),
+        },
+        _ => with_last_bytes(tunnel(client, source), gone)
+            .await
+            .unwrap_or(Ok(())),
+    }
+}
+
+/// Does `work` until a while after the client has `gone`, as its last bytes may still be on their way.
+async fn with_last_bytes<T>(
+    work: impl Future<Output = T>,
+    gone: impl Future<Output = ()>,
+) -> Option<T> {
+    let mut work = pin!(work);
+    tokio::select! {
+        done = &mut work => Some(done),
+        () = gone => timeout(LAST_BYTES_TIMEOUT, work).await.ok(),
     }
 }
 
@@ -172,7 +196,7 @@ impl<C: Cluster> ConnectionServer<C> {
 async fn until_raw(
     connection: impl Future<Output = hyper::Result<()>>,
     raw_answers: &mut RawAnswers,
-) -> Option<UnixReader> {
+) -> Option<(Traffic, UnixStream)> {
     tokio::select! {
         biased;
         ended = connection => {
@@ -185,10 +209,14 @@ async fn until_raw(
     }
 }
 
-/// Returns true for answers that last until the client has enough of them.
-fn may_not_end(response: &Response) -> bool {
-    response.status() == StatusCode::SWITCHING_PROTOCOLS
-        || response.extensions().get::<Streamed>().is_some()
+fn kind_of(response: &Response) -> AnswerKind {
+    if response.status() == StatusCode::SWITCHING_PROTOCOLS {
+        AnswerKind::Tunnel
+    } else if response.extensions().get::<Streamed>().is_some() {
+        AnswerKind::Stream
+    } else {
+        AnswerKind::Finite
+    }
 }
 
 /// Completes at `not_after` by the cluster's clock, which may be set meanwhile.

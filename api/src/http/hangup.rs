@@ -2,19 +2,13 @@
 //!
 //! A client may close its sending side and still read the answer (`nc -N`, `socat`), so that alone
 //! means nothing. For a unix socket the system reports when the other side is closed completely.
-//! Over TCP both cases look the same until something is sent. There, as with Docker Engines, the
-//! client counts as gone if it reads events or logs, and any other answer has
-//! [`HALF_CLOSED_TIMEOUT`] to end.
+//! Over TCP both cases look the same until something is sent. There it depends on the
+//! [`AnswerKind`], as with Docker Engines.
 
-use std::{
-    io,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
-    time::Duration,
-};
+use std::{io, sync::Arc, time::Duration};
 
+use parking_lot::Mutex;
+use rustix::net::{getpeername, sockopt};
 use tokio::{
     io::Interest,
     net::{TcpStream, UnixStream},
@@ -24,23 +18,36 @@ use tracing::debug;
 
 use crate::http::unix::second_descriptor;
 
-/// Interval between checks whether a client that has closed its sending side is answered with events or
-/// logs by now.
+/// Interval between checks of a client that has closed its sending side.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Time for the rest of an answer to a TCP client that has closed its sending side.
 const HALF_CLOSED_TIMEOUT: Duration = Duration::from_secs(60);
+/// Interval between TCP keepalive probes of such a client.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 
-/// A flag that is set while a connection is answered with events or logs.
+/// Kinds of answers, by what it means that a TCP client closes its sending side.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) enum AnswerKind {
+    /// The answer has [`HALF_CLOSED_TIMEOUT`] to end.
+    #[default]
+    Finite,
+    /// Events or logs: the client is gone.
+    Stream,
+    /// `attach` or `exec`: the input has ended, and the output may take any time.
+    Tunnel,
+}
+
+/// What a connection is being answered with.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct StreamingFlag(Arc<AtomicBool>);
+pub(crate) struct CurrentAnswer(Arc<Mutex<AnswerKind>>);
 
-impl StreamingFlag {
-    pub(crate) fn set(&self, streams: bool) {
-        self.0.store(streams, Ordering::Relaxed);
+impl CurrentAnswer {
+    pub(crate) fn set(&self, kind: AnswerKind) {
+        *self.0.lock() = kind;
     }
 
-    fn get(&self) -> bool {
-        self.0.load(Ordering::Relaxed)
+    fn get(&self) -> AnswerKind {
+        *self.0.lock()
     }
 }
 
@@ -54,20 +61,29 @@ pub(crate) fn unix_closed(stream: &UnixStream) -> impl Future<Output = ()> + Sen
 /// Completes some time after the client has closed its sending side.
 pub(crate) fn tcp_closed(
     stream: &TcpStream,
-    streams: StreamingFlag,
+    current: CurrentAnswer,
 ) -> impl Future<Output = ()> + Send + use<> {
     let watched = second_descriptor(stream, Interest::READABLE);
     pending_on_error(async move {
+        let watched = watched?;
         // Becomes ready when the client closes its sending side, not when there is data to read.
-        watched?.ready(Interest::PRIORITY).await.map(drop)?;
+        watched.ready(Interest::PRIORITY).await.map(drop)?;
+        // The host of a client that has closed completely answers a probe with a reset.
+        sockopt::set_tcp_keepidle(&watched, KEEPALIVE_INTERVAL)?;
+        sockopt::set_tcp_keepintvl(&watched, KEEPALIVE_INTERVAL)?;
+        sockopt::set_socket_keepalive(&watched, true)?;
         let end = Instant::now() + HALF_CLOSED_TIMEOUT;
-        while Instant::now() < end {
+        loop {
             tokio::time::sleep(POLL_INTERVAL).await;
-            if streams.get() {
-                break;
+            let is_gone = match current.get() {
+                AnswerKind::Finite => Instant::now() >= end,
+                AnswerKind::Stream => true,
+                AnswerKind::Tunnel => getpeername(&watched).is_err(),
+            };
+            if is_gone {
+                return Ok(());
             }
         }
-        Ok(())
     })
 }
 
@@ -108,8 +124,8 @@ mod tests {
             .await
             .unwrap();
         let (near, _) = listener.accept().await.unwrap();
-        let streams = StreamingFlag::default();
-        let mut gone = std::pin::pin!(tcp_closed(&near, streams.clone()));
+        let current = CurrentAnswer::default();
+        let mut gone = std::pin::pin!(tcp_closed(&near, current.clone()));
         far.write_all(b"request").await.unwrap();
         assert!(timeout(SHORT_TIMEOUT, gone.as_mut()).await.is_err());
         drop(far);
@@ -122,9 +138,20 @@ mod tests {
         );
         timeout(HALF_CLOSED_TIMEOUT, gone).await.unwrap();
         // A client that reads events or logs counts as gone at once.
-        streams.set(true);
-        timeout(2 * POLL_INTERVAL, tcp_closed(&near, streams))
+        current.set(AnswerKind::Stream);
+        timeout(2 * POLL_INTERVAL, tcp_closed(&near, current.clone()))
             .await
             .unwrap();
+        // One that is attached to a container does not, until its host resets the connection.
+        current.set(AnswerKind::Tunnel);
+        let mut gone = std::pin::pin!(tcp_closed(&near, current));
+        assert!(
+            timeout(2 * HALF_CLOSED_TIMEOUT, gone.as_mut())
+                .await
+                .is_err()
+        );
+        tokio::time::resume();
+        near.try_write(b"output").unwrap();
+        timeout(5 * POLL_INTERVAL, gone).await.unwrap();
     }
 }

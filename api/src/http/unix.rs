@@ -4,40 +4,40 @@
 //! other side has taken. That woke the process tens of thousands of times for a large image.
 
 use std::{
-    future::poll_fn,
     io::{self, IoSlice},
-    os::fd::{AsFd, OwnedFd},
+    net::Shutdown,
+    os::{
+        fd::{AsFd, AsRawFd, OwnedFd},
+        unix::net::UnixStream,
+    },
     pin::Pin,
     sync::Arc,
     task::{Context, Poll, ready},
 };
 
-use rustix::{
-    net::Shutdown,
-    pipe::{PipeFlags, SpliceFlags, fcntl_setpipe_size, pipe_with, splice},
-};
+use rustix::net::sockopt::{set_socket_send_buffer_size, set_socket_send_buffer_size_force};
 use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf, unix::AsyncFd};
 
 /// The side that receives.
 #[derive(Debug)]
 pub(crate) struct UnixReader {
-    socket: AsyncFd<Arc<OwnedFd>>,
+    socket: AsyncFd<Arc<UnixStream>>,
 }
 
 /// The side that sends.
 #[derive(Debug)]
 pub(crate) struct UnixWriter {
-    socket: Arc<OwnedFd>,
+    socket: Arc<UnixStream>,
     /// A second descriptor of the socket, while that has no room.
     full: Option<AsyncFd<Arc<OwnedFd>>>,
 }
 
-/// The most that is on its way from one socket to another.
-const PIPE_BYTES: usize = 1 << 20;
+/// Send buffer for images and files; the kernel doubles it.
+const LARGE_BUFFER_BYTES: usize = 1 << 20;
 
 /// Takes a connection over.
 pub(crate) fn split(stream: tokio::net::UnixStream) -> io::Result<(UnixReader, UnixWriter)> {
-    let socket = Arc::new(OwnedFd::from(stream.into_std()?));
+    let socket = Arc::new(stream.into_std()?);
     let reader = UnixReader {
         socket: register(Arc::clone(&socket), Interest::READABLE)?,
     };
@@ -53,40 +53,30 @@ pub(crate) fn second_descriptor(
 }
 
 #[expect(unsafe_code, reason = "the descriptor has to stay open")]
-fn register(socket: Arc<OwnedFd>, interest: Interest) -> io::Result<AsyncFd<Arc<OwnedFd>>> {
+fn register<S: AsRawFd + Into<OwnedFd>>(
+    socket: Arc<S>,
+    interest: Interest,
+) -> io::Result<AsyncFd<Arc<S>>> {
     // SAFETY: the registration owns the descriptor, which stays open and the same until then.
     Ok(unsafe { AsyncFd::register_with_interest(socket, interest) }?)
 }
 
-/// Passes on what `from` receives, until its other end closes. The content stays in the kernel.
-pub(crate) async fn pass(from: &UnixReader, to: &mut UnixWriter) -> io::Result<()> {
-    let (outlet, inlet) = pipe_with(PipeFlags::CLOEXEC | PipeFlags::NONBLOCK)?;
-    // A smaller pipe does as well, and the system may limit them.
-    let _ = fcntl_setpipe_size(&inlet, PIPE_BYTES);
-    let flags = SpliceFlags::NONBLOCK | SpliceFlags::MOVE;
-    let receive = |socket: &OwnedFd| Ok(splice(socket, None, &inlet, None, PIPE_BYTES, flags)?);
-    loop {
-        let mut length = poll_fn(|cx| from.poll_with(cx, receive)).await?;
-        if length == 0 {
-            return Ok(());
-        }
-        while length > 0 {
-            let send = |socket: &OwnedFd| Ok(splice(&outlet, None, socket, None, length, flags)?);
-            length -= poll_fn(|cx| to.poll_with(cx, send)).await?;
-        }
-    }
+/// Lets a socket take more before its writer has to wait. That costs memory only while it is used.
+pub(crate) fn enlarge_send_buffer(socket: &impl AsFd) {
+    // Only root may exceed the system's limit. With a smaller buffer a transfer is only slower.
+    let _ = set_socket_send_buffer_size_force(socket, LARGE_BUFFER_BYTES)
+        .or_else(|_| set_socket_send_buffer_size(socket, LARGE_BUFFER_BYTES));
 }
 
-impl UnixReader {
-    /// Calls `read` whenever something has come, until that takes it or fails.
-    fn poll_with<T>(
-        &self,
+impl AsyncRead for UnixReader {
+    fn poll_read(
+        self: Pin<&mut Self>,
         cx: &mut Context<'_>,
-        mut read: impl FnMut(&OwnedFd) -> io::Result<T>,
-    ) -> Poll<io::Result<T>> {
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         loop {
             let mut ready = ready!(self.socket.poll_read_ready(cx))?;
-            match ready.try_io(|socket| read(socket.get_ref())) {
+            match ready.try_io(|socket| receive(socket.get_ref(), buffer)) {
                 Ok(Err(error)) if error.kind() == io::ErrorKind::Interrupted => {}
                 Ok(result) => return Poll::Ready(result),
                 // There was nothing to read.
@@ -96,19 +86,9 @@ impl UnixReader {
     }
 }
 
-impl AsyncRead for UnixReader {
-    fn poll_read(
-        self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        buffer: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
-        self.poll_with(cx, |socket| receive(socket, buffer))
-    }
-}
-
 /// Reads what is there into the free part of `buffer`.
 #[expect(unsafe_code, reason = "the buffer is not initialised before")]
-fn receive(socket: &OwnedFd, buffer: &mut ReadBuf<'_>) -> io::Result<()> {
+fn receive(socket: &UnixStream, buffer: &mut ReadBuf<'_>) -> io::Result<()> {
     // SAFETY: bytes are only written to it.
     let free = unsafe { buffer.unfilled_mut() };
     let length = rustix::io::read(socket, free)?.0.len();
@@ -119,19 +99,16 @@ fn receive(socket: &OwnedFd, buffer: &mut ReadBuf<'_>) -> io::Result<()> {
 }
 
 impl UnixWriter {
-    /// Another one for the same socket.
-    pub(crate) fn again(&self) -> UnixWriter {
-        UnixWriter {
-            socket: Arc::clone(&self.socket),
-            full: None,
-        }
+    /// The socket, which is non-blocking.
+    pub(crate) fn socket(&self) -> Arc<UnixStream> {
+        Arc::clone(&self.socket)
     }
 
     /// Calls `write` whenever the socket has room, until that takes something or fails.
     fn poll_with(
         &mut self,
         cx: &mut Context<'_>,
-        mut write: impl FnMut(&OwnedFd) -> io::Result<usize>,
+        mut write: impl FnMut(&UnixStream) -> io::Result<usize>,
     ) -> Poll<io::Result<usize>> {
         loop {
             let ready = match &self.full {
@@ -181,7 +158,7 @@ impl AsyncWrite for UnixWriter {
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Poll::Ready(Ok(rustix::net::shutdown(&self.socket, Shutdown::Write)?))
+        Poll::Ready(self.socket.shutdown(Shutdown::Write))
     }
 }
 

@@ -1,10 +1,17 @@
 //! The whole Engine API on our socket, with a stock engine behind it: what the engine answers comes
 //! through as it is.
 
-use std::{fs, os::unix::fs::symlink, path::Path, time::Duration};
+use std::{
+    fs,
+    io::{BufRead, BufReader, Read, Write},
+    net::Shutdown,
+    os::unix::{fs::symlink, net::UnixStream},
+    path::Path,
+    time::Duration,
+};
 
 use anyhow::{Context, Result, ensure};
-use serde_json::Value;
+use serde_json::{Value, json};
 use waxseal_tests::{Cli, DaemonOptions, Dockerd, Scene, Waxseal, eventually, scenario};
 
 const SOON: Duration = Duration::from_secs(30);
@@ -78,6 +85,12 @@ fn containers_and_images_work_through_our_socket() -> Result<()> {
         docker.ok(&[&["run", "-d", "--name", "rests"], &rest[..]].concat())?;
         let exec = ["exec", "-i", "rests", "sh", "-c", "cat; echo end; exit 3"];
         pair.same(&exec, b"first\nlast\n")?;
+        let direct = exec_without_upgrade(&pair.engine.engine)?;
+        let through = exec_without_upgrade(&pair.front.engine)?;
+        ensure!(
+            direct == through && direct.ends_with("5\n"),
+            "{direct:?} {through:?}"
+        );
         // 2. Images: built from a stream, saved, and loaded again.
         let recipe = b"FROM bb:1\nRUN echo built > /made\nCMD [\"cat\", \"/made\"]\n";
         docker.ok_with_input(&["build", "--network", "host", "-t", "made:1", "-"], recipe)?;
@@ -112,6 +125,27 @@ fn containers_and_images_work_through_our_socket() -> Result<()> {
         docker.ok(&["rm", "-f", "rests"])?;
         Ok(())
     })
+}
+
+/// The whole answer to a client that sends input without having asked for an upgrade.
+fn exec_without_upgrade(api: &waxseal_tests::Engine) -> Result<String> {
+    let count = json!({"AttachStdin": true, "AttachStdout": true, "Cmd": ["busybox", "wc", "-c"]});
+    let made = api.call("POST", "/containers/rests/exec", Some(&count))?;
+    let made = made.expect(201)?.json()?;
+    let id = made["Id"].as_str().context("no id")?;
+    let mut stream = &UnixStream::connect(api.socket())?;
+    stream.set_read_timeout(Some(SOON))?;
+    write!(
+        stream,
+        "POST /exec/{id}/start HTTP/1.1\r\nHost: d\r\nContent-Type: application/json\r\n\
+         Content-Length: 2\r\n\r\n{{}}"
+    )?;
+    let (mut reader, mut answer) = (BufReader::new(stream), String::new());
+    while reader.read_line(&mut answer)? > "\r\n".len() {}
+    stream.write_all(b"input")?;
+    stream.shutdown(Shutdown::Write)?;
+    reader.read_to_string(&mut answer)?;
+    Ok(answer)
 }
 
 /// BuildKit asks the client for files and secrets over a session of its own.

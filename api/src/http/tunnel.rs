@@ -1,0 +1,102 @@
+//! Copies bytes both ways between a client and the engine.
+
+use std::{io, pin::pin, time::Duration};
+
+use tokio::{
+    io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, copy, sink, split},
+    time::timeout,
+};
+
+/// Size of the buffer for each direction.
+const BUFFER_BYTES: usize = 64 << 10;
+/// Time for a client to close its side after the end of the output.
+const LINGER_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Copies until the engine has sent all, or the client is gone. The end of the client's input is
+/// passed on as a half-close.
+pub(crate) async fn tunnel(
+    client: impl AsyncRead + AsyncWrite,
+    engine: impl AsyncRead + AsyncWrite,
+) -> io::Result<()> {
+    let (mut from_client, to_client) = split(client);
+    let (from_engine, mut to_engine) = split(engine);
+    let mut output = pin!(forward(from_engine, to_client));
+    let input = {
+        let mut input = pin!(forward(&mut from_client, &mut to_engine));
+        tokio::select! {
+            input = &mut input => input,
+            output = &mut output => {
+                output?;
+                // Closing with unread input would reset the connection before the client has read all.
+                return timeout(LINGER_TIMEOUT, input).await.unwrap_or(Ok(()));
+            }
+        }
+    };
+    match input {
+        Ok(()) => output.await,
+        // The engine has closed, and its last output is still on the way. The client may not read
+        // that before its input is taken.
+        Err(error) if is_closed(&error) => {
+            // If it was the client that closed, this tells the engine.
+            let _ = to_engine.shutdown().await;
+            let mut nowhere = sink();
+            tokio::select! {
+                output = output => output,
+                Err(error) = copy(&mut from_client, &mut nowhere) => Err(error),
+            }
+        }
+        Err(error) => Err(error),
+    }
+}
+
+/// Returns true if a write failed because the other end has closed.
+pub(crate) fn is_closed(error: &io::Error) -> bool {
+    matches!(
+        error.kind(),
+        io::ErrorKind::BrokenPipe | io::ErrorKind::ConnectionReset
+    )
+}
+
+async fn forward(
+    mut from: impl AsyncRead + Unpin,
+    mut to: impl AsyncWrite + Unpin,
+) -> io::Result<()> {
+    let mut buffer = Vec::with_capacity(BUFFER_BYTES);
+    while from.read_buf(&mut buffer).await? > 0 {
+        to.write_all(&buffer).await?;
+        to.flush().await?;
+        buffer.clear();
+    }
+    to.shutdown().await
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::duplex;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn output_is_not_lost_when_the_engine_takes_no_more_input() {
+        let ((near, mut client), (far, mut engine)) = (duplex(4), duplex(64));
+        engine.write_all(b"the last output").await.unwrap();
+        drop(engine);
+        let mut output = String::new();
+        let talk = async {
+            client.write_all(b"input that nobody reads").await.unwrap();
+            client.read_to_string(&mut output).await.unwrap();
+        };
+        let both = async { tokio::join!(tunnel(near, far), talk) };
+        timeout(LINGER_TIMEOUT / 2, both).await.unwrap().0.unwrap();
+        assert_eq!(output, "the last output");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_client_that_never_closes_does_not_keep_its_connection() {
+        let ((near, _client), (far, engine)) = (duplex(64), duplex(64));
+        let mut copying = pin!(tunnel(near, far));
+        assert!(timeout(2 * LINGER_TIMEOUT, &mut copying).await.is_err());
+        drop(engine);
+        timeout(2 * LINGER_TIMEOUT, copying).await.unwrap().unwrap();
+    }
+}
