@@ -21,7 +21,7 @@ use hyper::{
 };
 use hyper_util::rt::TokioIo;
 use tokio::{
-    io::{AsyncWriteExt, join},
+    io::{AsyncWriteExt, copy, join, sink},
     net::UnixStream,
     time::Instant,
 };
@@ -147,6 +147,19 @@ impl EngineClient {
         let sent = connection.write_all(request).await;
         sent.map_err(|error| self.no_answer(error))?;
         Ok(connection)
+    }
+
+    /// Completes when the engine has ended, which closes an idle connection to it.
+    pub(super) async fn ended(&self) {
+        let held = async {
+            let mut connection = UnixStream::connect(&self.socket).await?;
+            // An engine that stops would wait for a connection that has had no request yet.
+            let ping = b"HEAD /_ping HTTP/1.1\r\nHost: docker\r\n\r\n";
+            connection.write_all(ping).await?;
+            copy(&mut connection, &mut sink()).await
+        };
+        // An error says the same.
+        let _ = held.await;
     }
 
     /// Returns true if the engine accepts connections.

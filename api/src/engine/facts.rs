@@ -7,7 +7,7 @@ use http::{HeaderMap, HeaderName, Request, header};
 use parking_lot::Mutex;
 use tokio::{
     sync::{Notify, watch},
-    time::{Instant, timeout_at},
+    time::{Instant, timeout, timeout_at},
 };
 use tracing::debug;
 
@@ -29,6 +29,8 @@ const PING_HEADERS: [HeaderName; 5] = [
 const VERSION_HEADERS: [HeaderName; 2] = [HeaderName::from_static("api-version"), header::SERVER];
 /// Time after the start in which pings wait for the engine's first answer.
 const FIRST_ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time that the first ping after a restart of the engine waits for its versions.
+const RESTART_TIMEOUT: Duration = Duration::from_millis(500);
 /// Interval between questions to an engine that does not answer yet.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -37,6 +39,8 @@ pub(super) struct Facts {
     headers: watch::Sender<HeaderMap>,
     versions: ServedVersions,
     is_outdated: Notify,
+    /// True from the end of an engine until the next one was asked, which may have another version.
+    has_ended: watch::Sender<bool>,
     /// The end of [`FIRST_ANSWER_TIMEOUT`], from the first ping on.
     first_answer_until: Mutex<Option<Instant>>,
 }
@@ -48,12 +52,23 @@ impl Facts {
             headers: watch::Sender::default(),
             versions,
             is_outdated: Notify::new(),
+            has_ended: watch::Sender::default(),
             first_answer_until: Mutex::new(None),
         }
     }
 
     /// The headers for a ping; empty if the engine has not answered since the start.
     pub(super) async fn ping_headers(&self) -> HeaderMap {
+        if *self.has_ended.borrow() {
+            self.is_outdated.notify_one();
+            let mut has_ended = self.has_ended.subscribe();
+            if timeout(RESTART_TIMEOUT, has_ended.wait_for(|ended| !ended))
+                .await
+                .is_err()
+            {
+                self.has_ended.send_replace(false);
+            }
+        }
         let mut headers = self.headers.subscribe();
         if headers.borrow().is_empty() {
             let until = Instant::now() + FIRST_ANSWER_TIMEOUT;
@@ -77,10 +92,20 @@ impl Facts {
     /// Asks the engine now and whenever it has changed, for as long as it is polled.
     pub(super) async fn follow(&self, engine: &EngineClient) {
         loop {
-            while !self.ask(engine).await {
+            let has_answered = self.ask(engine).await;
+            self.has_ended.send_replace(false);
+            if !has_answered {
                 tokio::time::sleep(RETRY_INTERVAL).await;
+                continue;
             }
-            self.is_outdated.notified().await;
+            tokio::select! {
+                () = self.is_outdated.notified() => {}
+                () = engine.ended() => {
+                    // It is not asked before a client comes: systemd would start it again for that.
+                    self.has_ended.send_replace(true);
+                    self.is_outdated.notified().await;
+                }
+            }
         }
     }
 

@@ -46,7 +46,7 @@ pub(crate) struct WholeApi {
     engine: EngineClient,
     facts: Facts,
     /// True if the engine did not answer the last question of both sides in time.
-    is_hung: AtomicBool,
+    is_hung: Arc<AtomicBool>,
 }
 
 /// Decides who answers a request; cheap to clone.
@@ -59,7 +59,7 @@ impl WholeApi {
         WholeApi {
             facts: Facts::new(swarm.versions.clone()),
             engine: EngineClient::new(socket),
-            is_hung: AtomicBool::new(false),
+            is_hung: Arc::default(),
             swarm,
         }
     }
@@ -76,6 +76,7 @@ impl WholeApi {
             .route("/info", get(system::info))
             .route("/events", get(events::events))
             .route("/networks", get(networks::list))
+            .route("/networks/", get(networks::list))
             .route("/networks/create", post(networks::create))
             .route("/networks/prune", post(networks::prune))
             .route(

@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 use tokio::time::timeout;
 
 use self::find::{Network, find};
-use super::{WholeApi, json::JsonAnswer, question::Question};
+use super::{WholeApi, client::IfDown, json::JsonAnswer, question::Question};
 use crate::{
     docker::networks::taken,
     http::{
@@ -224,9 +224,11 @@ pub(super) async fn prune(
     question: Question,
 ) -> Result<Response, Response> {
     const REMOVED: &str = "NetworksDeleted";
-    let (mut swarm, engine) = api.ask_both(&question).await?;
-    let Ok(mut engine) = engine else {
-        return Ok(swarm.into_response());
+    let mut swarm = JsonAnswer::read(api.swarm.answer(question.request()).await).await?;
+    // Without a timeout, which would cancel it: an engine needs long to remove many networks.
+    let mut engine = match api.send(question.request(), IfDown::Fail).await {
+        Ok((answer, _)) => JsonAnswer::read(answer).await?,
+        Err(_) => return Ok(swarm.into_response()),
     };
     let mut removed = Vec::new();
     for answer in [&mut swarm.value, &mut engine.value] {

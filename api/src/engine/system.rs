@@ -33,18 +33,29 @@ impl WholeApi {
             true => HUNG_TIMEOUT,
             false => ANSWER_TIMEOUT,
         };
-        let answer = timeout(limit, self.send(question.request(), IfDown::Fail)).await;
+        let (engine, request) = (self.engine.clone(), question.request());
+        let mut asking = Box::pin(async move { engine.send(request, IfDown::Fail).await });
+        let answer = timeout(limit, &mut asking).await;
         self.is_hung.store(answer.is_err(), Ordering::Relaxed);
-        match answer {
-            Ok(answer) => Ok(answer?.0),
-            Err(_) => Err(self
-                .engine
-                .no_answer("it accepts requests but does not reply")),
+        if let Ok(answer) = answer {
+            let (answer, _) = answer?;
+            self.facts.compare(answer.headers());
+            return Ok(answer);
         }
+        // An engine that is only busy would never meet the short timeout, so a late answer counts too.
+        let is_hung = Arc::clone(&self.is_hung);
+        tokio::spawn(async move {
+            if timeout(ANSWER_TIMEOUT - limit, asking).await.is_ok() {
+                is_hung.store(false, Ordering::Relaxed);
+            }
+        });
+        Err(self
+            .engine
+            .no_answer("it accepts requests but does not reply"))
     }
 
     /// Both answers. If one side refuses, its answer is the client's.
-    pub(super) async fn ask_both(
+    async fn ask_both(
         &self,
         question: &Question,
     ) -> Result<(JsonAnswer, Result<JsonAnswer, NoAnswer>), Response> {

@@ -21,8 +21,9 @@ use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::UnixStream,
     sync::mpsc,
-    time::{Instant, timeout},
+    time::{Instant, sleep, timeout},
 };
+use tokio_util::task::AbortOnDropHandle;
 
 use self::fake::FakeEngine;
 use crate::{
@@ -109,6 +110,21 @@ async fn the_engines_versions_hold_for_the_swarm_too() {
     let nodes = async || got(&server, "/v1.60/nodes").await.0;
     let upgraded = async { while !nodes().await.starts_with("http/1.1 200") {} };
     timeout(SOON, upgraded).await.unwrap();
+    server.stop().await;
+    engine.stop().await;
+}
+
+#[tokio::test]
+async fn the_first_ping_after_an_upgrade_has_the_new_version() {
+    let mut engine = FakeEngine::start("upgrade", Router::new());
+    let server = before(&engine).await;
+    assert!(got(&server, "/_ping").await.0.contains("api-version: 1.41"));
+    engine.stop().await;
+    // No engine restarts faster.
+    sleep(Duration::from_millis(100)).await;
+    let mut engine = FakeEngine::start("upgrade", Router::new());
+    engine.upgrade("1.52");
+    assert!(got(&server, "/_ping").await.0.contains("api-version: 1.52"));
     server.stop().await;
     engine.stop().await;
 }
@@ -214,6 +230,41 @@ async fn a_hung_engine_delays_the_swarm_only_once() {
         assert_eq!(networks[0]["Name"], "ingress");
         assert!(begun.elapsed() < limit, "{:?}", begun.elapsed());
     }
+    server.stop().await;
+    engine.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_busy_engine_is_not_left_out() {
+    // The paused clock leaps to the next timer, also while bytes are on their way.
+    let _small_steps = AbortOnDropHandle::new(tokio::spawn(async {
+        loop {
+            sleep(Duration::from_millis(10)).await;
+        }
+    }));
+    let delays = Arc::new(Mutex::new([60, 2, 2].into_iter()));
+    let list = async move || {
+        let delay = delays.lock().next().unwrap();
+        sleep(Duration::from_secs(delay)).await;
+        Json(json!([{"Id": "ab2", "Name": "own", "Scope": "local"}]))
+    };
+    let prune = async || {
+        sleep(Duration::from_secs(30)).await;
+        Json(json!({"NetworksDeleted": ["own"]}))
+    };
+    let routes = Router::new()
+        .route("/networks", get(list))
+        .route("/networks/prune", post(prune));
+    let mut engine = FakeEngine::start("busy", routes);
+    let server = before(&engine).await;
+    // It hangs, then it answers too late, then it is waited for again.
+    for is_listed in [false, false, true] {
+        let (_, networks) = got(&server, "/networks").await;
+        assert_eq!(networks[1]["Name"] == "own", is_listed, "{networks}");
+        sleep(SOON).await;
+    }
+    let (_, removed) = asked(&server, "POST", "/networks/prune", "").await;
+    assert_eq!(removed["NetworksDeleted"], json!(["own"]));
     server.stop().await;
     engine.stop().await;
 }

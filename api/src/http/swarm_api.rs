@@ -71,6 +71,11 @@ fn read_prefix(request: &mut Request<Body>, versions: VersionRange) -> Option<Re
         Prefix::TooOld(text) => return Some(too_old(text, versions.oldest)),
     };
     let names_version = rest.is_some();
+    // The one list that engines also serve with a slash at its end.
+    let rest = match rest.unwrap_or(path) {
+        "/networks/" => Some("/networks"),
+        _ => rest,
+    };
     // Only these paths have HEAD; the router would derive it from any GET.
     let is_headless = request.method() == Method::HEAD && {
         let path = rest.unwrap_or(path);

@@ -114,8 +114,8 @@ pub(crate) fn split(path: &str) -> Option<(&str, &str)> {
 /// `uri` with `rest` as its path.
 pub(crate) fn without_prefix(uri: &Uri, rest: &str) -> Option<Uri> {
     let whole = uri.path_and_query()?.as_str();
-    let start = uri.path().len() - rest.len();
-    let rest = PathAndQuery::try_from(whole.get(start..)?).ok()?;
+    let query = whole.get(uri.path().len()..)?;
+    let rest = PathAndQuery::try_from([rest, query].concat()).ok()?;
     Some(Uri::from(rest))
 }
 

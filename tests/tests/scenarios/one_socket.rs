@@ -223,6 +223,11 @@ fn a_swarm_and_an_engine_share_one_socket() -> Result<()> {
         for network in ["host local", "none local", "ingress swarm", "wide swarm"] {
             ensure!(networks.lines().any(|line| line == network), "{networks}");
         }
+        let with_slash = pair.front.engine.get("/networks/")?;
+        ensure!(
+            with_slash.as_array().map(Vec::len) == Some(networks.lines().count()),
+            "{with_slash}"
+        );
         docker.ok(&["network", "rm", "wide"])?;
         // 3. The swarm does not need the engine.
         pair.engine.stop()?;
