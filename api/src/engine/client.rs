@@ -1,24 +1,13 @@
-//! Requests to the engine, each over a connection of its own.
+//! Requests to the engine.
 
 use std::{
-    io,
-    path::PathBuf,
-    pin::{Pin, pin},
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
-    task::{Context, Poll, ready},
+    io, os::unix::net::UnixStream as StdUnixStream, path::PathBuf, pin::pin, sync::Arc,
     time::Duration,
 };
 
 use axum::body::Body;
-use bytes::Bytes;
 use http::{HeaderValue, Request, Response, Version, header};
-use hyper::{
-    body::{Body as _, Frame, Incoming, SizeHint},
-    client::conn::http1,
-};
+use hyper::{body::Body as _, client::conn::http1};
 use hyper_util::rt::TokioIo;
 use tokio::{
     io::{AsyncWriteExt, copy, join, sink},
@@ -27,7 +16,11 @@ use tokio::{
 };
 use tokio_util::task::AbortOnDropHandle;
 
-use super::stream::EngineWriter;
+use super::{
+    bodies::{AnswerBody, Connection, Driver, Reuse, Upload},
+    idle::IdleSockets,
+    stream::EngineWriter,
+};
 use crate::http::{error::ApiError, unix};
 
 /// Time for an engine that starts to open its socket. From then on it holds requests by itself.
@@ -61,22 +54,19 @@ pub(super) enum IfDown {
     Fail,
 }
 
-/// The task of a request's connection, which is closed on drop; that ends the request in the engine.
-/// `None` if the connection has no task and is polled with the answer's body.
-pub(super) type Connection = Option<Arc<AbortOnDropHandle<()>>>;
-
-/// Sends and receives over a connection until it ends.
-type Driver = Pin<Box<dyn Future<Output = ()> + Send>>;
-
 /// The socket of this host's Docker Engine.
 #[derive(Clone, Debug)]
 pub(super) struct EngineClient {
     socket: PathBuf,
+    idle: IdleSockets,
 }
 
 impl EngineClient {
     pub(super) fn new(socket: PathBuf) -> EngineClient {
-        EngineClient { socket }
+        EngineClient {
+            socket,
+            idle: IdleSockets::default(),
+        }
     }
 
     /// Sends a request and returns the answer as soon as its head is there.
@@ -94,6 +84,7 @@ impl EngineClient {
             unix::enlarge_send_buffer(&socket);
         }
         let (reader, socket) = unix::split(socket).map_err(|error| self.no_answer(error))?;
+        let shared = socket.socket();
         let writer = EngineWriter {
             socket,
             drops_rest: !is_upgrade,
@@ -128,13 +119,13 @@ impl EngineClient {
             driver => (driver, None),
         };
         let answer = answer.map_err(|error| self.no_answer(error))?;
-        let answer = answer.map(|body| {
-            Body::new(AnswerBody {
-                body,
-                driver,
-                _connection: connection.clone(),
-            })
-        });
+        let reuse = Reuse {
+            sender,
+            socket: shared,
+            idle: self.idle.clone(),
+        };
+        let answer =
+            answer.map(|body| Body::new(AnswerBody::new(body, driver, connection.clone(), reuse)));
         Ok((answer, connection))
     }
 
@@ -143,10 +134,13 @@ impl EngineClient {
     /// # Errors
     /// [`NoAnswer`] if the engine cannot be reached.
     pub(super) async fn ask(&self, request: &[u8]) -> Result<UnixStream, NoAnswer> {
-        let mut connection = self.connect(IfDown::Wait).await?;
-        let sent = connection.write_all(request).await;
-        sent.map_err(|error| self.no_answer(error))?;
-        Ok(connection)
+        let socket = self.connect(IfDown::Wait).await?;
+        let sent = async {
+            let mut connection = UnixStream::from_std(socket)?;
+            connection.write_all(request).await?;
+            io::Result::Ok(connection)
+        };
+        sent.await.map_err(|error| self.no_answer(error))
     }
 
     /// Completes when the engine has ended, which closes an idle connection to it.
@@ -167,10 +161,13 @@ impl EngineClient {
         UnixStream::connect(&self.socket).await.is_ok()
     }
 
-    async fn connect(&self, if_down: IfDown) -> Result<UnixStream, NoAnswer> {
+    async fn connect(&self, if_down: IfDown) -> Result<StdUnixStream, NoAnswer> {
+        if let Some(socket) = self.idle.take() {
+            return Ok(socket);
+        }
         let end = Instant::now() + START_TIMEOUT;
         loop {
-            let error = match UnixStream::connect(&self.socket).await {
+            let error = match unix::connect(&self.socket) {
                 Ok(stream) => return Ok(stream),
                 Err(error) => error,
             };
@@ -193,95 +190,5 @@ impl EngineClient {
             socket: self.socket.clone(),
             cause: cause.to_string(),
         }
-    }
-}
-
-/// Whether the body of a request was sent whole.
-#[derive(Clone, Debug, Default)]
-struct Upload(Arc<AtomicBool>);
-
-impl Upload {
-    fn watch(&self, body: Body) -> Body {
-        if body.is_end_stream() {
-            self.0.store(true, Ordering::Relaxed);
-            return body;
-        }
-        let upload = self.clone();
-        Body::new(WatchedBody { body, upload })
-    }
-
-    fn is_whole(&self) -> bool {
-        self.0.load(Ordering::Relaxed)
-    }
-}
-
-/// The body of a request, which says when it was read to its end.
-struct WatchedBody {
-    body: Body,
-    upload: Upload,
-}
-
-impl hyper::body::Body for WatchedBody {
-    type Data = Bytes;
-    type Error = axum::Error;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
-        let frame = ready!(Pin::new(&mut self.body).poll_frame(cx));
-        if frame.is_none() || self.body.is_end_stream() {
-            self.upload.0.store(true, Ordering::Relaxed);
-        }
-        Poll::Ready(frame)
-    }
-
-    fn is_end_stream(&self) -> bool {
-        self.body.is_end_stream()
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        self.body.size_hint()
-    }
-}
-
-/// The body of an answer, with the connection that it comes from.
-struct AnswerBody {
-    body: Incoming,
-    /// `None` if a task drives the connection, or it has ended.
-    driver: Option<Driver>,
-    _connection: Connection,
-}
-
-impl hyper::body::Body for AnswerBody {
-    type Data = Bytes;
-    type Error = hyper::Error;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
-        loop {
-            if let frame @ Poll::Ready(_) = Pin::new(&mut self.body).poll_frame(cx) {
-                return frame;
-            }
-            // The body has said that it wants more.
-            let Some(driver) = &mut self.driver else {
-                return Poll::Pending;
-            };
-            if driver.as_mut().poll(cx).is_ready() {
-                self.driver = None;
-            } else {
-                return Pin::new(&mut self.body).poll_frame(cx);
-            }
-        }
-    }
-
-    fn is_end_stream(&self) -> bool {
-        self.body.is_end_stream()
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        self.body.size_hint()
     }
 }

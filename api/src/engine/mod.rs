@@ -4,9 +4,11 @@
 //! Paths that nobody here knows go to the engine, so that routes of newer engines work. A few
 //! answers are merged: those of `system`, `events` and `networks`.
 
+mod bodies;
 mod client;
 mod events;
 mod facts;
+mod idle;
 mod json;
 mod lines;
 mod networks;

@@ -8,7 +8,8 @@ use tracing::debug;
 
 use super::{
     WholeApi,
-    client::{Connection, IfDown, NoAnswer},
+    bodies::Connection,
+    client::{IfDown, NoAnswer},
 };
 use crate::http::{error::ApiError, respond::Streamed, tunnel::tunnel, upgrade::AfterUpgrade};
 

@@ -7,7 +7,7 @@ use std::{collections::HashMap, sync::Arc, time::Duration};
 use axum::{
     Json, Router,
     body::Body,
-    extract::{Path, Query, Request},
+    extract::{Extension, Path, Query, Request},
     response::{IntoResponse, Response},
     routing::{get, post},
 };
@@ -25,7 +25,7 @@ use tokio::{
 };
 use tokio_util::task::AbortOnDropHandle;
 
-use self::fake::FakeEngine;
+use self::fake::{ConnectionNumber, FakeEngine};
 use crate::{
     Server,
     testing::{
@@ -159,6 +159,38 @@ async fn versions_and_facts_are_the_engines_with_the_state_of_the_swarm() {
         "{warnings}"
     );
     server.stop().await;
+}
+
+#[tokio::test]
+async fn a_connection_is_used_again_only_after_a_whole_answer() {
+    let number = async |Extension(ConnectionNumber(number))| Json(number);
+    let endless = async || Body::from_stream(stream::pending::<std::io::Result<String>>());
+    let routes = Router::new()
+        .route("/number", post(number))
+        .route("/endless", get(endless))
+        .route("/closes", get(async || [("connection", "close")]));
+    let mut engine = FakeEngine::start("reuse", routes.clone());
+    let server = before(&engine).await;
+    got(&server, "/_ping").await;
+    let number = async || {
+        asked(&server, "POST", "/number", "")
+            .await
+            .1
+            .as_u64()
+            .unwrap()
+    };
+    for path in ["/endless", "/closes"] {
+        let kept = number().await;
+        assert_eq!(number().await, kept);
+        got(&server, path).await;
+        assert_ne!(number().await, kept, "{path}");
+    }
+    // Those of an engine that has ended fail no request.
+    engine.stop().await;
+    let mut engine = FakeEngine::start("reuse", routes);
+    number().await;
+    server.stop().await;
+    engine.stop().await;
 }
 
 /// Sends each part back as soon as it has come.
@@ -430,7 +462,13 @@ async fn only_routes_of_the_engine_need_it() {
             "{text}"
         );
     }
-    for path in ["/nodes", "/secrets", "/networks", "/_ping"] {
+    for path in [
+        "/nodes",
+        "/secrets",
+        "/networks",
+        "/networks/?a=b",
+        "/_ping",
+    ] {
         let (head, _) = got(&server, path).await;
         assert!(head.starts_with("http/1.1 200"), "{path}: {head}");
     }

@@ -23,6 +23,7 @@ use crate::{
         hangup::{self, AnswerKind, CurrentAnswer},
         listen::VerifiedConnection,
         raw_answer::{self, RawAnswers, Traffic},
+        repoll::repoll,
         request_body::RequestBody,
         request_line::{EscapedFlag, EscapedLine},
         respond::Streamed,
@@ -55,16 +56,25 @@ pub(crate) struct ConnectionServer<C> {
     pub(crate) service: EngineService,
 }
 
+impl<C> Clone for ConnectionServer<C> {
+    fn clone(&self) -> Self {
+        ConnectionServer {
+            api: Arc::clone(&self.api),
+            service: self.service.clone(),
+        }
+    }
+}
+
 impl<C: Cluster> ConnectionServer<C> {
     /// Serves a process of this host.
     pub(crate) async fn serve_unix(self, stream: UnixStream, peer: Option<Peer>) {
         let gone = hangup::unix_closed(&stream);
-        match unix::split(stream) {
+        match stream.into_std().and_then(unix::split) {
             Ok((reader, writer)) => {
                 let socket = Some(writer.socket());
                 let current = CurrentAnswer::default();
-                self.serve((reader, writer), socket, peer, gone, current)
-                    .await;
+                let served = pin!(self.serve((reader, writer), socket, peer, gone, current));
+                repoll(served).await;
             }
             Err(error) => warn!(%error, "cannot serve an api connection"),
         }

@@ -11,6 +11,7 @@ pub(crate) mod hangup;
 pub(crate) mod listen;
 pub(crate) mod openapi;
 pub(crate) mod raw_answer;
+pub(crate) mod repoll;
 pub(crate) mod request_body;
 pub(crate) mod request_line;
 pub(crate) mod respond;

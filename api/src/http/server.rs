@@ -102,17 +102,22 @@ impl<C: Cluster> Server<C> {
     /// requests finish for 5 s.
     pub async fn serve(&self, listeners: Vec<Listener>, shutdown: impl Future<Output = ()>) {
         let slots = Arc::new(Semaphore::new(MAX_CONNECTIONS));
-        let accept = futures::future::join_all(
-            listeners
-                .into_iter()
-                .map(|listener| self.accept(listener, Arc::clone(&slots))),
-        );
+        // Tasks of their own: the caller may be on the main thread, which each new connection would
+        // have to wake.
+        let accepting: JoinSet<_> = listeners
+            .into_iter()
+            .map(|listener| accept(self.connection_server(), listener, Arc::clone(&slots)))
+            .collect();
         let drained = async {
             shutdown.await;
             self.api.stop();
         };
-        let ((), connections, (), ()) =
-            tokio::join!(drained, accept, self.follow_changes(), self.follow_engine());
+        let ((), connections, (), ()) = tokio::join!(
+            drained,
+            accepting.join_all(),
+            self.follow_changes(),
+            self.follow_engine()
+        );
         let drain = futures::future::join_all(
             connections
                 .into_iter()
@@ -123,47 +128,51 @@ impl<C: Cluster> Server<C> {
         }
     }
 
-    /// Accepts connections until the server stops, and returns those still open.
-    async fn accept(&self, listener: Listener, slots: Arc<Semaphore>) -> JoinSet<()> {
-        let mut connections = JoinSet::new();
-        let mut stopped = pin!(self.api.stopped());
-        loop {
-            while connections.try_join_next().is_some() {}
-            let accepted = tokio::select! {
-                biased;
-                () = &mut stopped => return connections,
-                accepted = listener.accept(&slots) => accepted,
-            };
-            match accepted {
-                Ok(Accepted::Unix(stream, slot)) => {
-                    let peer = stream.peer_cred().ok().map(|peer| Peer::Uid(peer.uid()));
-                    let server = self.connection_server();
-                    connections.spawn(async move {
-                        server.serve_unix(stream, peer).await;
-                        drop(slot);
-                    });
-                }
-                Ok(Accepted::Tls(handshake)) => {
-                    let server = self.connection_server();
-                    let slots = Arc::clone(&slots);
-                    connections.spawn(async move {
-                        if let Some(connection) = handshake.finish(slots).await {
-                            server.serve_verified(connection).await;
-                        }
-                    });
-                }
-                Err(error) => {
-                    warn!(%error, "cannot accept an api connection");
-                    tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
-                }
-            }
-        }
-    }
-
     fn connection_server(&self) -> ConnectionServer<C> {
         ConnectionServer {
             api: Arc::clone(&self.api),
             service: self.service.clone(),
+        }
+    }
+}
+
+/// Accepts connections until the server stops, and returns those still open.
+async fn accept<C: Cluster>(
+    server: ConnectionServer<C>,
+    listener: Listener,
+    slots: Arc<Semaphore>,
+) -> JoinSet<()> {
+    let mut connections = JoinSet::new();
+    let mut stopped = pin!(server.api.stopped());
+    loop {
+        while connections.try_join_next().is_some() {}
+        let accepted = tokio::select! {
+            biased;
+            () = &mut stopped => return connections,
+            accepted = listener.accept(&slots) => accepted,
+        };
+        match accepted {
+            Ok(Accepted::Unix(stream, slot)) => {
+                let peer = stream.peer_cred().ok().map(|peer| Peer::Uid(peer.uid()));
+                let server = server.clone();
+                connections.spawn(async move {
+                    server.serve_unix(stream, peer).await;
+                    drop(slot);
+                });
+            }
+            Ok(Accepted::Tls(handshake)) => {
+                let server = server.clone();
+                let slots = Arc::clone(&slots);
+                connections.spawn(async move {
+                    if let Some(connection) = handshake.finish(slots).await {
+                        server.serve_verified(connection).await;
+                    }
+                });
+            }
+            Err(error) => {
+                warn!(%error, "cannot accept an api connection");
+                tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
+            }
         }
     }
 }

@@ -10,12 +10,16 @@ use std::{
         fd::{AsFd, AsRawFd, OwnedFd},
         unix::net::UnixStream,
     },
+    path::Path,
     pin::Pin,
     sync::Arc,
     task::{Context, Poll, ready},
 };
 
-use rustix::net::sockopt::{set_socket_send_buffer_size, set_socket_send_buffer_size_force};
+use rustix::net::{
+    AddressFamily, SocketAddrUnix, SocketFlags, SocketType, socket_with,
+    sockopt::{set_socket_send_buffer_size, set_socket_send_buffer_size_force},
+};
 use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf, unix::AsyncFd};
 
 /// The side that receives.
@@ -35,9 +39,17 @@ pub(crate) struct UnixWriter {
 /// Send buffer for images and files; the kernel doubles it.
 const LARGE_BUFFER_BYTES: usize = 1 << 20;
 
-/// Takes a connection over.
-pub(crate) fn split(stream: tokio::net::UnixStream) -> io::Result<(UnixReader, UnixWriter)> {
-    let socket = Arc::new(stream.into_std()?);
+/// A non-blocking connection. Unlike TCP it is made or refused at once, so there is nothing to await.
+pub(crate) fn connect(path: &Path) -> io::Result<UnixStream> {
+    let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
+    let socket = socket_with(AddressFamily::UNIX, SocketType::STREAM, flags, None)?;
+    rustix::net::connect(&socket, &SocketAddrUnix::new(path)?)?;
+    Ok(socket.into())
+}
+
+/// Takes a non-blocking connection over.
+pub(crate) fn split(stream: UnixStream) -> io::Result<(UnixReader, UnixWriter)> {
+    let socket = Arc::new(stream);
     let reader = UnixReader {
         socket: register(Arc::clone(&socket), Interest::READABLE)?,
     };
@@ -174,7 +186,7 @@ mod tests {
     #[tokio::test]
     async fn both_sides_wait_for_the_other_end() {
         let (near, mut far) = tokio::net::UnixStream::pair().unwrap();
-        let (mut reader, mut writer) = split(near).unwrap();
+        let (mut reader, mut writer) = split(near.into_std().unwrap()).unwrap();
         let sent: Vec<u8> = (0..LARGE).map(|index| (index / 251) as u8).collect();
         let there = async {
             writer.write_all(&sent).await.unwrap();
@@ -197,7 +209,7 @@ mod tests {
     #[tokio::test]
     async fn a_blocked_side_learns_that_the_other_end_has_closed() {
         let (near, far) = tokio::net::UnixStream::pair().unwrap();
-        let (mut reader, mut writer) = split(near).unwrap();
+        let (mut reader, mut writer) = split(near.into_std().unwrap()).unwrap();
         let data = vec![0; LARGE];
         let blocked = writer.write_all(&data);
         let close = async {

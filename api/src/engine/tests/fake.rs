@@ -24,6 +24,10 @@ use tower::Service;
 
 use crate::http::version;
 
+/// Tells the connections of an engine apart; an extension of its requests.
+#[derive(Clone, Copy)]
+pub(super) struct ConnectionNumber(pub(super) u64);
+
 /// An engine on a socket in a directory of its own, removed at the end.
 pub(super) struct FakeEngine {
     pub(super) name: &'static str,
@@ -78,11 +82,12 @@ impl FakeEngine {
 
 async fn serve(listener: UnixListener, router: Router) {
     let mut connections = JoinSet::new();
-    loop {
+    for number in 0.. {
         let (stream, _) = listener.accept().await.unwrap();
         let router = router.clone();
         connections.spawn(async move {
             let answer = service_fn(move |mut request: http::Request<Incoming>| {
+                request.extensions_mut().insert(ConnectionNumber(number));
                 let uri = request.uri();
                 let unversioned = version::split(uri.path())
                     .and_then(|(_, path)| version::without_prefix(uri, path));

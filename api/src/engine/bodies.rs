@@ -1,0 +1,164 @@
+//! The bodies of requests to the engine and of its answers, which decide when a connection ends.
+
+use std::{
+    os::unix::net::UnixStream,
+    pin::Pin,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    task::{Context, Poll, Waker, ready},
+};
+
+use axum::body::Body;
+use bytes::Bytes;
+use hyper::{
+    body::{Body as _, Frame, Incoming, SizeHint},
+    client::conn::http1,
+};
+use tokio_util::task::AbortOnDropHandle;
+
+use super::idle::IdleSockets;
+
+/// The task of a request's connection, which is closed on drop; that ends the request in the engine.
+/// `None` if the connection has no task and is polled with the answer's body.
+pub(super) type Connection = Option<Arc<AbortOnDropHandle<()>>>;
+
+/// Sends and receives over a connection until it ends.
+pub(super) type Driver = Pin<Box<dyn Future<Output = ()> + Send>>;
+
+/// Whether the body of a request was sent whole.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Upload(Arc<AtomicBool>);
+
+impl Upload {
+    pub(super) fn watch(&self, body: Body) -> Body {
+        if body.is_end_stream() {
+            self.0.store(true, Ordering::Relaxed);
+            return body;
+        }
+        let upload = self.clone();
+        Body::new(WatchedBody { body, upload })
+    }
+
+    pub(super) fn is_whole(&self) -> bool {
+        self.0.load(Ordering::Relaxed)
+    }
+}
+
+/// The body of a request, which says when it was read to its end.
+struct WatchedBody {
+    body: Body,
+    upload: Upload,
+}
+
+impl hyper::body::Body for WatchedBody {
+    type Data = Bytes;
+    type Error = axum::Error;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
+        let frame = ready!(Pin::new(&mut self.body).poll_frame(cx));
+        if frame.is_none() || self.body.is_end_stream() {
+            self.upload.0.store(true, Ordering::Relaxed);
+        }
+        Poll::Ready(frame)
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
+    }
+}
+
+/// The body of an answer, with the connection that it comes from.
+pub(super) struct AnswerBody {
+    body: Incoming,
+    /// True once `body` was read to its end.
+    has_ended: bool,
+    /// `None` if a task drives the connection, or it has ended.
+    driver: Option<Driver>,
+    /// Taken on drop.
+    reuse: Option<Reuse>,
+    _connection: Connection,
+}
+
+/// What it takes to keep a connection after its answer.
+pub(super) struct Reuse {
+    pub(super) sender: http1::SendRequest<Body>,
+    pub(super) socket: Arc<UnixStream>,
+    pub(super) idle: IdleSockets,
+}
+
+impl AnswerBody {
+    pub(super) fn new(
+        body: Incoming,
+        driver: Option<Driver>,
+        connection: Connection,
+        reuse: Reuse,
+    ) -> AnswerBody {
+        AnswerBody {
+            body,
+            has_ended: false,
+            driver,
+            reuse: Some(reuse),
+            _connection: connection,
+        }
+    }
+}
+
+impl Drop for AnswerBody {
+    /// Keeps the connection if hyper would send another request on it. Else it is closed, which
+    /// cancels the request in the engine.
+    fn drop(&mut self) {
+        let (Some(mut driver), Some(reuse)) = (self.driver.take(), self.reuse.take()) else {
+            return;
+        };
+        let polled = driver
+            .as_mut()
+            .poll(&mut Context::from_waker(Waker::noop()));
+        let is_idle = polled.is_pending()
+            && reuse.sender.is_ready()
+            && (self.has_ended || self.body.is_end_stream());
+        drop(driver);
+        if is_idle && let Some(socket) = Arc::into_inner(reuse.socket) {
+            reuse.idle.keep(socket);
+        }
+    }
+}
+
+impl hyper::body::Body for AnswerBody {
+    type Data = Bytes;
+    type Error = hyper::Error;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
+        let mut frame = Pin::new(&mut self.body).poll_frame(cx);
+        // The body has said that it wants more.
+        if frame.is_pending()
+            && let Some(driver) = &mut self.driver
+        {
+            if driver.as_mut().poll(cx).is_ready() {
+                self.driver = None;
+            }
+            frame = Pin::new(&mut self.body).poll_frame(cx);
+        }
+        self.has_ended = matches!(frame, Poll::Ready(None));
+        frame
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
+    }
+}
