@@ -3,7 +3,8 @@
 
 use std::{
     fs::{self, File},
-    io::{self, Read},
+    io::{self, BufRead, BufReader, Read, Write},
+    os::unix::net::UnixStream,
     path::{Path, PathBuf},
     process::{Command, Stdio},
     time::{Duration, Instant},
@@ -30,8 +31,8 @@ const TRANSFER_TARGET: f64 = 1.11;
 /// Small requests at each socket, in turns of so many.
 const REQUESTS: usize = 2_000;
 const TURN: usize = 100;
-/// Runs of `true` in a container through each socket.
-const EXECS: usize = 60;
+/// Runs of `true` in a container through each socket, for each round. They vary by milliseconds.
+const EXECS: usize = 300;
 /// The most that a small request or an `exec` may take longer, in ms.
 const DELAY_TARGET: f64 = 0.3;
 /// The most that a ping may take, in ms.
@@ -64,7 +65,7 @@ pub(crate) fn one_socket(scene: &Scene, rounds: usize) -> Result<()> {
         "sleep",
         "100000",
     ])?;
-    execs(sockets)?;
+    execs(sockets, rounds)?;
     engine.docker.ok(&["rm", "-f", "rests"])?;
     transfers(scene, sockets, daemon.pid()?, rounds)
 }
@@ -117,39 +118,70 @@ fn pings(socket: &Engine, state: &str) -> Result<()> {
     Ok(())
 }
 
-fn execs(sockets: [&Engine; 2]) -> Result<()> {
-    let mut latencies = [Vec::new(), Vec::new()];
-    for _ in 0..EXECS {
-        for (socket, latencies) in sockets.iter().zip(&mut latencies) {
-            latencies.push(exec(socket)?);
+fn execs(sockets: [&Engine; 2], rounds: usize) -> Result<()> {
+    let (mut wholes, mut requests) = ([Vec::new(), Vec::new()], [Vec::new(), Vec::new()]);
+    for turn in 0..rounds * EXECS {
+        for index in [turn % 2, (turn + 1) % 2] {
+            let (whole, running) = exec(sockets[index])?;
+            wholes[index].push(whole);
+            requests[index].push(whole - running);
         }
     }
-    delay("exec true", latencies);
+    delay("exec true", wholes);
+    delay(
+        "its five requests, without the wait for the process",
+        requests,
+    );
     Ok(())
 }
 
-/// `docker exec rests true`, without the time that a CLI needs to start.
-fn exec(socket: &Engine) -> Result<Duration> {
+/// The requests of `docker exec rests true`, on two connections as the CLI sends them. Returns the
+/// time for all, and the part of it in which the engine ran the process.
+fn exec(socket: &Engine) -> Result<(Duration, Duration)> {
     let begin = Instant::now();
+    let mut api = socket.connect()?;
+    api.call("HEAD", "/_ping", None)?.expect(200)?;
+    api.call("GET", "/containers/rests/json", None)?
+        .expect(200)?;
     let asked = json!({ "AttachStdout": true, "Cmd": ["true"] });
-    let made = socket.call("POST", "/containers/rests/exec", Some(&asked))?;
+    let made = api.call("POST", "/containers/rests/exec", Some(&asked))?;
     let made = made.expect(201)?.json()?;
     let id = made["Id"].as_str().context("no id")?;
-    let start = json!({ "Detach": false, "Tty": false });
-    let path = format!("/exec/{id}/start");
-    socket.call("POST", &path, Some(&start))?.expect(200)?;
-    Ok(begin.elapsed())
+    let start = format!(
+        "POST /exec/{id}/start HTTP/1.1\r\nHost: d\r\nConnection: Upgrade\r\nUpgrade: tcp\r\n\
+         Content-Type: application/json\r\nContent-Length: 2\r\n\r\n{{}}"
+    );
+    let mut stream = BufReader::new(UnixStream::connect(socket.socket())?);
+    stream.get_mut().write_all(start.as_bytes())?;
+    let mut head = String::new();
+    while stream.read_line(&mut head)? > "\r\n".len() {}
+    ensure!(head.starts_with("HTTP/1.1 101"), "{head}");
+    let started = Instant::now();
+    io::copy(&mut stream, &mut io::sink())?;
+    let running = started.elapsed();
+    api.call("GET", &format!("/exec/{id}/json"), None)?
+        .expect(200)?;
+    Ok((begin.elapsed(), running))
 }
 
-/// Prints how much longer the first socket takes than the second.
+/// Prints how much longer the first socket takes than the second, as the median of the pairs.
 fn delay(title: &str, latencies: [Vec<Duration>; 2]) {
+    let pairs = latencies[0].iter().zip(&latencies[1]);
+    let mut more: Vec<f64> = pairs
+        .map(|(through, direct)| report::millis(*through) - report::millis(*direct))
+        .collect();
+    more.sort_unstable_by(f64::total_cmp);
+    // The 95 % confidence interval of a median reaches √n ranks to each side.
+    let (middle, reach) = (more.len() / 2, more.len().isqrt());
     let [through, direct] = latencies.map(|mut latencies| {
         latencies.sort_unstable();
         report::millis(median(&latencies))
     });
     println!(
-        "{title}: p50 {through:.3} ms, the engine itself {direct:.3} ms, {:+.3} ms, target ≤ {DELAY_TARGET} ms",
-        through - direct
+        "{title}: p50 {through:.3} ms, the engine itself {direct:.3} ms, {:+.3} ms ({:+.3}..{:+.3}), target ≤ {DELAY_TARGET} ms",
+        more[middle],
+        more[middle - reach],
+        more[middle + reach]
     );
 }
 
@@ -226,6 +258,8 @@ fn client(docker: &Path, socket: &Engine, words: &[&str]) -> Command {
 }
 
 fn timed(command: &mut Command) -> Result<Duration> {
+    // What the run before has written must not slow this one.
+    rustix::fs::sync();
     let begin = Instant::now();
     let status = command.status()?;
     ensure!(status.success(), "{command:?} failed");
