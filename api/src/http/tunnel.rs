@@ -7,8 +7,10 @@ use tokio::{
     time::timeout,
 };
 
-/// Size of the buffer for each direction.
-const BUFFER_BYTES: usize = 64 << 10;
+/// First size of the buffer for each direction. Most tunnels carry little, and freed memory is wiped.
+const SMALL_BUFFER_BYTES: usize = 2 << 10;
+/// Its size once that was filled.
+const LARGE_BUFFER_BYTES: usize = 64 << 10;
 /// Time for a client to close its side after the end of the output.
 const LINGER_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -61,11 +63,15 @@ async fn forward(
     mut from: impl AsyncRead + Unpin,
     mut to: impl AsyncWrite + Unpin,
 ) -> io::Result<()> {
-    let mut buffer = Vec::with_capacity(BUFFER_BYTES);
+    let mut buffer = Vec::with_capacity(SMALL_BUFFER_BYTES);
     while from.read_buf(&mut buffer).await? > 0 {
         to.write_all(&buffer).await?;
         to.flush().await?;
+        let was_full = buffer.len() == buffer.capacity();
         buffer.clear();
+        if was_full {
+            buffer.reserve_exact(LARGE_BUFFER_BYTES);
+        }
     }
     to.shutdown().await
 }
@@ -75,6 +81,16 @@ mod tests {
     use tokio::io::duplex;
 
     use super::*;
+
+    #[tokio::test]
+    async fn no_byte_is_lost_when_the_buffer_grows() {
+        for length in [1, SMALL_BUFFER_BYTES, 3 * LARGE_BUFFER_BYTES + 1] {
+            let sent: Vec<u8> = (0..length).map(|index| (index % 251) as u8).collect();
+            let mut received = Vec::new();
+            forward(&sent[..], &mut received).await.unwrap();
+            assert!(received == sent, "{length}");
+        }
+    }
 
     #[tokio::test(start_paused = true)]
     async fn output_is_not_lost_when_the_engine_takes_no_more_input() {
