@@ -20,6 +20,15 @@ use zeroize::Zeroizing;
 
 use crate::images::{ImageDescription, RegistryCredentials, RegistryError};
 
+/// Whether the local node is in a cluster, and as what.
+#[derive(Clone, Copy, Debug)]
+pub struct Membership {
+    /// The state.
+    pub state: LocalNodeState,
+    /// True if this node runs a manager that serves.
+    pub control_available: bool,
+}
+
 /// The local node's own view of itself.
 #[derive(Clone, Debug)]
 pub struct LocalNode {
@@ -322,6 +331,15 @@ pub trait Cluster: Send + Sync + 'static {
     fn daemon(&self) -> DaemonInfo;
     /// The state of the local node. Takes no locks that are held for long.
     fn local(&self) -> LocalNode;
+    /// The part of [`Cluster::local`] that a ping needs. Clients ping before each command, so this
+    /// must wait for neither the disk nor the cluster's state.
+    fn membership(&self) -> Membership {
+        let local = self.local();
+        Membership {
+            state: local.state,
+            control_available: local.control_available,
+        }
+    }
     /// The wall clock.
     fn now(&self) -> OffsetDateTime;
     /// The end of the node's certificate; `None` without a certificate or while that is unknown.

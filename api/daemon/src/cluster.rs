@@ -11,8 +11,8 @@ use tokio::sync::broadcast;
 use tokio_stream::wrappers::ReceiverStream;
 use waxseal_api::{
     Cluster, ClusterError, DaemonInfo, ImageDescription, InitRequest, JoinRequest, LocalNode,
-    LogLine, LogRequest, ManagerGroup, RegistryCredentials, RegistryError, RestoreRequest,
-    Restored, ShareProgress, Unlocked,
+    LogLine, LogRequest, ManagerGroup, Membership, RegistryCredentials, RegistryError,
+    RestoreRequest, Restored, ShareProgress, Unlocked,
 };
 use waxseal_ca::rotation::UnsignedRoot;
 use waxseal_cluster::{
@@ -40,6 +40,14 @@ impl Cluster for DaemonCluster {
 
     fn local(&self) -> LocalNode {
         self.0.local_node()
+    }
+
+    fn membership(&self) -> Membership {
+        let view = self.0.view();
+        Membership {
+            state: view.state,
+            control_available: view.manager().is_some(),
+        }
     }
 
     fn now(&self) -> OffsetDateTime {

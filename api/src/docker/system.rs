@@ -6,7 +6,7 @@ use serde::Serialize;
 use time::OffsetDateTime;
 
 use crate::{
-    cluster::{Cluster, LocalNode, LocalNodeState},
+    cluster::{Cluster, LocalNodeState, Membership},
     docker::info,
     http::{
         error::ApiError,
@@ -40,19 +40,19 @@ pub(crate) fn routes<C: Cluster>() -> Routes<C> {
 }
 
 async fn ping<C: Cluster>(State(api): State<Shared<C>>) -> Response {
-    pong(&api.cluster.local(), "OK")
+    pong(api.cluster.membership(), "OK")
 }
 
 /// `HEAD` answers a length of 0, not that of the body of `GET`.
 async fn head_ping<C: Cluster>(State(api): State<Shared<C>>) -> Response {
-    let mut response = pong(&api.cluster.local(), "");
+    let mut response = pong(api.cluster.membership(), "");
     response
         .headers_mut()
         .insert(header::CONTENT_LENGTH, HeaderValue::from_static("0"));
     response
 }
 
-fn pong(local: &LocalNode, body: &'static str) -> Response {
+fn pong(local: Membership, body: &'static str) -> Response {
     let mut response = Response::new(Body::from(body));
     let headers = response.headers_mut();
     headers.insert(
@@ -69,7 +69,7 @@ fn pong(local: &LocalNode, body: &'static str) -> Response {
 }
 
 /// The header by which clients decide which commands they hide.
-fn swarm_header(local: &LocalNode) -> &'static str {
+fn swarm_header(local: Membership) -> &'static str {
     match local.state {
         LocalNodeState::Inactive => "inactive",
         LocalNodeState::Pending => "pending",

@@ -104,7 +104,8 @@ fn locked(node: &Waxseal) -> Result<()> {
             .lines()
             .any(|line| line.trim() == "Swarm: locked")
     );
-    node.engine.call("GET", "/_ping", None)?.expect(200)?;
+    let ping = node.engine.call("GET", "/_ping", None)?.expect(200)?;
+    ensure!(ping.headers["swarm"] == "locked", "{:?}", ping.headers);
     docker.ok(&["version"])?;
     for words in [
         &["node", "ls"][..],

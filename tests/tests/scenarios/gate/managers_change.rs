@@ -37,6 +37,13 @@ fn containers_live_through_new_roots_leaders_and_roles() -> Result<()> {
             );
             Ok(())
         };
+        let ping_says = |swarm: &EngineSwarm, role: &str| {
+            eventually("a ping names the node's role", SOON, || {
+                let ping = swarm.managers.nodes[2].engine.call("GET", "/_ping", None)?;
+                ensure!(ping.headers["swarm"] == role, "{:?}", ping.headers);
+                Ok(())
+            })
+        };
         // 1. Another root.
         docker.ok(&["swarm", "ca", "--rotate", "--quiet"])?;
         unchanged(&swarm, "a rotation of the root")?;
@@ -45,6 +52,7 @@ fn containers_live_through_new_roots_leaders_and_roles() -> Result<()> {
         docker.ok(&["node", "promote", &worker])?;
         swarm.managers.settled()?;
         unchanged(&swarm, "a promotion")?;
+        ping_says(&swarm, "active/manager")?;
         // 3. Another leader.
         let former = swarm.managers.leader(0)?;
         let others = swarm.managers.followers()?;
@@ -58,6 +66,7 @@ fn containers_live_through_new_roots_leaders_and_roles() -> Result<()> {
         docker.ok(&["node", "demote", &worker])?;
         settled(&swarm.managers.engines(0..2))?;
         unchanged(&swarm, "a demotion")?;
+        ping_says(&swarm, "active/worker")?;
         // 5. What asks for their end ends them, on that host alone.
         let availability = |to: &str| docker.ok(&["node", "update", "--availability", to, &worker]);
         availability("drain")?;
