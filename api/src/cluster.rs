@@ -6,6 +6,7 @@ use bytes::Bytes;
 use futures::stream::BoxStream;
 use time::OffsetDateTime;
 use tokio::sync::broadcast;
+use tokio_util::sync::CancellationToken;
 pub use waxseal_autolock::LocalNodeState;
 use waxseal_autolock::backup::FileKey;
 use waxseal_ca::rotation::UnsignedRoot;
@@ -354,6 +355,10 @@ pub trait Cluster: Send + Sync + 'static {
     /// [`Cluster::local`] may report a member as inactive.
     fn is_settled(&self) -> bool {
         true
+    }
+    /// A token that is cancelled once [`Cluster::is_settled`], if requests are to wait for that.
+    fn settled(&self) -> Option<CancellationToken> {
+        None
     }
     /// Returns true if this node has a session with a manager.
     fn has_session(&self) -> bool {

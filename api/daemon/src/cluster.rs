@@ -9,6 +9,7 @@ use futures::{
 use time::OffsetDateTime;
 use tokio::sync::broadcast;
 use tokio_stream::wrappers::ReceiverStream;
+use tokio_util::sync::CancellationToken;
 use waxseal_api::{
     Cluster, ClusterError, DaemonInfo, ImageDescription, InitRequest, JoinRequest, LocalNode,
     LogLine, LogRequest, ManagerGroup, Membership, RegistryCredentials, RegistryError,
@@ -64,6 +65,10 @@ impl Cluster for DaemonCluster {
 
     fn is_settled(&self) -> bool {
         self.0.is_settled()
+    }
+
+    fn settled(&self) -> Option<CancellationToken> {
+        Some(self.0.settled.child_token())
     }
 
     fn has_session(&self) -> bool {

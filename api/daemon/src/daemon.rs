@@ -1,13 +1,6 @@
 //! The daemon: the local node's state and its transitions.
 
-use std::{
-    collections::BTreeMap,
-    path::PathBuf,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
-};
+use std::{collections::BTreeMap, path::PathBuf, sync::Arc};
 
 use arc_swap::ArcSwap;
 use parking_lot::Mutex as SyncMutex;
@@ -136,8 +129,8 @@ pub struct Daemon {
     pub(crate) unlock_failed: SyncMutex<Option<tokio::time::Instant>>,
     /// Shares of the unlock key that were entered while this manager is locked.
     pub(crate) collected_shares: SyncMutex<CollectedShares>,
-    /// True once the content of the data root was read and started.
-    settled: AtomicBool,
+    /// Cancelled once the content of the data root was read and started.
+    pub(crate) settled: CancellationToken,
     pub(crate) stopped: CancellationToken,
 }
 
@@ -166,7 +159,7 @@ impl Daemon {
             view: ArcSwap::from_pointee(View::bare(LocalNodeState::Inactive)),
             unlock_failed: SyncMutex::default(),
             collected_shares: SyncMutex::default(),
-            settled: AtomicBool::new(false),
+            settled: CancellationToken::new(),
             stopped,
         })
     }
@@ -200,12 +193,12 @@ impl Daemon {
 
     /// Returns true once the content of the data root was read and started.
     pub(crate) fn is_settled(&self) -> bool {
-        self.settled.load(Ordering::Relaxed)
+        self.settled.is_cancelled()
     }
 
     /// Records that the content of the data root was read and started.
     pub(crate) fn settle(&self) {
-        self.settled.store(true, Ordering::Relaxed);
+        self.settled.cancel();
     }
 
     pub(crate) fn became_member(self: &Arc<Daemon>, control: &mut Control, member: Member) {
@@ -449,6 +442,9 @@ impl Daemon {
                 ))),
             },
             (None, LocalNodeState::Active) if view.is_manager() => Err(ClusterError::Preparing),
+            (_, LocalNodeState::Pending) if self.shared.root.was_member() == Some(true) => {
+                Err(ClusterError::Preparing)
+            }
             (_, LocalNodeState::Locked) => Err(ClusterError::Locked),
             (_, LocalNodeState::Inactive) => Err(ClusterError::NotInSwarm),
             (_, LocalNodeState::Error) if let Some(error) = view.not_running() => Err(error),

@@ -137,7 +137,7 @@ pub async fn run(
         server = server.with_engine(socket);
     }
     let _metrics = metrics::serve(&daemon).await?;
-    // 4. The node, which starts while the API already answers.
+    // 4. The node, which starts while the API already answers what does not depend on it.
     let resuming = tokio::spawn({
         let daemon = Arc::clone(&daemon);
         async move { daemon.resume().await }

@@ -9,6 +9,7 @@ pub(crate) mod fallback;
 pub(crate) mod filters;
 pub(crate) mod hangup;
 pub(crate) mod listen;
+pub(crate) mod node_start;
 pub(crate) mod openapi;
 pub(crate) mod raw_answer;
 pub(crate) mod repoll;

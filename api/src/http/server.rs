@@ -26,6 +26,7 @@ use crate::{
         extract::Peer,
         fallback,
         listen::{Accepted, Listener},
+        node_start::NodeStart,
         openapi,
         routes::Routes,
         shared::{Api, Shared},
@@ -55,6 +56,7 @@ impl<C: Cluster> Server<C> {
     /// Builds the routes; nothing runs yet.
     pub fn new(cluster: Arc<C>) -> Server<C> {
         let (router, operations) = routes::<C>().into_parts();
+        let start = cluster.settled().map(NodeStart::new);
         let api = Arc::new(Api::new(cluster, openapi::render(&operations)));
         let router = router
             .fallback(fallback::fallback)
@@ -62,7 +64,7 @@ impl<C: Cluster> Server<C> {
             .with_state(Arc::clone(&api));
         Server {
             api,
-            service: EngineService::new(Answers::Swarm(SwarmApi::new(router))),
+            service: EngineService::new(Answers::Swarm(SwarmApi::new(router, start))),
             whole: None,
         }
     }

@@ -1,6 +1,6 @@
 //! The swarm's part of the API: version prefix, headers, routes.
 
-use std::convert::Infallible;
+use std::{convert::Infallible, sync::Arc};
 
 use axum::{
     Router,
@@ -14,7 +14,9 @@ use tower::Service;
 use crate::http::{
     error::{ApiError, PageNotFound},
     extract::{Peer, RequestInfo},
-    fallback, respond,
+    fallback,
+    node_start::NodeStart,
+    respond,
     version::{ApiVersion, Prefix, ServedVersions, VersionRange, prefix, without_prefix},
 };
 
@@ -22,14 +24,16 @@ use crate::http::{
 #[derive(Clone)]
 pub(crate) struct SwarmApi {
     router: Router,
+    start: Option<Arc<NodeStart>>,
     /// The versions that requests may name.
     pub(crate) versions: ServedVersions,
 }
 
 impl SwarmApi {
-    pub(crate) fn new(router: Router) -> SwarmApi {
+    pub(crate) fn new(router: Router, start: Option<NodeStart>) -> SwarmApi {
         SwarmApi {
             router,
+            start: start.map(Arc::new),
             versions: ServedVersions::default(),
         }
     }
@@ -40,11 +44,18 @@ impl SwarmApi {
         mut request: Request<Body>,
     ) -> impl Future<Output = Response> + Send + use<> {
         let versions = self.versions.get();
-        let routed = match read_prefix(&mut request, versions) {
-            None => Either::Left(self.router.clone().call(request)),
-            Some(answer) => Either::Right(ready(Ok::<_, Infallible>(answer))),
+        let (wait, routed) = match read_prefix(&mut request, versions) {
+            None => {
+                let start = self.start.as_ref();
+                let wait = start.and_then(|start| start.wait(request.uri().path()));
+                (wait, Either::Left(self.router.clone().call(request)))
+            }
+            Some(answer) => (None, Either::Right(ready(Ok::<_, Infallible>(answer)))),
         };
         async move {
+            if let Some(wait) = wait {
+                wait.await;
+            }
             let mut response = match routed.await {
                 Ok(response) => response,
                 Err(never) => match never {},

@@ -95,6 +95,29 @@ fn managers_whose_certificates_all_expired_elect_a_leader() -> Result<()> {
     })
 }
 
+/// As `systemctl restart waxseal && docker secret ls` does.
+#[test]
+fn the_first_request_after_a_restart_finds_the_manager() -> Result<()> {
+    scenario("first-request", |scene| {
+        let mut node = scene.waxseal("node")?;
+        node.init(&[])?;
+        next_write(&node.engine, "kept", SOON)?;
+        let requests = [
+            ("/secrets", "kept"),
+            ("/info", r#""ControlAvailable":true"#),
+            ("/networks", "ingress"),
+        ];
+        for (path, expected) in requests.repeat(3) {
+            node.stop()?;
+            node.up()?;
+            let answer = node.engine.call("GET", path, None)?.expect(200)?;
+            let body = String::from_utf8_lossy(&answer.body);
+            ensure!(body.contains(expected), "{path}: {body}");
+        }
+        Ok(())
+    })
+}
+
 #[test]
 fn a_missing_log_is_damage_and_such_a_manager_does_not_vote() -> Result<()> {
     scenario("missing-log", |scene| {

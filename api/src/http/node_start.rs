@@ -1,0 +1,78 @@
+//! Holds requests back while the node starts with the state on its disk.
+//!
+//! The socket is served before that. Without the wait, a manager would tell its first clients that it
+//! is in no swarm, or a worker.
+
+use std::time::Duration;
+
+use tokio::time::{Instant, timeout_at};
+use tokio_util::sync::CancellationToken;
+
+/// Time after the server's start at which requests no longer wait.
+const START_TIMEOUT: Duration = Duration::from_secs(20);
+/// Paths that do not depend on the start, or report on it.
+const ANSWERED_AT_ONCE: [&str; 4] = [
+    "/_ping",
+    "/version",
+    "/waxseal/v1/healthz",
+    "/waxseal/v1/status",
+];
+
+/// The start of the local node.
+pub(crate) struct NodeStart {
+    ended: CancellationToken,
+    deadline: Instant,
+}
+
+impl NodeStart {
+    /// `ended` is cancelled at the end of the start, whatever its result.
+    pub(crate) fn new(ended: CancellationToken) -> NodeStart {
+        NodeStart {
+            ended,
+            deadline: Instant::now() + START_TIMEOUT,
+        }
+    }
+
+    /// What a request for `path`, without its version, has to wait for.
+    pub(crate) fn wait(&self, path: &str) -> Option<impl Future<Output = ()> + Send + use<>> {
+        if self.ended.is_cancelled() || ANSWERED_AT_ONCE.contains(&path) {
+            return None;
+        }
+        let ended = timeout_at(self.deadline, self.ended.clone().cancelled_owned());
+        // Boxed, so that the futures of all later requests stay small.
+        Some(Box::pin(async move {
+            // After the deadline, the route says what state the node is in.
+            let _ = ended.await;
+        }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn requests_wait_for_the_start_but_probes_do_not() {
+        let ended = CancellationToken::new();
+        let start = NodeStart::new(ended.clone());
+        assert!(start.wait("/_ping").is_none());
+        assert!(start.wait("/waxseal/v1/healthz").is_none());
+        let mut waiting = std::pin::pin!(start.wait("/services").unwrap());
+        assert!(waiting.as_mut().now_or_never().is_none());
+        ended.cancel();
+        assert!(waiting.now_or_never().is_some());
+        assert!(start.wait("/services").is_none());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_start_that_hangs_delays_requests_only_once() {
+        let began = Instant::now();
+        let start = NodeStart::new(CancellationToken::new());
+        for _ in 0..3 {
+            start.wait("/info").unwrap().await;
+            assert_eq!(began.elapsed(), START_TIMEOUT);
+        }
+    }
+}
