@@ -1,7 +1,7 @@
 //! Notices that the engine is away, and reports its tasks as failed: nobody else would, as the node
 //! itself is well.
 
-use std::{sync::Arc, time::Duration};
+use std::{mem, sync::Arc, time::Duration};
 
 use tokio::time::{Instant, sleep};
 use waxseal_ca::Clock;
@@ -18,12 +18,21 @@ const INTERVAL: Duration = Duration::from_secs(1);
 const TIMEOUT: Duration = Duration::from_secs(16);
 /// Additional time in which an engine finds a gate that was away itself.
 pub(crate) const START_TIMEOUT: Duration = Duration::from_secs(25);
+/// Time between two checks from which on it was this process that did not run. A shorter pause leaves
+/// the engine's session open, and enough of [`TIMEOUT`] for its next heartbeat.
+const PAUSE_THRESHOLD: Duration = Duration::from_secs(5);
 
 /// Watches the engine. Never returns.
 pub(crate) async fn watch(shared: Arc<Shared>, clock: Arc<dyn Clock>) {
+    let mut checked = Instant::now();
     loop {
         sleep(INTERVAL).await;
-        let silent_for = Instant::now().saturating_duration_since(*shared.heard.lock());
+        let now = Instant::now();
+        if now - mem::replace(&mut checked, now) > PAUSE_THRESHOLD {
+            // The engine could not be heard, and has to find the gate again as after a restart.
+            *shared.heard.lock() = now + START_TIMEOUT;
+        }
+        let silent_for = now.saturating_duration_since(*shared.heard.lock());
         if shared.node_id().is_empty() || silent_for < TIMEOUT {
             continue;
         }

@@ -13,7 +13,7 @@ const PAUSE: Duration = Duration::from_secs(8);
 /// As long as a silent node needs to be down, and more.
 const AFTER: Duration = Duration::from_secs(6);
 
-fn pause(node: &Waxseal, span: Duration) -> Result<()> {
+pub(crate) fn pause(node: &Waxseal, span: Duration) -> Result<()> {
     let pid = Pid::from_raw(i32::try_from(node.pid()?)?).context("no pid")?;
     kill_process(pid, Signal::STOP)?;
     sleep(span);

@@ -1,4 +1,4 @@
-//! A daemon that is away or locked, while its engine runs on.
+//! A daemon that is away, stopped or locked, while its engine runs on.
 
 use std::time::{Duration, Instant};
 
@@ -6,11 +6,14 @@ use anyhow::{Result, ensure};
 use waxseal_tests::{EngineSwarm, eventually, holds_for, scenario};
 
 use super::{SOON, WAIT, create, pids, tasks_are};
+use crate::pauses::pause;
 
 /// An engine finds the gate again within some seconds.
 const RECONNECT: Duration = Duration::from_secs(8);
 /// An engine without a gate answers after 20 s.
 const PROMPT: Duration = Duration::from_secs(12);
+/// Longer than an engine may be silent.
+const PAUSE: Duration = Duration::from_secs(17);
 /// Ends with 7 once somebody says so.
 const UNTIL_TOLD: [&str; 4] = [
     "bb:1",
@@ -76,7 +79,11 @@ fn containers_outlive_restarts_and_locks_of_the_daemon() -> Result<()> {
         swarm.managers.nodes[0].up()?;
         has_failed("killed")?;
         same_processes()?;
-        // 2. A locked manager.
+        // 2. A daemon that stood still does not take its own silence for the engine's.
+        pause(&swarm.managers.nodes[0], PAUSE)?;
+        holds_for("containers live", RECONNECT, same_processes)?;
+        tasks_are(&docker, "web", "{{.DesiredState}}", &["Running"; 2])?;
+        // 3. A locked manager.
         docker.ok(&["swarm", "update", "--autolock=true"])?;
         let key = swarm.managers.nodes[0].unlock_key()?;
         swarm.managers.nodes[0].restart()?;
@@ -89,7 +96,7 @@ fn containers_outlive_restarts_and_locks_of_the_daemon() -> Result<()> {
         docker.ok(&["service", "scale", "--detach", "web=3"])?;
         swarm.containers("web", 3)?;
         same_processes()?;
-        // 3. An engine that starts while the manager is locked.
+        // 4. An engine that starts while the manager is locked.
         swarm.managers.nodes[0].restart()?;
         swarm.managers.nodes[0].reaches("locked")?;
         swarm.engines[0].stop()?;
