@@ -25,7 +25,7 @@ const RETURN_INTERVAL: Duration = Duration::from_secs(1);
 type Lines = BoxStream<'static, Bytes>;
 
 /// The stream ends when the engine's stream ends. If the engine was off, it ends when the engine is
-/// back. Clients then ask again, as after every restart of an engine.
+/// back, or at `until`. Clients then ask again, as after every restart of an engine.
 pub(super) async fn events(
     State(api): State<Arc<WholeApi>>,
     mut question: Question,
@@ -44,6 +44,7 @@ pub(super) async fn events(
         return swarm;
     }
     let (mut head, swarm) = swarm.into_parts();
+    let has_engine = engine.is_some();
     let mut swarm = lines(swarm);
     let mut engine = match engine {
         Some(answer) => {
@@ -60,7 +61,7 @@ pub(super) async fn events(
             true => past(&mut swarm, &mut engine).await,
             false => Vec::new(),
         };
-        let live = match has_end {
+        let live = match has_end && has_engine {
             true => stream::select(swarm, engine).boxed(),
             false => until_one_ends(swarm, engine),
         };

@@ -580,3 +580,16 @@ async fn events_of_both_are_in_one_stream() {
     read_until(&mut stream, &mut seen, "\r\n0\r\n\r\n").await;
     server.stop().await;
 }
+
+#[tokio::test]
+async fn past_events_end_while_the_engine_is_off() {
+    let mut engine = FakeEngine::start("events-off", Router::new());
+    let server = before(&engine).await;
+    engine.stop().await;
+    let mut stream = server.connect().await;
+    let request = "GET /events?since=1&until=2 HTTP/1.1\r\nHost: d\r\n\r\n";
+    let mut seen = exchange(&mut stream, request).await;
+    assert!(seen.starts_with("HTTP/1.1 200"), "{seen}");
+    read_until(&mut stream, &mut seen, "\r\n0\r\n\r\n").await;
+    server.stop().await;
+}
