@@ -27,6 +27,8 @@ use crate::http::{error::ApiError, unix};
 const START_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval between attempts to connect to it meanwhile.
 const CONNECT_INTERVAL: Duration = Duration::from_millis(50);
+/// Bodies up to this size fit into the usual send buffer of a socket.
+const SMALL_BODY_BYTES: u64 = 64 << 10;
 
 /// The reason why the engine did not answer a request.
 #[derive(Debug, thiserror::Error)]
@@ -80,7 +82,8 @@ impl EngineClient {
     ) -> Result<(Response<Body>, Connection), NoAnswer> {
         let is_upgrade = request.headers().contains_key(header::UPGRADE);
         let socket = self.connect(if_down).await?;
-        if !request.body().is_end_stream() {
+        let length = request.body().size_hint().exact();
+        if length.is_none_or(|length| length > SMALL_BODY_BYTES) {
             unix::enlarge_send_buffer(&socket);
         }
         let (reader, socket) = unix::split(socket).map_err(|error| self.no_answer(error))?;
@@ -141,6 +144,15 @@ impl EngineClient {
             io::Result::Ok(connection)
         };
         sent.await.map_err(|error| self.no_answer(error))
+    }
+
+    /// Makes sure that the next request finds a connection, after a tunnel has used one up.
+    pub(super) fn connect_ahead(&self) {
+        if self.idle.is_empty()
+            && let Ok(socket) = unix::connect(&self.socket)
+        {
+            self.idle.keep(socket);
+        }
     }
 
     /// Completes when the engine has ended, which closes an idle connection to it.

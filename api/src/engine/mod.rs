@@ -29,18 +29,23 @@ use axum::{
     Router,
     extract::{Path, Request, State},
     response::{IntoResponse, Response},
-    routing::{any, get, post},
+    routing::{get, post},
 };
+use futures::{FutureExt, future::BoxFuture};
+use http::Method;
 use tower::Service;
 use waxseal_cluster::plan::is_host_image;
 
 use self::{client::EngineClient, facts::Facts, question::Sent};
-use crate::http::{raw_answer::RawAnswer, swarm_api::SwarmApi};
+use crate::http::{raw_answer::RawAnswer, swarm_api::SwarmApi, version};
 
 /// First segments of the paths that belong to the swarm.
 const SWARM_PATHS: [&str; 7] = [
     "configs", "nodes", "secrets", "services", "swarm", "tasks", "waxseal",
 ];
+
+/// First segments of the paths that both answer, or either one.
+const SHARED_PATHS: [&str; 5] = ["distribution", "events", "info", "networks", "version"];
 
 /// The swarm's part of the API, and the engine that answers the rest.
 pub(crate) struct WholeApi {
@@ -53,7 +58,10 @@ pub(crate) struct WholeApi {
 
 /// Decides who answers a request; cheap to clone.
 #[derive(Clone)]
-pub(crate) struct WholeRouter(Router);
+pub(crate) struct WholeRouter {
+    api: Arc<WholeApi>,
+    routes: Router,
+}
 
 impl WholeApi {
     /// `socket` is the engine's.
@@ -72,8 +80,7 @@ impl WholeApi {
     }
 
     pub(crate) fn router(self: &Arc<WholeApi>) -> WholeRouter {
-        let mut router = Router::new()
-            .route("/_ping", get(system::ping))
+        let routes = Router::new()
             .route("/version", get(system::version))
             .route("/info", get(system::info))
             .route("/events", get(events::events))
@@ -85,56 +92,56 @@ impl WholeApi {
                 "/networks/{id}",
                 get(networks::inspect).delete(networks::remove),
             )
-            .route("/distribution/{*image}", get(distribution));
-        for path in SWARM_PATHS {
-            router = router
-                .route(&format!("/{path}"), any(swarm))
-                .route(&format!("/{path}/{{*rest}}"), any(swarm));
+            .route("/distribution/{*image}", get(distribution))
+            .fallback(engine)
+            .method_not_allowed_fallback(engine)
+            .with_state(Arc::clone(self));
+        WholeRouter {
+            api: Arc::clone(self),
+            routes,
         }
-        WholeRouter(
-            router
-                .fallback(engine)
-                .method_not_allowed_fallback(engine)
-                .with_state(Arc::clone(self)),
-        )
+    }
+
+    /// The engine alone answers.
+    async fn leave_to_engine(&self, mut request: Request) -> Response {
+        let raw = raw::traffic(&request)
+            .and_then(|traffic| Some((request.extensions_mut().remove::<RawAnswer>()?, traffic)));
+        let answer = match raw {
+            Some((answer, traffic)) => self.pass_raw(request, answer, traffic).await,
+            None => self.pass(request).await,
+        };
+        answer.into_response()
     }
 }
 
 impl WholeRouter {
-    pub(crate) fn answer(
-        &self,
-        mut request: Request,
-    ) -> impl Future<Output = Response> + Send + use<> {
-        Sent::keep(&mut request);
-        let answer = self.0.clone().call(request);
-        async move {
-            match answer.await {
-                Ok(answer) => answer,
-                Err(never) => match never {},
-            }
+    /// Most requests are decided by the first segment of their path, which spares them the copies that
+    /// [`Sent`] and the routes make.
+    pub(crate) fn answer(&self, mut request: Request) -> BoxFuture<'static, Response> {
+        let api = Arc::clone(&self.api);
+        let path = unversioned(request.uri().path());
+        let first = path.split('/').nth(1).unwrap_or_default();
+        if path == "/_ping" && matches!(*request.method(), Method::GET | Method::HEAD) {
+            async move { api.ping(request).await }.boxed()
+        } else if SWARM_PATHS.contains(&first) {
+            api.swarm.answer(request).boxed()
+        } else if SHARED_PATHS.contains(&first) {
+            Sent::keep(&mut request);
+            let answer = self.routes.clone().call(request);
+            answer.map(|Ok(answer)| answer).boxed()
+        } else {
+            async move { api.leave_to_engine(request).await }.boxed()
         }
     }
 }
 
-/// The swarm alone answers.
-async fn swarm(State(api): State<Arc<WholeApi>>, request: Request) -> Response {
-    api.swarm.answer(Sent::restore(request)).await
+/// A path without its API version.
+fn unversioned(path: &str) -> &str {
+    version::split(path).map_or(path, |(_, rest)| rest)
 }
 
-/// The engine alone answers.
 async fn engine(State(api): State<Arc<WholeApi>>, request: Request) -> Response {
-    let traffic = raw::traffic(&request);
-    let request = Sent::restore(request);
-    let answer = match request
-        .extensions()
-        .get::<RawAnswer>()
-        .cloned()
-        .zip(traffic)
-    {
-        Some((answer, traffic)) => api.pass_raw(request, answer, traffic).await,
-        None => api.pass(request).await,
-    };
-    answer.into_response()
+    api.leave_to_engine(Sent::restore(request)).await
 }
 
 /// Only the image of native tasks is no registry's.
@@ -144,7 +151,7 @@ async fn distribution(
     request: Request,
 ) -> Response {
     match path.strip_suffix("/json").is_some_and(is_host_image) {
-        true => swarm(State(api), request).await,
+        true => api.swarm.answer(Sent::restore(request)).await,
         false => engine(State(api), request).await,
     }
 }

@@ -6,7 +6,7 @@ use bytes::{BufMut, BytesMut};
 use http::{HeaderValue, Method, header, request::Parts};
 use hyper::body::Body;
 
-use super::WholeApi;
+use super::{WholeApi, unversioned};
 use crate::http::{
     error::ApiError,
     raw_answer::{RawAnswer, Traffic},
@@ -15,9 +15,9 @@ use crate::http::{
 /// Largest body of such a request. Only `exec` has one, with a few options.
 const MAX_BODY_BYTES: usize = 4 << 10;
 
-/// What follows a request, whose path has no version; `None` if it is not one of these.
+/// What follows a request; `None` if it is not one of these.
 pub(super) fn traffic(request: &Request) -> Option<Traffic> {
-    let path = request.uri().path();
+    let path = unversioned(request.uri().path());
     let (kind, action) = (path.split('/').nth(1)?, path.rsplit('/').next()?);
     let traffic = match (request.method(), kind, action) {
         (&Method::GET, "images", "get") | (&Method::GET, "containers", "archive" | "export") => {

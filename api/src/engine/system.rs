@@ -6,7 +6,7 @@ use std::{
 };
 
 use axum::{
-    extract::State,
+    extract::{Request, State},
     response::{IntoResponse, Response},
 };
 use serde_json::{Value, json};
@@ -26,6 +26,15 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 const HUNG_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl WholeApi {
+    /// Clients ping before each command, so this does not wait for the engine.
+    pub(super) async fn ping(&self, request: Request) -> Response {
+        let mut answer = self.swarm.answer(request).await;
+        if answer.status().is_success() {
+            answer.headers_mut().extend(self.facts.ping_headers().await);
+        }
+        answer
+    }
+
     /// The engine's answer to a question that the swarm answers too. It does not wait for an engine
     /// that is off.
     pub(super) async fn ask_engine(&self, question: &Question) -> Result<Response, NoAnswer> {
@@ -67,15 +76,6 @@ impl WholeApi {
             Err(error) => (swarm, Err(error)),
         })
     }
-}
-
-/// Clients ping before each command, so this does not wait for the engine.
-pub(super) async fn ping(State(api): State<Arc<WholeApi>>, question: Question) -> Response {
-    let mut answer = api.swarm.answer(question.request()).await;
-    if answer.status().is_success() {
-        answer.headers_mut().extend(api.facts.ping_headers().await);
-    }
-    answer
 }
 
 /// The engine's versions with one more component.
