@@ -45,7 +45,8 @@ pub(crate) fn service_spec(spec: ServiceSpecJson) -> Result<ServiceSpec, ApiErro
     native::check_command(&spec.task_template)?;
     check_constraints(&spec.task_template)?;
     let mut task = task_spec(spec.task_template)?;
-    if task.networks.is_empty() {
+    let networks_beside_task = task.networks.is_empty() && !spec.networks.is_empty();
+    if networks_beside_task {
         task.networks = attachments(spec.networks);
     }
     Ok(ServiceSpec {
@@ -58,6 +59,7 @@ pub(crate) fn service_spec(spec: ServiceSpecJson) -> Result<ServiceSpec, ApiErro
         update: spec.update_config.map(update_config).transpose()?,
         rollback: spec.rollback_config.map(update_config).transpose()?,
         endpoint: spec.endpoint_spec.map(endpoint).transpose()?,
+        networks_beside_task,
     })
 }
 

@@ -127,7 +127,7 @@ async fn list<C: Cluster>(
     respond::list(
         services
             .iter()
-            .map(|(service, ips, status)| view::service(service, ips, false, *status)),
+            .map(|(service, ips, status)| view::service(service, version, ips, false, *status)),
     )
 }
 
@@ -152,6 +152,7 @@ fn is_listed(service: &Service, filters: &Filters) -> bool {
 
 async fn inspect<C: Cluster>(
     Shares(api): Shares<Shared<C>>,
+    version: ApiVersion,
     Id(id): Id,
     params: Params,
 ) -> Result<Response, ApiError> {
@@ -164,7 +165,7 @@ async fn inspect<C: Cluster>(
             Ok::<_, ApiError>((service, ips))
         })
         .await??;
-    respond::ok(&view::service(&service, &ips, fill, None))
+    respond::ok(&view::service(&service, version, &ips, fill, None))
 }
 
 /// `ServiceCreateResponse`; before 1.42 without `Warnings` when there are none.

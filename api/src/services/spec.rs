@@ -29,8 +29,8 @@ pub(crate) struct ServiceSpecJson {
     pub(crate) update_config: Option<UpdateConfigJson>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) rollback_config: Option<UpdateConfigJson>,
-    /// Clients before API 1.25 put networks here instead of into the task template.
-    #[serde(skip_serializing)]
+    /// Clients before API 1.44 may put networks here instead of into the task template.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) networks: Vec<NetworkAttachmentConfigJson>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) endpoint_spec: Option<EndpointSpecJson>,

@@ -3,7 +3,10 @@
 use serde::Serialize;
 use waxseal_cluster::{
     State,
-    objects::{JobStatus, Service, TaskState, UpdateStatus, Version, service_spec, update_status},
+    objects::{
+        JobStatus, Service, ServiceSpec, TaskState, UpdateStatus, Version, service_spec,
+        update_status,
+    },
     observed_state,
     plan::{is_current, is_job},
 };
@@ -13,7 +16,10 @@ use super::{
     from_object,
     spec::{EndpointSpecJson, PortConfigJson, ServiceSpecJson},
 };
-use crate::json::common::{Meta, Time, is_default};
+use crate::{
+    http::version::ApiVersion,
+    json::common::{Meta, Time, is_default},
+};
 
 /// `Service`.
 #[derive(Clone, Debug, Serialize)]
@@ -116,6 +122,7 @@ pub(crate) struct JobStatusJson {
 /// The JSON of `service`; with `fill`, missing fields of its spec are filled in.
 pub(crate) fn service(
     service: &Service,
+    version: ApiVersion,
     virtual_ips: &[VirtualIpJson],
     fill: bool,
     status: Option<ServiceStatusJson>,
@@ -123,7 +130,7 @@ pub(crate) fn service(
     let mut spec = service
         .spec
         .as_ref()
-        .map(from_object::service_spec)
+        .map(|spec| spec_in(spec, version))
         .unwrap_or_default();
     if fill {
         insert_defaults(&mut spec);
@@ -135,12 +142,22 @@ pub(crate) fn service(
         previous_spec: service
             .previous_spec
             .as_ref()
-            .map(|spec| Box::new(from_object::service_spec(spec))),
+            .map(|spec| Box::new(spec_in(spec, version))),
         endpoint: endpoint(service, virtual_ips),
         update_status: service.update_status.as_ref().and_then(update_status_json),
         service_status: status,
         job_status: service.job_status.as_ref().map(job_status),
     }
+}
+
+/// Networks are where the client wrote them, as long as the API has that place. Newer clients would drop
+/// them from there at their next update.
+fn spec_in(spec: &ServiceSpec, version: ApiVersion) -> ServiceSpecJson {
+    let mut json = from_object::service_spec(spec);
+    if spec.networks_beside_task && version < ApiVersion::new(44) {
+        json.networks = std::mem::take(&mut json.task_template.networks);
+    }
+    json
 }
 
 /// As in the engine, the endpoint is empty without ports and networks.

@@ -7,7 +7,7 @@ use crate::{
     state::{
         State,
         change::Refusal,
-        feature_level::{NETWORKS_LEVEL, check_feature},
+        feature_level::{NETWORKS_BESIDE_LEVEL, NETWORKS_LEVEL, check_feature},
     },
 };
 
@@ -21,6 +21,11 @@ impl State {
     /// [`Refusal::Precondition`] that names the managers which do not.
     pub fn check_networks_offered(&self) -> Result<(), Refusal> {
         check_feature(self, NETWORKS_LEVEL, "an overlay network")
+    }
+
+    /// Returns true if all managers keep [`ServiceSpec::networks_beside_task`].
+    pub fn keeps_networks_beside_task(&self) -> bool {
+        check_feature(self, NETWORKS_BESIDE_LEVEL, "networks beside the task").is_ok()
     }
 
     /// Checks that a service can have its networks and publish its ports. The managers check this

@@ -65,6 +65,9 @@ pub(crate) const VERSIONS_LEVEL: u32 = 9;
 /// The level from which the state records when specs changed.
 pub(crate) const SPEC_CHANGES_LEVEL: u32 = 9;
 
+/// The level from which a service records where its client wrote its networks.
+pub(crate) const NETWORKS_BESIDE_LEVEL: u32 = 9;
+
 /// The level from which the state records how managers are unlocked without a human.
 pub const UNLOCK_LEVEL: u32 = 9;
 

@@ -89,6 +89,7 @@ fn found(state: &State, input: &str) -> Result<Arc<Network>, ApiError> {
 /// # Errors
 /// 404 for a network that does not exist, 400 for the beginning of several ids.
 pub(crate) fn resolve(state: &State, spec: &mut ServiceSpec) -> Result<(), ApiError> {
+    spec.networks_beside_task &= state.keeps_networks_beside_task();
     let task = spec.task.as_mut();
     for asked in task.into_iter().flat_map(|task| &mut task.networks) {
         match predefined::find(&asked.target) {

@@ -318,7 +318,8 @@ fn recorded_specs_are_read_back_as_from_the_engine() {
             spec: Some(spec),
             ..Default::default()
         };
-        let endpoint = rendered(&view::service(&service, &[], false, None).endpoint);
+        let version = crate::http::version::ApiVersion::MIN;
+        let endpoint = rendered(&view::service(&service, version, &[], false, None).endpoint);
         assert_eq!(endpoint, recorded.endpoint, "sent {}", recorded.sent);
     }
 }

@@ -127,6 +127,33 @@ async fn networks_of_the_engine_are_there() {
 }
 
 #[tokio::test]
+async fn networks_beside_the_task_are_read_back_there_by_clients_that_know_the_place() {
+    let (host, none) = (json!([{"Target": "host"}]), json!([{"Target": "none"}]));
+    let task = json!({"ContainerSpec": {"Image": "bb:1"}});
+    let spec = json!({"Name": "web", "TaskTemplate": task, "Networks": host});
+    let places = async |client: &Client, version: &str| {
+        let read = client.get(&format!("/v{version}/services/web")).await.1;
+        let spec = &read["Spec"];
+        [&spec["Networks"], &spec["TaskTemplate"]["Networks"]].map(Value::clone)
+    };
+    // A manager of an earlier release would not record it.
+    let client = Client::of(&FakeCluster::manager_of_level(5).await);
+    client.create(&spec).await;
+    assert_eq!(places(&client, "1.43").await, [Value::Null, host.clone()]);
+    let client = Client::of(&FakeCluster::manager().await);
+    client.create(&spec).await;
+    assert_eq!(places(&client, "1.43").await, [host.clone(), Value::Null]);
+    assert_eq!(places(&client, "1.44").await, [Value::Null, host]);
+    // A client changes them in what it has read.
+    let mut spec = client.get("/v1.43/services/web").await.1["Spec"].take();
+    spec["Networks"] = none.clone();
+    let version = client.version("web").await;
+    let path = format!("/v1.43/services/web/update?version={version}");
+    assert_eq!(client.post(&path, &spec).await.0, 200);
+    assert_eq!(places(&client, "1.44").await, [Value::Null, none]);
+}
+
+#[tokio::test]
 async fn a_worker_creates_and_has_no_networks_of_the_cluster() {
     let cluster = FakeCluster::manager().await;
     cluster.set_local(|local| {
