@@ -31,6 +31,7 @@ pub use metrics::{MetricsAddress, NotAnAddress};
 pub use run::{RunError, run};
 pub use sockets::{
     SocketError,
+    engine::{ENGINE_SOCKET_BEHIND, ENGINE_SOCKET_USUAL},
     tls::{TlsError, TlsFiles},
 };
 pub use unlock::{CommandLine, KeyPlace, NotACommandLine, UnlockSettings};

@@ -64,7 +64,7 @@ pub enum RunError {
 /// [`RunError`]. The daemon also runs if the node is locked or in error, and the API says what to
 /// do.
 pub async fn run(
-    config: DaemonConfig,
+    mut config: DaemonConfig,
     clock: Arc<dyn Clock>,
     ready: impl FnOnce(),
     shutdown: impl Future<Output = ()>,
@@ -80,6 +80,14 @@ pub async fn run(
     let id = root.daemon_id(|| new_id).map_err(io(root.path()))?;
     let _pidfile = config.pidfile.clone().map(Pidfile::write).transpose()?;
     let activated = sockets::activated::take(config.activated)?;
+    let mut own_sockets: Vec<_> = activated
+        .iter()
+        .flat_map(|(path, _)| path.clone())
+        .collect();
+    config.engine = config
+        .engine
+        .map(|setting| sockets::engine::behind_activated(setting, &own_sockets));
+    own_sockets.extend_from_slice(&config.hosts);
     // 2. The executors: that of native tasks finds those that an earlier daemon left running, and the
     // gate answers the Docker Engine from the start, whose containers wait for it.
     let native = NativeExecutor::new(NativeConfig {
@@ -92,8 +100,7 @@ pub async fn run(
         cgroup: None,
         hidden: [config.data_root.clone(), config.exec_root.clone()]
             .into_iter()
-            .chain(config.hosts.iter().cloned())
-            .chain(activated.iter().filter_map(|(path, _)| path.clone()))
+            .chain(own_sockets.iter().cloned())
             .collect(),
     })
     .map_err(RunError::Native)?;
@@ -121,6 +128,9 @@ pub async fn run(
     let info = daemon_info(&config, id, memory, &*clock);
     // 3. The sockets, before the node starts, so that clients see the states `locked` and `error`.
     let (listeners, _renewing) = listeners(&config, &clock, activated).await?;
+    if let Some(engine) = &config.engine {
+        sockets::engine::check_apart(engine, &own_sockets)?;
+    }
     let (hosts, report) = (config.hosts.clone(), Arc::clone(&config.report));
     let tcp = config
         .tcp

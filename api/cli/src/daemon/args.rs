@@ -38,8 +38,9 @@ pub(crate) struct Args {
     #[arg(short = 'G', long, value_name = "GROUP")]
     pub(super) group: Option<String>,
     /// Socket of this host's Docker Engine, which then runs the containers of this node:
-    /// unix:///PATH; auto finds the usual one, none leaves the engine alone [default: none]
-    #[arg(long, env = "WAXSEAL_ENGINE", value_name = "SOCKET")]
+    /// unix:///PATH; auto finds the usual one, none leaves the engine alone
+    /// [default: $WAXSEAL_ENGINE, else none]
+    #[arg(long, value_name = "SOCKET")]
     pub(super) engine: Option<String>,
     /// An engine label of this node (repeatable)
     #[arg(long = "label", value_name = "KEY=VALUE")]

@@ -1,13 +1,24 @@
 //! The setting `--engine`: where the Docker Engine of this host listens.
 
-use std::path::{Path, PathBuf};
+use std::{
+    env,
+    path::{Path, PathBuf},
+};
+
+use waxseal_daemon::{ENGINE_SOCKET_BEHIND as BEHIND, ENGINE_SOCKET_USUAL as USUAL};
 
 use crate::{failure::Failure, socket::Socket};
 
-/// Where an engine listens that `waxseal engine attach` has put behind the daemon.
-pub(crate) const BEHIND: &str = "/run/docker-engine.sock";
-/// Where engines listen by default, in both usual forms.
-const USUAL: [&str; 2] = ["/run/docker.sock", "/var/run/docker.sock"];
+/// The setting's default, which `waxseal engine attach` sets. Unlike a flag it does not conflict with the
+/// configuration file.
+const VARIABLE: &str = "WAXSEAL_ENGINE";
+/// The usual socket on hosts where `/var/run` is a directory of its own.
+const USUAL_IN_VAR: &str = "/var/run/docker.sock";
+
+/// The default of the setting.
+pub(super) fn from_environment() -> Option<String> {
+    env::var(VARIABLE).ok().filter(|text| !text.is_empty())
+}
 
 /// The engine's socket; `None` if the daemon leaves the engine alone. `hosts` are the daemon's own
 /// sockets.
@@ -17,7 +28,7 @@ pub(super) fn socket(
 ) -> Result<Option<PathBuf>, Failure> {
     let path = match setting.as_deref() {
         None | Some("none") => return Ok(None),
-        Some("auto") => return Ok(usual(hosts, |path| path.exists())),
+        Some("auto") => return Ok(usual(hosts, Path::exists, is_installed())),
         Some(text) => match Socket::parse(text, "--engine")? {
             Socket::Unix(path) => path,
             Socket::Tcp(_) => {
@@ -42,12 +53,19 @@ pub(super) fn socket(
     }
 }
 
-/// The first usual socket that exists and is not the daemon's own.
-fn usual(hosts: &[PathBuf], exists: impl Fn(&Path) -> bool) -> Option<PathBuf> {
-    let candidates = [BEHIND].into_iter().chain(USUAL).map(PathBuf::from);
-    candidates
-        .filter(|path| !hosts.iter().any(|own| is_same(own, path)))
-        .find(|path| exists(path))
+/// The first usual socket that exists and is not the daemon's own. An engine that `is_installed` may
+/// start after the daemon, and is expected in the usual place that is free.
+fn usual(hosts: &[PathBuf], exists: impl Fn(&Path) -> bool, is_installed: bool) -> Option<PathBuf> {
+    let is_free = |path: &PathBuf| !hosts.iter().any(|own| is_same(own, path));
+    let free = |paths: [&'static str; 3]| paths.into_iter().map(PathBuf::from).filter(is_free);
+    let found = free([BEHIND, USUAL, USUAL_IN_VAR]).find(|path| exists(path));
+    let expected = free([USUAL, USUAL_IN_VAR, BEHIND]).next();
+    found.or(expected.filter(|_| is_installed))
+}
+
+fn is_installed() -> bool {
+    let path = env::var_os("PATH").unwrap_or_default();
+    env::split_paths(&path).any(|dir| dir.join("dockerd").is_file())
 }
 
 /// Returns true for two names of one socket: `/var/run` is `/run`.
@@ -87,9 +105,18 @@ mod tests {
     fn auto_passes_over_the_daemons_own_socket() {
         let all = |_: &Path| true;
         let own = [PathBuf::from("/var/run/docker.sock")];
-        assert_eq!(usual(&own, all), Some(PathBuf::from(BEHIND)));
+        assert_eq!(usual(&own, all, false), Some(PathBuf::from(BEHIND)));
         let only_usual = |path: &Path| path != Path::new(BEHIND);
-        assert_eq!(usual(&own, only_usual), None);
-        assert_eq!(usual(&[], only_usual), Some(PathBuf::from(USUAL[0])));
+        assert_eq!(usual(&own, only_usual, false), None);
+        assert_eq!(usual(&[], only_usual, false), Some(PathBuf::from(USUAL)));
+    }
+
+    #[test]
+    fn auto_expects_an_installed_engine_that_starts_later() {
+        let none = |_: &Path| false;
+        assert_eq!(usual(&[], none, false), None);
+        assert_eq!(usual(&[], none, true), Some(PathBuf::from(USUAL)));
+        let own = [PathBuf::from(USUAL)];
+        assert_eq!(usual(&own, none, true), Some(PathBuf::from(BEHIND)));
     }
 }

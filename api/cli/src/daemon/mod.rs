@@ -1,7 +1,7 @@
 //! `waxseal daemon`: turns flags and file into a configuration for the daemon library.
 
 mod args;
-pub(crate) mod engine;
+mod engine;
 mod file;
 mod log;
 mod notify;

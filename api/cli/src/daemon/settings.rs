@@ -71,7 +71,8 @@ impl Settings {
             cert: text(&args.tlscert, &from_file.tlscert),
             key: text(&args.tlskey, &from_file.tlskey),
         };
-        let engine = engine::socket(text(&args.engine, &from_file.engine), &hosts)?;
+        let engine = text(&args.engine, &from_file.engine).or_else(engine::from_environment);
+        let engine = engine::socket(engine, &hosts)?;
         let daemon = DaemonConfig {
             hosts,
             activated,

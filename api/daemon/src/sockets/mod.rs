@@ -1,6 +1,7 @@
 //! The sockets of the Engine API.
 
 pub(crate) mod activated;
+pub(crate) mod engine;
 pub(crate) mod tls;
 
 use std::{
@@ -47,6 +48,15 @@ pub enum SocketError {
     /// Another process answers there.
     #[error("{} is served by another process; stop it or choose another path with -H", path.display())]
     InUse {
+        /// The socket.
+        path: PathBuf,
+    },
+    /// The socket that is named for the engine is the daemon's own.
+    #[error(
+        "the Docker Engine's socket {} is that of this daemon itself; name the engine's own with --engine",
+        path.display()
+    )]
+    OwnEngine {
         /// The socket.
         path: PathBuf,
     },

@@ -1,0 +1,65 @@
+//! The socket of this host's Docker Engine, which must not be one that the daemon serves: each request
+//! would be passed on to the daemon itself, without an end.
+
+use std::{
+    fs,
+    os::unix::fs::MetadataExt,
+    path::{Path, PathBuf},
+};
+
+use super::SocketError;
+
+/// Where Docker Engines listen by default.
+pub const ENGINE_SOCKET_USUAL: &str = "/run/docker.sock";
+/// Where an engine listens that `waxseal engine attach` has put behind the daemon.
+pub const ENGINE_SOCKET_BEHIND: &str = "/run/docker-engine.sock";
+
+/// The engine's socket by its setting. If systemd has given the usual one to the daemon, the engine is
+/// behind it; so the same setting holds before and after `waxseal engine attach`.
+pub(crate) fn behind_activated(setting: PathBuf, activated: &[PathBuf]) -> PathBuf {
+    let is_usual = is_same(&setting, Path::new(ENGINE_SOCKET_USUAL));
+    match is_usual && activated.iter().any(|own| is_same(own, &setting)) {
+        true => PathBuf::from(ENGINE_SOCKET_BEHIND),
+        false => setting,
+    }
+}
+
+/// Checks the engine's socket against the daemon's `own`, which exist.
+///
+/// # Errors
+/// [`SocketError::OwnEngine`].
+pub(crate) fn check_apart(engine: &Path, own: &[PathBuf]) -> Result<(), SocketError> {
+    match own.iter().any(|own| is_same(own, engine)) {
+        true => Err(SocketError::OwnEngine {
+            path: engine.to_owned(),
+        }),
+        false => Ok(()),
+    }
+}
+
+/// Returns true for two names of one existing file.
+fn is_same(one: &Path, other: &Path) -> bool {
+    let id = |path| fs::metadata(path).ok().map(|file| (file.dev(), file.ino()));
+    id(one).is_some_and(|one| Some(one) == id(other))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::{fs::symlink, net::UnixListener};
+
+    use super::*;
+
+    #[test]
+    fn no_other_name_of_an_own_socket_is_an_engines() {
+        let dir = tempfile::tempdir().unwrap();
+        let [own, link, engine, later] =
+            ["own", "link", "engine", "later"].map(|name| dir.path().join(name));
+        let _listeners = [&own, &engine].map(|path| UnixListener::bind(path).unwrap());
+        symlink(&own, &link).unwrap();
+        let own = [own];
+        assert!(check_apart(&link, &own).is_err());
+        check_apart(&engine, &own).unwrap();
+        check_apart(&later, &own).unwrap();
+        assert_eq!(behind_activated(link.clone(), &own), link);
+    }
+}
