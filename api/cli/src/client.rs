@@ -73,6 +73,11 @@ impl Client {
         Client { socket }
     }
 
+    /// Returns true if the daemon is on this host.
+    pub(crate) fn is_local(&self) -> bool {
+        matches!(self.socket, Socket::Unix(_))
+    }
+
     pub(crate) async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, Failure> {
         let answer = self.call(Method::GET, path, None, None).await?;
         parse(path, &answer)

@@ -1,73 +1,161 @@
 //! What `waxseal engine` has to know of this host: its init system, its units and its sockets.
 
-use std::{path::Path, process::Command};
+use std::{
+    fs::{self, Metadata},
+    os::unix::fs::{FileTypeExt, MetadataExt},
+    path::{Path, PathBuf},
+};
 
-use serde_json::Value;
+use tokio::net::UnixStream;
+use waxseal_daemon::{ENGINE_SOCKET_BEHIND, ENGINE_SOCKET_USUAL};
 
-use crate::{daemon::engine::BEHIND, failure::Failure, output};
+use super::{step::systemctl, units};
+use crate::{client::Client, failure::Failure, socket::Socket};
 
-/// Checks that this host's units can be changed.
-///
-/// # Errors
-/// What is missing, with the way to do the same by hand.
-pub(super) fn check() -> Result<(), Failure> {
-    let by_hand = format!(
-        "without systemd, let the engine listen on unix://{BEHIND} and start the daemon with -H \
-         unix:///run/docker.sock --engine unix://{BEHIND}"
-    );
-    if !Path::new("/run/systemd/system").is_dir() {
-        return Err(Failure::refused("this host does not run systemd").hint(by_hand));
+/// The state of the host that the steps depend on, beside its files.
+#[derive(Clone, Debug)]
+pub(super) struct Host {
+    /// Its root directory.
+    pub(super) root: PathBuf,
+    /// True while `waxseal.socket` is active.
+    pub(super) is_listening: bool,
+    /// The group that `docker.socket` admits.
+    pub(super) group: String,
+}
+
+/// What tells a socket from another one that had the same name.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct SocketId(u64, u64);
+
+impl SocketId {
+    /// `None` if the file is no socket.
+    pub(super) fn of(file: &Metadata) -> Option<SocketId> {
+        let is_socket = file.file_type().is_socket();
+        is_socket.then(|| SocketId(file.dev(), file.ino()))
     }
-    if !rustix::process::geteuid().is_root() {
-        return Err(
-            Failure::refused("only root can change who serves the socket").hint("run it with sudo"),
-        );
+
+    /// `None` if there is no socket.
+    pub(super) fn at(path: &Path) -> Option<SocketId> {
+        SocketId::of(&fs::metadata(path).ok()?)
     }
-    for (name, package) in [("docker.socket", "Docker"), ("waxseal.service", "Waxseal")] {
-        if !is_loaded(name) {
-            return Err(Failure::refused(format!("this host has no unit {name}"))
-                .hint(format!("install {package} from its package; {by_hand}")));
+}
+
+impl Host {
+    /// This host, with or without systemd.
+    pub(super) fn read() -> Host {
+        Host {
+            root: PathBuf::from("/"),
+            is_listening: property("waxseal.socket", "ActiveState").is_some_and(|s| s == "active"),
+            group: property("docker.socket", "SocketGroup").unwrap_or_else(|| "root".to_owned()),
         }
     }
-    Ok(())
-}
 
-fn is_loaded(unit: &str) -> bool {
-    let shown = Command::new("systemctl")
-        .args(["show", "--property=LoadState", "--value", unit])
-        .output();
-    shown.is_ok_and(|shown| shown.stdout.trim_ascii() == b"loaded")
-}
+    /// The socket that programs use.
+    pub(super) fn usual(&self) -> PathBuf {
+        self.root.join(&ENGINE_SOCKET_USUAL[1..])
+    }
 
-/// Who serves the socket that programs use.
-pub(super) fn owner_of_usual_socket() -> &'static str {
-    match Path::new(BEHIND).exists() {
-        true => "served by Waxseal, in front of the engine",
-        false => "served by the engine itself",
+    /// The engine's socket while it is attached.
+    pub(super) fn behind(&self) -> PathBuf {
+        self.root.join(&ENGINE_SOCKET_BEHIND[1..])
+    }
+
+    /// Where the engine listens now.
+    pub(super) fn engine(&self) -> PathBuf {
+        match SocketId::at(&self.behind()) {
+            Some(_) => self.behind(),
+            None => self.usual(),
+        }
+    }
+
+    pub(super) fn unit(&self, name: &str) -> PathBuf {
+        self.root.join("etc/systemd/system").join(name)
+    }
+
+    /// Returns true if the usual socket is not the engine's, which has its other name.
+    pub(super) fn is_in_front(&self) -> bool {
+        let ids = SocketId::at(&self.usual()).zip(SocketId::at(&self.behind()));
+        ids.is_some_and(|(usual, behind)| usual != behind)
+    }
+
+    /// The first unit file with one of our names that `attach` has not made.
+    pub(super) fn foreign_unit(&self) -> Option<PathBuf> {
+        let mut paths = units::ALL.into_iter().map(|name| self.unit(name));
+        paths.find(|path| {
+            fs::read(path).is_ok_and(|text| !text.starts_with(units::HEADER.as_bytes()))
+        })
+    }
+
+    /// Checks that this host's units can be changed.
+    ///
+    /// # Errors
+    /// What is missing, with the way to do the same by hand.
+    pub(super) fn check_units(&self) -> Result<(), Failure> {
+        if !Path::new("/run/systemd/system").is_dir() {
+            return Err(Failure::refused("this host does not run systemd").hint(by_hand()));
+        }
+        if !rustix::process::geteuid().is_root() {
+            return Err(
+                Failure::refused("only root can change who serves the socket")
+                    .hint("run it with sudo"),
+            );
+        }
+        match self.foreign_unit() {
+            Some(path) => Err(Failure::refused(format!(
+                "{} was not made by `waxseal engine attach`",
+                path.display()
+            ))
+            .hint("go on by hand, or undo what that file does and remove it")),
+            None => Ok(()),
+        }
+    }
+
+    /// Checks that the engine runs, and will stay behind the daemon when it starts again.
+    ///
+    /// # Errors
+    /// What is in the way, and what to do.
+    pub(super) async fn check_engine(&self) -> Result<(), Failure> {
+        for (name, package) in [("docker.socket", "Docker"), ("waxseal.service", "Waxseal")] {
+            if property(name, "LoadState").is_none_or(|state| state != "loaded") {
+                return Err(Failure::refused(format!("this host has no unit {name}"))
+                    .hint(format!("install {package} from its package; {}", by_hand())));
+            }
+        }
+        let socket = self.engine();
+        let engine = Client::new(Socket::at(&socket));
+        if engine.get::<serde_json::Value>("/version").await.is_err() {
+            return Err(Failure::refused(format!(
+                "the Docker Engine does not answer on {}",
+                socket.display()
+            ))
+            .hint("start it with `systemctl start docker.socket docker.service`"));
+        }
+        // A client's peer is the process that began to listen.
+        let listener = UnixStream::connect(&socket).await;
+        let listener = listener.and_then(|stream| stream.peer_cred());
+        match listener.is_ok_and(|listener| listener.pid() == Some(1)) {
+            true => Ok(()),
+            false => Err(Failure::refused(format!(
+                "the Docker Engine makes {} by itself, and would take it back at its next start",
+                socket.display()
+            ))
+            .hint(
+                "write fd:// for that socket in its -H flags (`systemctl cat docker`) or under \"hosts\" in \
+                 /etc/docker/daemon.json, and restart docker.socket, which restarts the engine",
+            )),
+        }
     }
 }
 
-/// Names the containers that have mounted the engine's socket before: they see the engine alone until
-/// they start again.
-pub(super) fn name_old_mounts() -> Result<(), Failure> {
-    let listed = Command::new("docker")
-        .args(["-H", &format!("unix://{BEHIND}"), "ps", "--format", "json"])
-        .args(["--filter", "volume=/var/run/docker.sock"])
-        .args(["--filter", "volume=/run/docker.sock"])
-        .output();
-    let Ok(listed) = listed else { return Ok(()) };
-    let text = String::from_utf8_lossy(&listed.stdout).into_owned();
-    let names = text.lines().filter_map(|line| {
-        let container: Value = serde_json::from_str(line).ok()?;
-        Some(container["Names"].as_str()?.to_owned())
-    });
-    let names: Vec<String> = names.collect();
-    if !names.is_empty() {
-        output::line(format!(
-            "These containers have mounted the socket before and see the engine alone until they \
-             are restarted: {}",
-            names.join(", ")
-        ))?;
-    }
-    Ok(())
+fn by_hand() -> String {
+    format!(
+        "without systemd, let the engine listen on unix://{ENGINE_SOCKET_BEHIND} and start the daemon with -H \
+         unix://{ENGINE_SOCKET_USUAL} --engine unix://{ENGINE_SOCKET_BEHIND}"
+    )
+}
+
+/// `None` if it is empty, or systemd does not answer.
+fn property(unit: &str, name: &str) -> Option<String> {
+    let value = systemctl(&["show", "--property", name, "--value", unit]).ok();
+    value.filter(|value| !value.is_empty())
 }

@@ -1,270 +1,299 @@
-//! The steps that put the Docker Engine behind this daemon, and back. Each can be taken again.
+//! The steps that put the Docker Engine behind this daemon, and back.
+//!
+//! After each step programs reach the engine through the usual socket, now and after a boot, and either
+//! command can go on from there.
 
-use std::{
-    fs, io,
-    os::unix::fs::{FileTypeExt, PermissionsExt},
-    path::{Path, PathBuf},
-    process::Command,
+use std::{fs, os::unix::fs::PermissionsExt};
+
+use super::{
+    host::{Host, SocketId},
+    step::Step,
+    units::{self, ENGINE_SERVICE, ENGINE_SOCKET, OWN_SERVICE, OWN_SOCKET},
 };
 
-use crate::daemon::engine::BEHIND;
+/// The mode of the engine's socket behind the daemon: for root alone.
+const BEHIND_MODE: u32 = 0o600;
+/// The mode that Docker's packages give it.
+const USUAL_MODE: u32 = 0o660;
 
-/// The socket that programs use.
-const USUAL: &str = "/run/docker.sock";
+const RELOAD: Step = Step::Systemctl(&["daemon-reload"]);
+/// It starts `waxseal.socket` too, which takes the usual name.
+const RESTART_DAEMON: Step = Step::Systemctl(&["restart", "waxseal.service"]);
+/// It stops the daemon too, and leaves the file of that name alone.
+const STOP_SOCKET: Step = Step::Systemctl(&["stop", "waxseal.socket"]);
+const START_DAEMON: Step = Step::Systemctl(&["start", "waxseal.service"]);
 
-const UNITS: &str = "etc/systemd/system";
-
-/// From the next boot on, the engine's socket gets its other name as soon as it is there. systemd would
-/// close the present one if `ListenStream=` changed, and the engine would not start again.
-const ENGINE_SOCKET: &str = "\
-# Made by `waxseal engine attach`; `waxseal engine detach` removes it.
-[Socket]
-SocketMode=0600
-ExecStartPost=/bin/mv /run/docker.sock /run/docker-engine.sock
-";
-
-/// The daemon starts first: a Docker Engine waits for its manager.
-const ENGINE_SERVICE: &str = "\
-# Made by `waxseal engine attach`; `waxseal engine detach` removes it.
-[Unit]
-Wants=waxseal.service
-After=waxseal.service
-";
-
-/// systemd holds the socket, so that containers which have mounted it stay connected over restarts
-/// of the daemon.
-const OWN_SOCKET: &str = "\
-# Made by `waxseal engine attach`; `waxseal engine detach` removes it.
-[Unit]
-Description=Docker API socket, served by Waxseal
-Wants=docker.socket
-After=docker.socket
-PartOf=docker.socket
-
-[Socket]
-ListenStream=/run/docker.sock
-SocketMode=0660
-SocketUser=root
-SocketGroup=docker
-
-[Install]
-WantedBy=sockets.target
-";
-
-/// The daemon's own drop-in, with the engine's socket.
-fn own_service(engine: &str, socket_unit: &str) -> String {
-    format!(
-        "# Made by `waxseal engine attach`.\n[Unit]\n{socket_unit}\n[Service]\n\
-         Environment=WAXSEAL_ENGINE=unix://{engine}\n"
-    )
-}
-
-/// One step.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Step {
-    /// Write a file of settings.
-    Write { path: PathBuf, content: String },
-    /// Remove one.
-    Remove { path: PathBuf },
-    /// Rename a listening socket. The process that listens keeps it, and clients use the new path.
-    Move {
-        from: PathBuf,
-        to: PathBuf,
-        mode: u32,
-    },
-    /// Run systemctl, as the steps before it changed something.
-    Systemctl { words: &'static [&'static str] },
-}
-
-impl Step {
-    /// Returns true if there is nothing to do. Commands are always due.
-    pub(super) fn is_done(&self) -> bool {
-        match self {
-            Step::Write { path, content } => {
-                fs::read_to_string(path).is_ok_and(|text| text == *content)
-            }
-            Step::Remove { path } => !path.exists(),
-            Step::Move { from, to, .. } => is_socket(to) && !is_socket(from),
-            Step::Systemctl { .. } => false,
+/// What is left of `attach`.
+pub(super) fn attach(host: &Host) -> Vec<Step> {
+    let mut steps: Vec<Step> = writes(host, &units::ALL).collect();
+    let is_served = host.is_listening && host.is_in_front();
+    if !is_served || !steps.is_empty() {
+        steps.push(RELOAD);
+    }
+    if !is_served {
+        if SocketId::at(&host.behind()).is_none() {
+            steps.push(Step::Link {
+                from: host.usual(),
+                to: host.behind(),
+            });
         }
+        steps.extend(host.is_listening.then_some(STOP_SOCKET));
+        steps.push(RESTART_DAEMON);
     }
-
-    pub(super) fn text(&self) -> String {
-        match self {
-            Step::Write { path, .. } => format!("write {}", path.display()),
-            Step::Remove { path } => format!("remove {}", path.display()),
-            Step::Move { from, to, .. } => {
-                format!("rename {} to {}", from.display(), to.display())
-            }
-            Step::Systemctl { words } => format!("systemctl {}", words.join(" ")),
-        }
-    }
-
-    pub(super) fn take(&self) -> io::Result<()> {
-        match self {
-            Step::Write { path, content } => {
-                if let Some(dir) = path.parent() {
-                    fs::create_dir_all(dir)?;
-                }
-                fs::write(path, content)
-            }
-            Step::Remove { path } => {
-                fs::remove_file(path)?;
-                // The directory of a drop-in, unless others are in it.
-                if let Some(dir) = path.parent() {
-                    let _ = fs::remove_dir(dir);
-                }
-                Ok(())
-            }
-            Step::Move { from, to, mode } => {
-                // Nobody but root may use the engine's own socket, so this comes first.
-                fs::set_permissions(from, fs::Permissions::from_mode(*mode))?;
-                fs::rename(from, to)
-            }
-            Step::Systemctl { words } => {
-                let output = Command::new("systemctl").args(*words).output()?;
-                match output.status.success() {
-                    true => Ok(()),
-                    false => Err(io::Error::other(
-                        String::from_utf8_lossy(&output.stderr).trim().to_owned(),
-                    )),
-                }
-            }
-        }
-    }
-}
-
-fn is_socket(path: &Path) -> bool {
-    fs::symlink_metadata(path).is_ok_and(|metadata| metadata.file_type().is_socket())
-}
-
-fn unit(root: &Path, name: &str) -> PathBuf {
-    root.join(UNITS).join(name)
-}
-
-fn within(root: &Path, path: &str) -> PathBuf {
-    root.join(path.trim_start_matches('/'))
-}
-
-/// The steps of `attach`; none if the daemon serves the usual socket already. `root` is the host's
-/// root directory.
-pub(super) fn attach(root: &Path) -> Vec<Step> {
-    let write = |name: &str, content: &str| Step::Write {
-        path: unit(root, name),
-        content: content.to_owned(),
-    };
-    let own = own_service(
-        BEHIND,
-        "Wants=waxseal.socket\nAfter=waxseal.socket\nPartOf=waxseal.socket\n",
-    );
-    let mut steps = vec![
-        write("docker.socket.d/waxseal.conf", ENGINE_SOCKET),
-        write("docker.service.d/waxseal.conf", ENGINE_SERVICE),
-        write("waxseal.socket", OWN_SOCKET),
-        write("waxseal.service.d/engine.conf", &own),
-    ];
-    // Once the engine's socket has moved, ours has the usual name.
-    let is_moved = is_socket(&within(root, BEHIND));
-    if is_moved && is_socket(&within(root, USUAL)) && steps.iter().all(Step::is_done) {
-        return Vec::new();
-    }
-    steps.push(systemctl(&["daemon-reload"]));
-    steps.push(systemctl(&["stop", "waxseal.service"]));
-    if !is_moved {
-        steps.push(Step::Move {
-            from: within(root, USUAL),
-            to: within(root, BEHIND),
-            mode: 0o600,
+    let mode = fs::metadata(host.behind()).map(|socket| socket.permissions().mode() & 0o777);
+    if !mode.is_ok_and(|mode| mode == BEHIND_MODE) {
+        steps.push(Step::Chmod {
+            path: host.behind(),
+            mode: BEHIND_MODE,
         });
     }
-    // At once, as programs find no socket in between.
-    steps.push(systemctl(&["enable", "--now", "waxseal.socket"]));
-    steps.push(systemctl(&["start", "waxseal.service"]));
     steps
 }
 
-fn systemctl(words: &'static [&'static str]) -> Step {
-    Step::Systemctl { words }
-}
-
-/// The steps of `detach`.
-pub(super) fn detach(root: &Path) -> Vec<Step> {
-    let remove = |name: &str| Step::Remove {
-        path: unit(root, name),
-    };
-    let is_attached = is_socket(&within(root, BEHIND));
-    if !is_attached && !unit(root, "waxseal.socket").exists() {
+/// What is left of `detach`. If the daemon `keeps_engine`, that goes on with the containers of its node.
+pub(super) fn detach(host: &Host, keeps_engine: bool) -> Vec<Step> {
+    if !is_begun(host) {
         return Vec::new();
     }
-    let mut steps = vec![
-        systemctl(&["stop", "waxseal.service", "waxseal.socket"]),
-        systemctl(&["disable", "waxseal.socket"]),
-    ];
-    if is_attached {
-        steps.push(Step::Move {
-            from: within(root, BEHIND),
-            to: within(root, USUAL),
-            mode: 0o660,
+    let remove = |name| {
+        let path = host.unit(name);
+        path.exists().then_some(Step::Remove { path })
+    };
+    let mut steps = Vec::new();
+    let behind = SocketId::at(&host.behind());
+    if behind.is_some() && behind != SocketId::at(&host.usual()) {
+        steps.push(Step::Chmod {
+            path: host.behind(),
+            mode: USUAL_MODE,
+        });
+        steps.push(Step::Link {
+            from: host.behind(),
+            to: host.usual(),
         });
     }
-    steps.extend([
-        remove("docker.socket.d/waxseal.conf"),
-        remove("waxseal.socket"),
-        // The engine still runs the containers of this node.
-        Step::Write {
-            path: unit(root, "waxseal.service.d/engine.conf"),
-            content: own_service(USUAL, ""),
-        },
-        systemctl(&["daemon-reload"]),
-        systemctl(&["start", "waxseal.service"]),
-    ]);
+    steps.extend(remove(ENGINE_SOCKET));
+    let of_engine = [ENGINE_SERVICE, OWN_SERVICE];
+    match keeps_engine {
+        true => steps.extend(writes(host, &of_engine)),
+        false => steps.extend(of_engine.into_iter().filter_map(remove)),
+    }
+    steps.extend(host.is_listening.then_some(STOP_SOCKET));
+    steps.extend(behind.map(|_| Step::Remove {
+        path: host.behind(),
+    }));
+    steps.extend([RELOAD, START_DAEMON]);
+    // Last, as it shows that there is something left to do.
+    steps.extend(remove(OWN_SOCKET));
+    steps.push(RELOAD);
     steps
+}
+
+/// Returns true if an `attach` or `detach` was interrupted.
+pub(super) fn is_halfway(host: &Host) -> bool {
+    is_begun(host) && host.foreign_unit().is_none() && !attach(host).is_empty()
+}
+
+/// Returns true if these steps end the running daemon.
+pub(super) fn restarts_daemon(steps: &[Step]) -> bool {
+    steps.contains(&RESTART_DAEMON) || steps.contains(&STOP_SOCKET)
+}
+
+fn is_begun(host: &Host) -> bool {
+    host.unit(OWN_SOCKET).exists() || host.unit(ENGINE_SOCKET).exists()
+}
+
+/// Writes those of `names` that are missing or differ.
+fn writes(host: &Host, names: &[&str]) -> impl Iterator<Item = Step> {
+    let all = units::ALL.into_iter().zip(units::contents(&host.group));
+    all.filter(|(name, _)| names.contains(name))
+        .map(|(name, content)| (host.unit(name), content))
+        .filter(|(path, content)| !fs::read_to_string(path).is_ok_and(|text| text == *content))
+        .map(|(path, content)| Step::Write { path, content })
 }
 
 #[cfg(test)]
 mod tests {
-    use std::os::unix::net::{UnixListener, UnixStream};
+    use std::{os::unix::net::UnixListener, path::Path};
+
+    use tempfile::TempDir;
 
     use super::*;
 
-    /// Takes all steps but the commands.
-    fn carry_out(steps: &[Step]) {
-        for step in steps {
-            if !matches!(step, Step::Systemctl { .. }) && !step.is_done() {
-                step.take().unwrap();
+    /// Real files and sockets, and what systemd does with them.
+    struct Machine {
+        host: Host,
+        engine: Option<SocketId>,
+        own: Option<SocketId>,
+        daemon_runs: bool,
+        /// Open, so that no number of a file is used twice.
+        listeners: Vec<UnixListener>,
+        _root: TempDir,
+    }
+
+    impl Machine {
+        fn new() -> Machine {
+            let root = tempfile::tempdir().unwrap();
+            let mut machine = Machine {
+                host: Host {
+                    root: root.path().to_owned(),
+                    is_listening: false,
+                    group: "docker".to_owned(),
+                },
+                engine: None,
+                own: None,
+                daemon_runs: false,
+                listeners: Vec::new(),
+                _root: root,
+            };
+            machine.boot();
+            machine
+        }
+
+        fn boot(&mut self) {
+            let run = self.host.root.join("run");
+            let _ = fs::remove_dir_all(&run);
+            fs::create_dir(run).unwrap();
+            self.host.is_listening = false;
+            self.engine = self.listen();
+            if self.host.unit(ENGINE_SOCKET).exists() {
+                set_mode(&self.host.usual(), BEHIND_MODE);
+                fs::rename(self.host.usual(), self.host.behind()).unwrap();
+            }
+            self.start_daemon();
+        }
+
+        fn listen(&mut self) -> Option<SocketId> {
+            let path = self.host.usual();
+            let _ = fs::remove_file(&path);
+            self.listeners.push(UnixListener::bind(&path).unwrap());
+            set_mode(&path, USUAL_MODE);
+            SocketId::at(&path)
+        }
+
+        fn start_daemon(&mut self) {
+            let is_wanted = [OWN_SOCKET, OWN_SERVICE].map(|name| self.host.unit(name).exists());
+            if is_wanted == [true; 2] && self.host.behind().exists() && !self.host.is_listening {
+                self.own = self.listen();
+                self.host.is_listening = true;
+            }
+            self.daemon_runs = true;
+        }
+
+        fn take(&mut self, steps: &[Step]) {
+            for step in steps {
+                match step {
+                    _ if *step == RESTART_DAEMON || *step == START_DAEMON => self.start_daemon(),
+                    _ if *step == STOP_SOCKET => {
+                        (self.host.is_listening, self.daemon_runs) = (false, false);
+                    }
+                    Step::Systemctl(_) => {}
+                    step => step.take().unwrap(),
+                }
+                assert!(self.reaches_engine(), "after {step}");
+            }
+        }
+
+        /// Returns true if a program of the group reaches the engine through the usual socket.
+        fn reaches_engine(&self) -> bool {
+            let usual = SocketId::at(&self.host.usual());
+            let is_passed_on = self.host.is_listening
+                && usual == self.own
+                && SocketId::at(&self.host.behind()) == self.engine;
+            (usual == self.engine || is_passed_on) && mode_of(&self.host.usual()) == USUAL_MODE
+        }
+
+        fn assert_attached(&self) {
+            assert_eq!(SocketId::at(&self.host.usual()), self.own);
+            assert_eq!(mode_of(&self.host.behind()), BEHIND_MODE);
+            assert!(self.daemon_runs && !is_halfway(&self.host));
+            assert_eq!(attach(&self.host), []);
+        }
+
+        fn assert_detached(&self) {
+            assert_eq!(SocketId::at(&self.host.usual()), self.engine);
+            assert!(!self.host.behind().exists());
+            assert!(!self.host.unit("docker.socket.d").exists());
+            assert!(self.daemon_runs && !is_halfway(&self.host));
+            assert_eq!(detach(&self.host, true), []);
+        }
+    }
+
+    fn set_mode(path: &Path, mode: u32) {
+        fs::set_permissions(path, fs::Permissions::from_mode(mode)).unwrap();
+    }
+
+    fn mode_of(path: &Path) -> u32 {
+        fs::metadata(path).unwrap().permissions().mode() & 0o777
+    }
+
+    /// Machines after each step of each command, with and without a boot after it.
+    fn interrupted() -> impl Iterator<Item = Machine> {
+        let cases = (0..12).flat_map(|done| {
+            [(false, false), (false, true), (true, false), (true, true)]
+                .map(|(detaches, boots)| (done, detaches, boots))
+        });
+        cases.map(|(done, detaches, boots)| {
+            let mut machine = Machine::new();
+            let mut steps = attach(&machine.host);
+            if detaches {
+                machine.take(&steps);
+                steps = detach(&machine.host, true);
+            }
+            assert!(steps.len() < 12);
+            steps.truncate(done);
+            machine.take(&steps);
+            if boots {
+                machine.boot();
+                assert!(machine.reaches_engine(), "a boot after {steps:?}");
+            }
+            machine
+        })
+    }
+
+    #[test]
+    fn attach_finishes_whatever_was_interrupted() {
+        for mut machine in interrupted() {
+            machine.take(&attach(&machine.host));
+            machine.assert_attached();
+            machine.boot();
+            machine.assert_attached();
+        }
+    }
+
+    #[test]
+    fn detach_finishes_whatever_was_interrupted() {
+        for keeps_engine in [false, true] {
+            for mut machine in interrupted() {
+                let steps = detach(&machine.host, keeps_engine);
+                machine.take(&steps);
+                machine.assert_detached();
+                let has_engine = machine.host.unit(OWN_SERVICE).exists();
+                assert!(steps.is_empty() || has_engine == keeps_engine);
+                machine.boot();
+                machine.assert_detached();
             }
         }
     }
 
     #[test]
-    fn a_broken_off_attach_is_finished_by_the_next_one() {
-        for done in 0..9 {
-            let root = tempfile::tempdir().unwrap();
-            let root = root.path();
-            fs::create_dir(root.join("run")).unwrap();
-            let _engine = UnixListener::bind(root.join("run/docker.sock")).unwrap();
-            carry_out(&attach(root)[..done]);
-            carry_out(&attach(root));
-            UnixStream::connect(root.join("run/docker-engine.sock")).unwrap();
-            assert!(!root.join("run/docker.sock").exists(), "{done}");
-            // systemd makes the socket that the daemon serves.
-            let _own = UnixListener::bind(root.join("run/docker.sock")).unwrap();
-            assert_eq!(attach(root), [], "{done}");
-        }
+    fn going_back_before_the_daemon_was_restarted_leaves_it_running() {
+        let mut machine = Machine::new();
+        let steps = attach(&machine.host);
+        assert!(restarts_daemon(&steps));
+        let restart = steps.iter().position(|step| *step == RESTART_DAEMON);
+        machine.take(&steps[..restart.unwrap()]);
+        assert!(is_halfway(&machine.host));
+        assert!(!restarts_daemon(&detach(&machine.host, false)));
     }
 
     #[test]
-    fn the_engine_gets_its_socket_back() {
-        let root = tempfile::tempdir().unwrap();
-        let root = root.path();
-        fs::create_dir(root.join("run")).unwrap();
-        assert_eq!(detach(root), [], "nothing was attached");
-        let _engine = UnixListener::bind(root.join("run/docker.sock")).unwrap();
-        carry_out(&attach(root));
-        carry_out(&detach(root));
-        UnixStream::connect(root.join("run/docker.sock")).unwrap();
-        let mode = fs::metadata(root.join("run/docker.sock")).unwrap();
-        assert_eq!(mode.permissions().mode() & 0o777, 0o660);
-        assert!(!unit(root, "docker.socket.d").exists());
+    fn an_operators_own_unit_is_recognised() {
+        let mut machine = Machine::new();
+        machine.take(&attach(&machine.host));
+        assert_eq!(machine.host.foreign_unit(), None);
+        let path = machine.host.unit(OWN_SOCKET);
+        fs::write(&path, "[Socket]\n").unwrap();
+        assert_eq!(machine.host.foreign_unit(), Some(path));
+        assert!(!is_halfway(&machine.host));
     }
 }

@@ -1,0 +1,99 @@
+//! `waxseal engine status`: the daemon's engine, and who serves the usual socket of this host.
+
+use std::{path::Path, time::Duration};
+
+use serde::Deserialize;
+use serde_json::{Value, json};
+use tokio::time::timeout;
+
+use super::{
+    host::{Host, SocketId},
+    mounts, plan,
+};
+use crate::{
+    client::Client,
+    failure::Failure,
+    output::{self, Format, Pairs},
+    payload::typed,
+};
+
+/// Time for the engine's list of containers; the status is wanted most when it hangs.
+const LIST_TIMEOUT: Duration = Duration::from_secs(5);
+const HALFWAY: &str = "the engine is attached half-way, or docker.socket is stopped; finish with \
+                       `waxseal engine attach` or `waxseal engine detach`";
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Args {
+    #[arg(long, value_enum, default_value_t)]
+    format: Format,
+}
+
+/// The engine of a node, in `GET /waxseal/v1/status`.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct Engine {
+    socket: String,
+    version: Option<String>,
+    connected: bool,
+    problem: Option<String>,
+}
+
+impl Engine {
+    /// Version and socket, or that it is away.
+    pub(crate) fn text(&self) -> String {
+        let state = match (&self.version, self.connected) {
+            (Some(version), true) => version.clone(),
+            (Some(version), false) => format!("{version}, reconnecting"),
+            (None, _) => "runs no containers of this node".to_owned(),
+        };
+        format!("{state} ({})", self.socket)
+    }
+}
+
+pub(super) async fn run(client: &Client, args: &Args) -> Result<(), Failure> {
+    // Nothing is known here of the sockets of another host.
+    let host = client.is_local().then(Host::read);
+    if host.as_ref().is_some_and(plan::is_halfway) {
+        output::note(format!("warning: {HALFWAY}"));
+    }
+    let mut raw = client.get::<Value>("/waxseal/v1/status").await?;
+    let mut raw = raw.get_mut("engine").map(Value::take).unwrap_or_default();
+    let Some(engine) = typed::<Option<Engine>>(raw.clone())? else {
+        return match args.format {
+            Format::Json => output::json(&raw),
+            Format::Table => output::line(
+                "This daemon leaves the Docker Engine of its host alone. Put the engine behind it with \
+                 `waxseal engine attach`, or start the daemon with --engine auto.",
+            ),
+        };
+    };
+    let mut pairs = Pairs::default();
+    pairs.add("Docker Engine", engine.text());
+    if let Some(host) = host.filter(|host| SocketId::at(&host.usual()).is_some()) {
+        let to_restart = to_restart(&host, Path::new(&engine.socket)).await;
+        raw["is_attached"] = json!(host.is_in_front());
+        raw["containers_to_restart"] = json!(to_restart.as_ref().ok());
+        let owner = match host.is_in_front() {
+            true => "served by Waxseal, in front of the engine",
+            false => "served by the engine itself",
+        };
+        pairs.add("Usual socket", owner);
+        let to_restart = to_restart.unwrap_or_else(|reason| vec![format!("unknown: {reason}")]);
+        pairs.add_all("Restart for the socket", to_restart);
+    }
+    pairs.add_all("Problem", &engine.problem);
+    match args.format {
+        Format::Json => output::json(&raw),
+        Format::Table => pairs.print(),
+    }
+}
+
+/// The containers whose mount of the usual socket is outdated, or why they are not known.
+async fn to_restart(host: &Host, engine: &Path) -> Result<Vec<String>, &'static str> {
+    let listed = mounts::with_other_socket(engine, SocketId::at(&host.usual()));
+    match timeout(LIST_TIMEOUT, listed).await {
+        Ok(Ok(names)) => Ok(names),
+        _ if !rustix::process::geteuid().is_root() => Err("only root can look into containers"),
+        _ => Err("the engine does not answer"),
+    }
+}

@@ -1,0 +1,94 @@
+//! A single change to the host, which either happens whole or not at all.
+
+use std::{
+    fmt,
+    fs::{self, Permissions},
+    io::{self, Write},
+    os::unix::fs::PermissionsExt,
+    path::{Path, PathBuf},
+    process::Command,
+};
+
+/// systemd warns of unit files that not everybody can read.
+const UNIT_MODE: u32 = 0o644;
+
+/// One step of `attach` or `detach`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Step {
+    /// Write a unit file or drop-in.
+    Write { path: PathBuf, content: String },
+    /// Remove a file, or a name of a socket.
+    Remove { path: PathBuf },
+    /// Give a listening socket a second name, in the place of whatever has that name.
+    Link { from: PathBuf, to: PathBuf },
+    /// Set who may connect to a socket.
+    Chmod { path: PathBuf, mode: u32 },
+    /// Run systemctl.
+    Systemctl(&'static [&'static str]),
+}
+
+impl Step {
+    pub(super) fn take(&self) -> io::Result<()> {
+        match self {
+            Step::Write { path, content } => write(path, content),
+            Step::Remove { path } => remove(path),
+            Step::Link { from, to } => link(from, to),
+            Step::Chmod { path, mode } => fs::set_permissions(path, Permissions::from_mode(*mode)),
+            Step::Systemctl(words) => systemctl(words).map(drop),
+        }
+    }
+}
+
+impl fmt::Display for Step {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Step::Write { path, .. } => write!(f, "write {}", path.display()),
+            Step::Remove { path } => write!(f, "remove {}", path.display()),
+            Step::Link { from, to } => write!(f, "link {} as {}", from.display(), to.display()),
+            Step::Chmod { path, mode } => write!(f, "chmod {mode:o} {}", path.display()),
+            Step::Systemctl(words) => write!(f, "systemctl {}", words.join(" ")),
+        }
+    }
+}
+
+/// Runs systemctl and returns its output.
+pub(super) fn systemctl(words: &[&str]) -> io::Result<String> {
+    let output = Command::new("systemctl").args(words).output()?;
+    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().replace('\n', " ");
+    match output.status.success() {
+        true => Ok(text(&output.stdout)),
+        false => Err(io::Error::other(text(&output.stderr))),
+    }
+}
+
+fn write(path: &Path, content: &str) -> io::Result<()> {
+    let dir = path.parent().ok_or(io::ErrorKind::InvalidInput)?;
+    fs::create_dir_all(dir)?;
+    let mut file = tempfile::NamedTempFile::new_in(dir)?;
+    file.write_all(content.as_bytes())?;
+    file.as_file()
+        .set_permissions(Permissions::from_mode(UNIT_MODE))?;
+    file.as_file().sync_all()?;
+    file.persist(path)?;
+    // A boot after a power failure must not find a later file without an earlier one.
+    fs::File::open(dir)?.sync_all()
+}
+
+fn remove(path: &Path) -> io::Result<()> {
+    fs::remove_file(path)?;
+    let dir = path.parent().ok_or(io::ErrorKind::InvalidInput)?;
+    fs::File::open(dir)?.sync_all()?;
+    if dir.extension().is_some_and(|extension| extension == "d") {
+        // It stays if other drop-ins are in it.
+        let _ = fs::remove_dir(dir);
+    }
+    Ok(())
+}
+
+fn link(from: &Path, to: &Path) -> io::Result<()> {
+    let temporary = to.with_extension("waxseal");
+    // An interrupted run may have left it.
+    let _ = fs::remove_file(&temporary);
+    fs::hard_link(from, &temporary)?;
+    fs::rename(&temporary, to)
+}
