@@ -30,6 +30,7 @@ mod machine;
 mod managers;
 mod measure;
 mod one_socket;
+mod relay;
 mod report;
 mod secrets;
 mod server;

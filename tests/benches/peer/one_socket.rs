@@ -18,6 +18,7 @@ use waxseal_tests::{DaemonOptions, Engine, EngineSwarm, Scene, Waxseal};
 use crate::{
     http,
     measure::{cpu, median, memory_kib, reset_peak},
+    relay,
     report::{self, Pairs},
     secrets::Gets,
 };
@@ -65,7 +66,7 @@ pub(crate) fn one_socket(scene: &Scene, rounds: usize) -> Result<()> {
         "sleep",
         "100000",
     ])?;
-    execs(sockets, rounds)?;
+    execs(scene, sockets, rounds)?;
     engine.docker.ok(&["rm", "-f", "rests"])?;
     transfers(scene, sockets, daemon.pid()?, rounds)
 }
@@ -118,20 +119,29 @@ fn pings(socket: &Engine, state: &str) -> Result<()> {
     Ok(())
 }
 
-fn execs(sockets: [&Engine; 2], rounds: usize) -> Result<()> {
-    let (mut wholes, mut requests) = ([Vec::new(), Vec::new()], [Vec::new(), Vec::new()]);
+/// Also through a bare relay, which shows what any process in between costs.
+fn execs(scene: &Scene, [daemon, engine]: [&Engine; 2], rounds: usize) -> Result<()> {
+    let relay = Engine::new(&scene.dir().join("relay"));
+    relay::start(relay.socket(), engine.socket(), 2 * rounds * EXECS)?;
+    let sockets = [daemon, &relay, engine];
+    let mut times: [(Vec<_>, Vec<_>); 3] = Default::default();
     for turn in 0..rounds * EXECS {
-        for index in [turn % 2, (turn + 1) % 2] {
+        // All six orders, as a run leaves work to the next one.
+        let step = 1 + turn / 3 % 2;
+        for index in [0, 1, 2].map(|place| (turn + place * step) % 3) {
             let (whole, running) = exec(sockets[index])?;
-            wholes[index].push(whole);
-            requests[index].push(whole - running);
+            times[index].0.push(whole);
+            times[index].1.push(whole - running);
         }
     }
-    delay("exec true", wholes);
-    delay(
-        "its five requests, without the wait for the process",
-        requests,
-    );
+    let [daemon, relay, engine] = times;
+    for (title, times) in [("exec true", daemon), ("through a bare relay", relay)] {
+        delay(title, [times.0, engine.0.clone()]);
+        delay(
+            "  its five requests, without the wait for the process",
+            [times.1, engine.1.clone()],
+        );
+    }
     Ok(())
 }
 
