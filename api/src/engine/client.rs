@@ -146,15 +146,6 @@ impl EngineClient {
         sent.await.map_err(|error| self.no_answer(error))
     }
 
-    /// Makes sure that the next request finds a connection, after a tunnel has used one up.
-    pub(super) fn connect_ahead(&self) {
-        if self.idle.is_empty()
-            && let Ok(socket) = unix::connect(&self.socket)
-        {
-            self.idle.keep(socket);
-        }
-    }
-
     /// Completes when the engine has ended, which closes an idle connection to it.
     pub(super) async fn ended(&self) {
         let held = async {

@@ -26,10 +26,6 @@ impl IdleSockets {
         }
     }
 
-    pub(super) fn is_empty(&self) -> bool {
-        self.0.lock().is_empty()
-    }
-
     /// A socket that the engine has neither closed nor written to since.
     pub(super) fn take(&self) -> Option<UnixStream> {
         loop {

@@ -40,12 +40,7 @@ impl WholeApi {
         if answer.status() == StatusCode::SWITCHING_PROTOCOLS {
             if let (Some(client), Some(after_upgrade)) = (client, after_upgrade) {
                 let engine = hyper::upgrade::on(&mut answer);
-                let engine_client = self.engine.clone();
-                after_upgrade.set(async move {
-                    // The client waits for its process now, and asks for the exit code after that.
-                    engine_client.connect_ahead();
-                    copy_both(client, engine, connection).await;
-                });
+                after_upgrade.set(copy_both(client, engine, connection));
             }
             return Ok(answer);
         }
