@@ -36,7 +36,7 @@ pub(super) fn socket(
                     "--engine: {text} is no unix socket, and only the engine of this host can run \
                      this node's containers"
                 ))
-                .hint(format!("write it as unix://{BEHIND}")));
+                .hint(format!("write it as unix://{USUAL}")));
             }
         },
     };

@@ -5,6 +5,7 @@ use std::time::Duration;
 use serde::Deserialize;
 use serde_json::Value;
 use tokio::time::{sleep, timeout};
+use waxseal_daemon::ENGINE_SOCKET_BEHIND;
 
 use super::{
     host::{Host, SocketId},
@@ -16,7 +17,7 @@ use crate::{
     client::Client,
     failure::Failure,
     output::{self, shown},
-    socket::Socket,
+    socket::{self, Socket},
 };
 
 /// Time for the engine's first answer through the daemon.
@@ -32,16 +33,22 @@ pub(crate) struct Args {
     dry_run: bool,
 }
 
-/// What matters of the daemon before it is restarted.
-struct Daemon {
-    has_engine: bool,
-    has_autolock: bool,
+/// What matters here of `GET /waxseal/v1/status`.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Status {
+    state: String,
+    engine: Option<Value>,
+    group: Value,
 }
 
 pub(super) async fn attach(client: &Client, args: &Args) -> Result<(), Failure> {
-    let (host, daemon) = look(client).await?;
+    let host = this_host(client)?;
     host.check_engine().await?;
+    let before = status(client).await;
+    let had_engine = has_engine(&host, before.as_ref());
     let steps = plan::attach(&host);
+    warn_of_lock(&steps, before.as_ref());
     let attached = async {
         take(&steps, args)?;
         match args.dry_run {
@@ -49,46 +56,63 @@ pub(super) async fn attach(client: &Client, args: &Args) -> Result<(), Failure> 
             false => wait_for_both(&host).await,
         }
     };
-    if let Err(failure) = attached.await {
+    match attached.await {
+        Ok(()) => {}
         // What served the usual socket before this command is left as it is.
-        if args.dry_run || !plan::restarts_daemon(&steps) {
-            return Err(failure);
+        Err(failure) if !plan::restarts_daemon(&steps) => return Err(failure),
+        Err(failure) => {
+            failure.report();
+            return Err(go_back(had_engine, args));
         }
-        failure.report();
-        output::note("Going back:");
-        take(&plan::detach(&Host::read(), daemon.has_engine), args)?;
-        return Err(
-            Failure::refused("the engine is not attached, and has its socket as before")
-                .hint("mend the cause and run the command again"),
-        );
     }
     let is_still_to_come = args.dry_run && !host.is_in_front();
     let usual = SocketId::at(&host.usual()).filter(|_| !is_still_to_come);
-    let effect = "see the engine alone, not the cluster,";
-    advise(&host, &daemon, &steps, usual, effect).await
+    let effect = "see the engine alone (without root: cannot connect)";
+    name_old_mounts(&host, usual, effect).await
 }
 
 pub(super) async fn detach(client: &Client, args: &Args) -> Result<(), Failure> {
-    let (host, daemon) = look(client).await?;
-    let steps = plan::detach(&host, daemon.has_engine);
+    let host = this_host(client)?;
+    let before = status(client).await;
+    let steps = plan::detach(&host, has_engine(&host, before.as_ref()));
     if steps.is_empty() && host.is_in_front() {
         return Err(Failure::refused(
             "the engine was put behind the daemon by hand, not by `waxseal engine attach`",
         )
         .hint("change the -H and --engine flags of both back, and restart them"));
     }
+    warn_of_lock(&steps, before.as_ref());
     take(&steps, args)?;
-    let usual = SocketId::at(&host.engine());
-    advise(&host, &daemon, &steps, usual, "cannot connect to it").await
+    name_old_mounts(&host, SocketId::at(&host.engine()), "cannot connect").await?;
+    // `client` may use the usual socket, which is the engine's now.
+    let after = status(&Client::new(Socket::at(socket::DEFAULT))).await;
+    let engine = after.and_then(|status| status.engine).unwrap_or_default();
+    match !args.dry_run && engine["socket"] == ENGINE_SOCKET_BEHIND {
+        true => Err(Failure::refused(format!(
+            "the engine has its socket back, but the daemon's settings still name {ENGINE_SOCKET_BEHIND}"
+        ))
+        .hint(
+            "remove --engine from its unit and \"engine\" from /etc/waxseal/daemon.json, and restart it",
+        )),
+        false => Ok(()),
+    }
 }
 
-async fn look(client: &Client) -> Result<(Host, Daemon), Failure> {
-    #[derive(Default, Deserialize)]
-    #[serde(default)]
-    struct Status {
-        engine: Option<Value>,
-        group: Value,
+/// Undoes an `attach` that has failed, and returns what became of it.
+fn go_back(had_engine: bool, args: &Args) -> Failure {
+    output::note("Going back:");
+    if let Err(failure) = take(&plan::detach(&Host::read(), had_engine), args) {
+        failure.report();
     }
+    match Host::read().is_in_front() {
+        true => Failure::refused("the engine has not got its socket back")
+            .hint("mend the cause and run `waxseal engine detach`"),
+        false => Failure::refused("the engine is not attached, and has its socket as before")
+            .hint("mend the cause and run the command again"),
+    }
+}
+
+fn this_host(client: &Client) -> Result<Host, Failure> {
     if !client.is_local() {
         return Err(
             Failure::usage("this changes the units of the host on which it is entered")
@@ -97,38 +121,64 @@ async fn look(client: &Client) -> Result<(Host, Daemon), Failure> {
     }
     let host = Host::read();
     host.check_units()?;
-    let status = timeout(STATUS_TIMEOUT, client.get::<Status>("/waxseal/v1/status"));
-    let daemon = match status.await {
-        Ok(Ok(status)) => Daemon {
-            has_engine: status.engine.is_some(),
-            has_autolock: status.group["autolock"] == true,
-        },
-        _ => Daemon {
-            has_engine: host.unit(units::OWN_SERVICE).exists(),
-            has_autolock: false,
-        },
-    };
-    Ok((host, daemon))
+    Ok(host)
 }
 
-/// Takes the steps, and says each. A closed output does not stop them half-way.
+/// `None` if the daemon does not answer.
+async fn status(client: &Client) -> Option<Status> {
+    let status = timeout(STATUS_TIMEOUT, client.get("/waxseal/v1/status"));
+    status.await.ok()?.ok()
+}
+
+fn has_engine(host: &Host, status: Option<&Status>) -> bool {
+    match status {
+        Some(status) => status.engine.is_some(),
+        None => host.unit(units::OWN_SERVICE).exists(),
+    }
+}
+
+fn warn_of_lock(steps: &[Step], status: Option<&Status>) {
+    let may_lock = match status {
+        Some(status) => {
+            plan::restarts_daemon(steps)
+                && (status.group["autolock"] == true || status.state == "locked")
+        }
+        None => !steps.is_empty(),
+    };
+    if may_lock {
+        output::note(
+            "note: the daemon starts again; a manager with autolock then needs `waxseal unlock`, unless it \
+             unlocks itself",
+        );
+    }
+}
+
+/// Takes the steps, and says each. Neither a closed output nor a daemon that does not start stops them
+/// half-way.
 fn take(steps: &[Step], args: &Args) -> Result<(), Failure> {
     if steps.is_empty() {
         let _ = output::line("Nothing to do: it is so already.");
     }
+    let mut outcome = Ok(());
     for step in steps {
         let _ = output::line(shown(&step.to_string()));
         if args.dry_run {
             continue;
         }
-        step.take().map_err(|error| {
-            Failure::refused(format!("`{step}` failed: {error}")).hint(
-                "the engine and its containers run on; `journalctl -u waxseal` has the daemon's \
-                 reasons, and the same command goes on from here",
-            )
-        })?;
+        if let Err(error) = step.take() {
+            let failure = Failure::refused(format!("`{step}` failed: {error}"));
+            if *step != plan::START_DAEMON {
+                return Err(failure.hint(
+                    "the engine and its containers run on; once the cause is mended, the same command \
+                     goes on from here",
+                ));
+            }
+            outcome = Err(failure.hint(
+                "the engine has its socket; see `journalctl -u waxseal`, and start the daemon again",
+            ));
+        }
     }
-    Ok(())
+    outcome
 }
 
 /// Waits until the usual socket answers for daemon and engine.
@@ -152,20 +202,13 @@ async fn wait_for_both(host: &Host) -> Result<(), Failure> {
     })
 }
 
-/// Says what the steps leave to the operator. `usual` is the usual socket after them, if it exists yet,
-/// and `effect` what containers with another one do.
-async fn advise(
+/// `usual` is the usual socket after the steps, if it exists yet, and `effect` what containers with
+/// another one do.
+async fn name_old_mounts(
     host: &Host,
-    daemon: &Daemon,
-    steps: &[Step],
     usual: Option<SocketId>,
     effect: &str,
 ) -> Result<(), Failure> {
-    if daemon.has_autolock && plan::restarts_daemon(steps) {
-        output::line(
-            "Autolock is on: after the restart this manager needs `waxseal unlock`, unless it unlocks itself.",
-        )?;
-    }
     match mounts::with_other_socket(&host.engine(), usual).await {
         Ok(names) if names.is_empty() => Ok(()),
         Ok(names) => output::line(format!(

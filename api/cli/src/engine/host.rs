@@ -2,7 +2,11 @@
 
 use std::{
     fs::{self, Metadata},
-    os::unix::fs::{FileTypeExt, MetadataExt},
+    io::ErrorKind,
+    os::unix::{
+        fs::{FileTypeExt, MetadataExt},
+        net::UnixDatagram,
+    },
     path::{Path, PathBuf},
 };
 
@@ -62,10 +66,22 @@ impl Host {
 
     /// Where the engine listens now.
     pub(super) fn engine(&self) -> PathBuf {
-        match SocketId::at(&self.behind()) {
-            Some(_) => self.behind(),
-            None => self.usual(),
+        match self.is_behind() {
+            true => self.behind(),
+            false => self.usual(),
         }
+    }
+
+    /// Returns true if the engine listens under its other name. The file alone may be left over.
+    pub(super) fn is_behind(&self) -> bool {
+        // A listener refuses a datagram socket for its type, so this neither starts the engine nor waits.
+        let probe = UnixDatagram::unbound().and_then(|probe| probe.connect(self.behind()));
+        probe.is_err_and(|error| {
+            !matches!(
+                error.kind(),
+                ErrorKind::NotFound | ErrorKind::ConnectionRefused
+            )
+        })
     }
 
     pub(super) fn unit(&self, name: &str) -> PathBuf {
@@ -75,7 +91,8 @@ impl Host {
     /// Returns true if the usual socket is not the engine's, which has its other name.
     pub(super) fn is_in_front(&self) -> bool {
         let ids = SocketId::at(&self.usual()).zip(SocketId::at(&self.behind()));
-        ids.is_some_and(|(usual, behind)| usual != behind)
+        (self.is_listening || self.is_behind())
+            && ids.is_some_and(|(usual, behind)| usual != behind)
     }
 
     /// The first unit file with one of our names that `attach` has not made.
@@ -121,7 +138,10 @@ impl Host {
                     .hint(format!("install {package} from its package; {}", by_hand())));
             }
         }
-        let socket = self.engine();
+        let socket = match self.is_listening {
+            true => self.behind(),
+            false => self.engine(),
+        };
         let engine = Client::new(Socket::at(&socket));
         if engine.get::<serde_json::Value>("/version").await.is_err() {
             return Err(Failure::refused(format!(

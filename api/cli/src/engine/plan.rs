@@ -21,7 +21,7 @@ const RELOAD: Step = Step::Systemctl(&["daemon-reload"]);
 const RESTART_DAEMON: Step = Step::Systemctl(&["restart", "waxseal.service"]);
 /// It stops the daemon too, and leaves the file of that name alone.
 const STOP_SOCKET: Step = Step::Systemctl(&["stop", "waxseal.socket"]);
-const START_DAEMON: Step = Step::Systemctl(&["start", "waxseal.service"]);
+pub(super) const START_DAEMON: Step = Step::Systemctl(&["start", "waxseal.service"]);
 
 /// What is left of `attach`.
 pub(super) fn attach(host: &Host) -> Vec<Step> {
@@ -31,7 +31,7 @@ pub(super) fn attach(host: &Host) -> Vec<Step> {
         steps.push(RELOAD);
     }
     if !is_served {
-        if SocketId::at(&host.behind()).is_none() {
+        if !host.is_behind() {
             steps.push(Step::Link {
                 from: host.usual(),
                 to: host.behind(),
@@ -41,7 +41,7 @@ pub(super) fn attach(host: &Host) -> Vec<Step> {
         steps.push(RESTART_DAEMON);
     }
     let mode = fs::metadata(host.behind()).map(|socket| socket.permissions().mode() & 0o777);
-    if !mode.is_ok_and(|mode| mode == BEHIND_MODE) {
+    if !is_served || !mode.is_ok_and(|mode| mode == BEHIND_MODE) {
         steps.push(Step::Chmod {
             path: host.behind(),
             mode: BEHIND_MODE,
@@ -61,7 +61,7 @@ pub(super) fn detach(host: &Host, keeps_engine: bool) -> Vec<Step> {
     };
     let mut steps = Vec::new();
     let behind = SocketId::at(&host.behind());
-    if behind.is_some() && behind != SocketId::at(&host.usual()) {
+    if host.is_behind() && behind != SocketId::at(&host.usual()) {
         steps.push(Step::Chmod {
             path: host.behind(),
             mode: USUAL_MODE,
@@ -171,8 +171,9 @@ mod tests {
         }
 
         fn start_daemon(&mut self) {
-            let is_wanted = [OWN_SOCKET, OWN_SERVICE].map(|name| self.host.unit(name).exists());
-            if is_wanted == [true; 2] && self.host.behind().exists() && !self.host.is_listening {
+            let needed = [OWN_SOCKET, OWN_SERVICE, ENGINE_SOCKET];
+            let is_wanted = needed.iter().all(|name| self.host.unit(name).exists());
+            if is_wanted && self.host.behind().exists() && !self.host.is_listening {
                 self.own = self.listen();
                 self.host.is_listening = true;
             }
@@ -284,6 +285,27 @@ mod tests {
         machine.take(&steps[..restart.unwrap()]);
         assert!(is_halfway(&machine.host));
         assert!(!restarts_daemon(&detach(&machine.host, false)));
+    }
+
+    #[test]
+    fn a_name_of_a_closed_socket_is_not_taken_for_the_engine() {
+        for attaches in [false, true] {
+            let mut machine = Machine::new();
+            machine.take(&attach(&machine.host));
+            let steps = detach(&machine.host, true);
+            let stop = steps.iter().position(|step| *step == STOP_SOCKET);
+            machine.take(&steps[..=stop.unwrap()]);
+            // An upgrade of Docker restarts its socket.
+            machine.listeners.clear();
+            machine.engine = machine.listen();
+            if attaches {
+                machine.take(&attach(&machine.host));
+                machine.assert_attached();
+            } else {
+                machine.take(&detach(&machine.host, true));
+                machine.assert_detached();
+            }
+        }
     }
 
     #[test]

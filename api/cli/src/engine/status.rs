@@ -19,7 +19,7 @@ use crate::{
 
 /// Time for the engine's list of containers; the status is wanted most when it hangs.
 const LIST_TIMEOUT: Duration = Duration::from_secs(5);
-const HALFWAY: &str = "the engine is attached half-way, or docker.socket is stopped; finish with \
+const HALFWAY: &str = "the engine is attached half-way; finish with \
                        `waxseal engine attach` or `waxseal engine detach`";
 
 #[derive(Debug, clap::Args)]

@@ -14,7 +14,8 @@ pub(super) const OWN_SERVICE: &str = "waxseal.service.d/engine.conf";
 /// Starts the daemon first, as an engine waits for its manager; it stays after `detach`.
 pub(super) const ENGINE_SERVICE: &str = "docker.service.d/waxseal.conf";
 /// From the next boot on, the engine's socket gets its other name as soon as it is there. systemd would
-/// close the present one if `ListenStream=` changed, and the engine would not start again.
+/// close the present one if `ListenStream=` changed, and the engine would not start again. If our socket
+/// had the usual name it gets it back, so that the daemon outlives a restart of `docker.socket`.
 pub(super) const ENGINE_SOCKET: &str = "docker.socket.d/waxseal.conf";
 
 /// All names, in the order in which they are written.
@@ -27,7 +28,7 @@ pub(super) fn contents(group: &str) -> [String; 4] {
 Description=Docker API socket, served by Waxseal
 Wants=docker.socket
 After=docker.socket
-PartOf=docker.socket
+ConditionPathExists=/etc/systemd/system/{ENGINE_SOCKET}
 ConditionPathExists=/run/docker-engine.sock
 
 [Socket]
@@ -54,7 +55,9 @@ Wants=waxseal.socket
 
 [Socket]
 SocketMode=0600
+ExecStartPre=/bin/sh -c '[ ! -S /run/docker.sock ] || ln -f /run/docker.sock /run/docker.waxseal'
 ExecStartPost=/bin/mv /run/docker.sock /run/docker-engine.sock
+ExecStartPost=/bin/sh -c '[ ! -S /run/docker.waxseal ] || mv /run/docker.waxseal /run/docker.sock'
 ";
     [&own_socket, own_service, engine_service, engine_socket]
         .map(|content| format!("{HEADER}.\n{content}"))
