@@ -286,15 +286,18 @@ fn a_demoted_managers_disk_holds_nothing_of_the_cluster() -> Result<()> {
                 ensure!(!raft.exists(), "{} is there", raft.display());
                 Ok(())
             })?;
-            // The key file is written again right after.
+            // The key file and node.pb are written again right after, under temporary names.
             let left = eventually("its keys are gone", SOON, || {
                 let left = files(node.data_root().to_owned())?;
                 material.is_gone(&left)?;
-                Ok(left)
+                let read = |file: std::path::PathBuf| {
+                    Ok((markers.in_file(&file)?, fs::read(&file)?, file))
+                };
+                left.into_iter().map(read).collect::<Result<Vec<_>>>()
             })?;
-            for file in &left {
-                ensure!(markers.in_file(file)?.is_empty(), "{}", file.display());
-                let text = String::from_utf8_lossy(&fs::read(file)?).into_owned();
+            for (found, bytes, file) in &left {
+                ensure!(found.is_empty(), "{}", file.display());
+                let text = String::from_utf8_lossy(bytes);
                 let keys = text.matches("PRIVATE KEY-----").count() / 2;
                 let own = usize::from(file.ends_with("swarm-node.key"));
                 ensure!(keys == own, "{keys} keys in {}", file.display());
