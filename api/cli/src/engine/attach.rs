@@ -170,7 +170,7 @@ fn take(steps: &[Step], args: &Args) -> Result<(), Failure> {
             if *step != plan::START_DAEMON {
                 return Err(failure.hint(
                     "the engine and its containers run on; once the cause is mended, the same command \
-                     goes on from here",
+                     continues from here",
                 ));
             }
             outcome = Err(failure.hint(

@@ -1,5 +1,5 @@
 //! Containers that have mounted the usual socket. They hold the socket that had this name when they
-//! started, whoever has it now.
+//! started, even after it was replaced.
 
 use std::{fs::File, io, path::Path};
 

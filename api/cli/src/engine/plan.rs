@@ -1,7 +1,7 @@
 //! The steps that put the Docker Engine behind this daemon, and back.
 //!
 //! After each step programs reach the engine through the usual socket, now and after a boot, and either
-//! command can go on from there.
+//! command can continue from there.
 
 use std::{fs, os::unix::fs::PermissionsExt};
 
@@ -50,7 +50,7 @@ pub(super) fn attach(host: &Host) -> Vec<Step> {
     steps
 }
 
-/// What is left of `detach`. If the daemon `keeps_engine`, that goes on with the containers of its node.
+/// What is left of `detach`. If the daemon `keeps_engine`, that still runs the containers of its node.
 pub(super) fn detach(host: &Host, keeps_engine: bool) -> Vec<Step> {
     if !is_begun(host) {
         return Vec::new();
