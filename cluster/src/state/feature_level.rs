@@ -24,7 +24,8 @@ use crate::{
 /// | 7 | overlay networks, virtual IPs, the routing mesh |
 /// | 8 | nodes that run native tasks and, with the Docker Engine of their host, containers |
 /// | 9 | versions of secrets and configs; restored clusters, whose nodes wait for approval; shares of the unlock key, and machines that managers unlock |
-pub const FEATURE_LEVEL: u32 = 9;
+/// | 10 | version identities and the rollback history of secrets and configs; peer unlock that follows key rotations |
+pub const FEATURE_LEVEL: u32 = 10;
 
 /// The level from which certificates are recorded and join tokens may have limits.
 pub const RECORDS_LEVEL: u32 = 3;
