@@ -69,6 +69,7 @@ impl FilesTmpfs {
                 .map_err(|error| MountError::step("set the mode of", directory, error))?;
         }
         let mut locked = Ok(LockedPages::default());
+        // A later change identifies the files by this order, which their inode numbers preserve.
         for file in files {
             write_file(mount.as_fd(), file, noswap, &mut locked)?;
         }

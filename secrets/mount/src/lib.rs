@@ -20,6 +20,7 @@ mod mirror;
 mod namespaces;
 mod process;
 mod running_process;
+mod signal_target;
 pub mod signals;
 mod syscalls;
 mod task_file;

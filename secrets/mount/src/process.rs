@@ -102,7 +102,17 @@ pub fn children_of(parent: u32) -> io::Result<Vec<u32>> {
 
 /// The parent of a process; `None` when there is no such process.
 pub fn parent_of(pid: u32) -> Option<u32> {
-    stat_field(pid, 4)?.parse().ok()
+    // Reading `stat` would block while the process hangs in execve(2).
+    let status = fs::read(format!("/proc/{pid}/status")).ok()?;
+    field(&String::from_utf8_lossy(&status), "PPid")?
+        .parse()
+        .ok()
+}
+
+/// Returns the value of a `name: value` line in a file under `/proc`.
+pub(crate) fn field<'t>(text: &'t str, name: &str) -> Option<&'t str> {
+    let mut lines = text.lines();
+    lines.find_map(|line| Some(line.strip_prefix(name)?.strip_prefix(':')?.trim()))
 }
 
 /// Returns the start time of a process, in clock ticks since boot (field 22 of `/proc/PID/stat`).

@@ -65,6 +65,21 @@ pub(crate) fn clone_tree(dir: BorrowedFd<'_>, path: &Path, recursive: bool) -> i
     Ok(open_tree(dir, path, flags)?)
 }
 
+/// Returns a detached copy of the file or directory that a descriptor refers to, without the mounts
+/// below it.
+pub(crate) fn clone_mount(source: BorrowedFd<'_>) -> io::Result<OwnedFd> {
+    let flags = OpenTreeFlags::OPEN_TREE_CLONE
+        | OpenTreeFlags::OPEN_TREE_CLOEXEC
+        | OpenTreeFlags::AT_EMPTY_PATH;
+    Ok(open_tree(source, "", flags)?)
+}
+
+/// Attaches a detached tree over the file or directory that a descriptor refers to.
+pub(crate) fn attach_over(tree: BorrowedFd<'_>, target: BorrowedFd<'_>) -> io::Result<()> {
+    let flags = MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH | MoveMountFlags::MOVE_MOUNT_T_EMPTY_PATH;
+    Ok(move_mount(tree, "", target, "", flags)?)
+}
+
 /// Attaches a detached tree at `path`, relative to `dir`; links are not followed.
 pub(crate) fn attach(tree: BorrowedFd<'_>, dir: BorrowedFd<'_>, path: &Path) -> io::Result<()> {
     Ok(move_mount(

@@ -460,7 +460,7 @@ struct Layout {
 }
 
 /// A file whose directory exists is mounted on its own; a missing directory is mounted with all
-/// files below it.
+/// files below it. A later change, possibly by a newer daemon, finds the mounts by these names.
 fn layout(resolved_paths: &[ResolvedPath]) -> Layout {
     let mut names = Vec::with_capacity(resolved_paths.len());
     let mut mounts = Vec::new();

@@ -56,18 +56,12 @@ const CASES: &[Case] = &[
 fn main() -> ExitCode {
     let unprivileged = std::env::args().any(|argument| argument == "--unprivileged");
     let root = rustix::process::geteuid().is_root();
-    if !root {
-        match UserNamespace::enter() {
-            Ok(_) => {}
-            Err(error) => {
-                println!("user namespaces: {error}; nothing can be tested without root");
-                return if unprivileged {
-                    ExitCode::FAILURE
-                } else {
-                    ExitCode::SUCCESS
-                };
-            }
-        }
+    if !root && let Err(error) = UserNamespace::enter() {
+        println!("user namespaces: FAILED ({error})");
+        return ExitCode::FAILURE;
+    }
+    if !root && !unprivileged {
+        println!("the cases for root: ignored (run this test as root)");
     }
     let mut failed = 0;
     for (name, case) in CASES {

@@ -1,66 +1,85 @@
-//! A second mount over a task's file, with its new content.
+//! A temporary mount over a task's file, with its new content.
 
+use std::io;
+use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
 
-use rustix::mount::{MountPropagationFlags, UnmountFlags, mount_change, unmount};
-use rustix::thread::{UnshareFlags, unshare_unsafe};
-
-use super::place::{OpenFile, Places};
-use super::{ChangeError, NewContent, step};
+use super::error::{ChangeError, step};
+use super::mount_table::MountTable;
+use super::namespace::Namespace;
+use super::own_file::OwnFile;
+use crate::error::MountError;
 use crate::files_tmpfs::{FilesTmpfs, TmpfsFile};
 use crate::syscalls;
 
 /// The name of the file in its own tmpfs, by which a later daemon recognizes the mount.
-pub(super) const COVER: &str = "waxseal-cover";
+const COVER: &str = "waxseal-cover";
 
-impl Places<'_> {
-    /// Mounts new content over a file, with the owner and mode of that file. The returned value keeps the
-    /// content out of swap.
-    pub(super) fn cover(
-        &self,
-        file: &OpenFile,
-        new: &NewContent,
-    ) -> Result<FilesTmpfs, ChangeError> {
-        let (tmpfs, tree) = self.apart(|| {
+/// A mount over a file. It stays until it is removed, even if this value is dropped.
+pub(super) struct Cover {
+    mount: OwnedFd,
+    /// Keeps the content out of swap.
+    _tmpfs: FilesTmpfs,
+}
+
+impl Cover {
+    /// Mounts `data` over `file`, which the task sees at `path`, with the same owner and mode.
+    pub(super) fn mount(
+        task: &Namespace<'_>,
+        file: &OwnFile,
+        path: &Path,
+        data: &[u8],
+    ) -> Result<Self, ChangeError> {
+        let target = task.find(path)?;
+        if (target.device, target.inode) != (file.status.st_dev, file.status.st_ino) {
+            return Err(ChangeError::Hidden {
+                path: path.to_owned(),
+            });
+        }
+        let cover = task.home.in_copy(|| {
             let contents = [TmpfsFile {
                 name: PathBuf::from(COVER),
-                target: &new.path,
-                uid: file.uid,
-                gid: file.gid,
-                mode: file.mode,
-                data: &new.data,
+                target: path,
+                uid: file.status.st_uid,
+                gid: file.status.st_gid,
+                mode: file.status.st_mode,
+                data,
             }];
-            let tmpfs = FilesTmpfs::build(&contents).map_err(|error| ChangeError::Step {
-                doing: "make a second file",
-                source: std::io::Error::other(error),
-            })?;
-            // Kernels before 6.15 copy attached mounts only. This one ends with the namespace.
+            let tmpfs = FilesTmpfs::build(&contents)
+                .map_err(|error| match error {
+                    MountError::Step { source, .. } => source,
+                    other => io::Error::other(other),
+                })
+                .map_err(step("replace a file that the task keeps open"))?;
+            // Kernels before 6.15 only copy attached mounts. This one ends with the namespace.
             syscalls::attach_at(tmpfs.mount(), Path::new("/")).map_err(step("attach a file"))?;
-            let tree = tmpfs.part(Path::new(COVER)).map_err(step("copy a mount"))?;
-            Ok((tmpfs, tree))
+            Ok(Self {
+                mount: tmpfs.part(Path::new(COVER)).map_err(step("copy a mount"))?,
+                _tmpfs: tmpfs,
+            })
         })?;
-        self.in_task(|| syscalls::attach_at(std::os::fd::AsFd::as_fd(&tree), &new.path))?
+        task.run(|| syscalls::attach_over(cover.mount.as_fd(), target.descriptor.as_fd()))?
             .map_err(step("mount over a file"))?;
-        Ok(tmpfs)
+        Ok(cover)
     }
 
-    /// Removes the upper mount of a file.
-    pub(super) fn uncover(&self, path: &Path) -> Result<(), ChangeError> {
-        let flags = UnmountFlags::DETACH | UnmountFlags::NOFOLLOW;
-        self.in_task(|| unmount(path, flags))?
-            .map_err(step("remove the mount over a file"))
+    pub(super) fn remove(self, task: &Namespace<'_>) -> Result<(), ChangeError> {
+        task.unmount(self.mount.as_fd())
     }
+}
 
-    /// Runs `work` in a copy of this process's mount namespace that nobody else sees.
-    fn apart<T>(&self, work: impl FnOnce() -> Result<T, ChangeError>) -> Result<T, ChangeError> {
-        // SAFETY: a mount namespace changes what paths mean to this thread, which has its own root and
-        // working directory, and nothing in memory.
-        unsafe { unshare_unsafe(UnshareFlags::NEWNS) }.map_err(step("make a mount namespace"))?;
-        let private = MountPropagationFlags::PRIVATE | MountPropagationFlags::REC;
-        let done = mount_change("/", private)
-            .map_err(step("make mounts private"))
-            .and_then(|()| work());
-        self.return_home()?;
-        done
+/// Removes the covers that an interrupted change left behind, and returns the remaining mounts.
+pub(super) fn remove_leftovers(task: &Namespace<'_>) -> Result<MountTable, ChangeError> {
+    let mounts = task.mounts()?;
+    let covers = mounts.visible(|mount| mount.is_ours && mount.root == Path::new("/").join(COVER));
+    if covers.is_empty() {
+        return Ok(mounts);
     }
+    for cover in covers {
+        let found = task.find(&cover.path)?;
+        if found.device == cover.device {
+            task.unmount(found.descriptor.as_fd())?;
+        }
+    }
+    task.mounts()
 }

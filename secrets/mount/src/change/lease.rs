@@ -1,39 +1,42 @@
-//! Writes files under leases: the kernel holds back who opens such a file until it is closed.
+//! Writes files under leases: a process that opens such a file waits until the lease ends.
 
+use std::fs::File;
 use std::io;
-use std::os::fd::{AsRawFd, BorrowedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use rustix::fs::{FallocateFlags, fallocate, ftruncate};
+use rustix::fs::{FallocateFlags, fallocate, fstat, ftruncate};
 use rustix::io::{Errno, pwrite};
 
-use super::place::OpenFile;
+use super::error::{ChangeError, step};
 use super::survive::survive;
-use super::{ChangeError, NewContent, step};
 
 /// Interval between attempts to get the leases.
 const RETRY_INTERVAL: Duration = Duration::from_micros(200);
 static ZEROES: [u8; 4096] = [0; 4096];
 
-/// Leases on all files of one change. They end when they are dropped, or when the files are closed.
-pub(super) struct Leases(Vec<i32>);
+/// A file that is open for writing, and its new content.
+pub(super) struct Rewrite<'a> {
+    pub(super) file: File,
+    pub(super) data: &'a [u8],
+}
 
-impl Leases {
-    /// Takes all leases at once, as a process could open one file and wait for the next one. `None` if a
-    /// file is in use until the deadline.
+/// Leases on all files of one change. They end when this is dropped.
+pub(super) struct Leases<'a>(&'a [Rewrite<'a>]);
+
+impl<'a> Leases<'a> {
+    /// Takes all leases or none, because a process could open one file and wait for the next one.
+    /// Returns `None` if a file stays in use for `timeout`.
     pub(super) fn take(
-        files: &[(&mut OpenFile, &NewContent)],
-        deadline: Instant,
+        files: &'a [Rewrite<'a>],
+        timeout: Duration,
     ) -> Result<Option<Self>, ChangeError> {
+        let deadline = Instant::now() + timeout;
         loop {
-            let mut leases = Self(Vec::with_capacity(files.len()));
-            let taken = files.iter().try_for_each(|(file, _)| {
-                set_lease(file.writable(), libc::F_WRLCK)?;
-                leases.0.push(file.writable().as_raw_fd());
-                Ok(())
-            });
-            match taken {
+            let leases = Self(files);
+            let take = |rewrite: &Rewrite<'_>| set_lease(rewrite.file.as_fd(), libc::F_WRLCK);
+            match files.iter().try_for_each(take) {
                 Ok(()) => return Ok(Some(leases)),
                 Err(Errno::AGAIN) => {}
                 Err(error) => return Err(step("take a lease on a file")(error)),
@@ -45,18 +48,13 @@ impl Leases {
             sleep(RETRY_INTERVAL);
         }
     }
-
-    /// Writes all files and ends the leases.
-    pub(super) fn write(self, files: &[(&mut OpenFile, &NewContent)]) -> Result<(), ChangeError> {
-        write_all(files)
-    }
 }
 
-impl Drop for Leases {
+impl Drop for Leases<'_> {
     fn drop(&mut self) {
-        for file in &self.0 {
-            // SAFETY: the call takes numbers only. The files outlive the leases, whose callers hold both.
-            unsafe { libc::fcntl(*file, libc::F_SETLEASE, libc::F_UNLCK) };
+        for rewrite in self.0 {
+            // This only fails for a file without a lease.
+            let _ = set_lease(rewrite.file.as_fd(), libc::F_UNLCK);
         }
     }
 }
@@ -69,23 +67,24 @@ fn set_lease(file: BorrowedFd<'_>, kind: i32) -> Result<(), Errno> {
     }
 }
 
-/// Writes all files, whoever has them open. Memory is reserved before anything is written.
-pub(super) fn write_all(files: &[(&mut OpenFile, &NewContent)]) -> Result<(), ChangeError> {
-    for (file, new) in files {
-        let keep = FallocateFlags::KEEP_SIZE;
-        fallocate(file.writable(), keep, 0, new.data.len() as u64)
+/// Writes all files, even if they are in use. Memory is reserved before anything is written.
+pub(super) fn write_all(files: &[Rewrite<'_>]) -> Result<(), ChangeError> {
+    // The kernel rejects a reservation of zero bytes.
+    for Rewrite { file, data } in files.iter().filter(|rewrite| !rewrite.data.is_empty()) {
+        fallocate(file, FallocateFlags::KEEP_SIZE, 0, data.len() as u64)
             .map_err(step("reserve memory for a file"))?;
     }
-    // A daemon that is killed here would leave a mixed file, which the task sees until the next one starts.
+    // Otherwise, killing the daemon here would leave a mixed file until the next daemon starts.
     let written = survive(|| {
         let mut files = files.iter();
-        files.try_for_each(|(file, new)| write(file.writable(), &new.data, file.bytes))
+        files.try_for_each(|rewrite| write(rewrite.file.as_fd(), rewrite.data))
     });
     written.flatten().map_err(step("write a file"))
 }
 
 /// Replaces the content. The rest of a longer one is overwritten before it is cut off.
-fn write(file: BorrowedFd<'_>, data: &[u8], old_bytes: u64) -> io::Result<()> {
+fn write(file: BorrowedFd<'_>, data: &[u8]) -> io::Result<()> {
+    let old_bytes = fstat(file)?.st_size.cast_unsigned();
     write_at(file, data, 0)?;
     let len = data.len() as u64;
     let mut offset = len;

@@ -1,44 +1,59 @@
 //! Changes the content of files that a running task sees.
 //!
-//! The file stays the same one, in the same mount; its content is written under a lease, for which the
-//! kernel keeps back everybody who opens the file. Who opens and reads it gets the whole old or the whole
-//! new content. If a process keeps a file open or mapped, no lease comes; then the new content is mounted
-//! over the file while the file itself is written.
+//! Each file keeps its inode and its mount. Its content is written under a lease, so a process that
+//! opens and reads it gets either the old or the new content. A file that a process keeps open or
+//! mapped can't be leased. In that case, the new content is mounted over it while it is written.
 //!
-//! A daemon that is killed in the middle leaves whole files, and maybe a cover. The next change, to the same
-//! content too, completes it.
+//! A task's file system is untrusted. Files are found through the kernel's mount table. A path in
+//! the task is resolved without blocking, the descriptor is verified, and only that descriptor is
+//! used afterward.
+//!
+//! A daemon that is killed during a change leaves intact files, and possibly a cover. The next
+//! change cleans up, even if it has the same content.
 
+mod container;
 mod cover;
+mod error;
 mod lease;
-mod place;
+mod mount_table;
+mod namespace;
+mod native;
+mod own_file;
 mod survive;
 
-use std::io;
 use std::path::PathBuf;
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use rustix::fs::OFlags;
 use zeroize::Zeroizing;
 
 use crate::running_process::RunningProcess;
 use crate::signals;
-use lease::Leases;
-use place::{OpenFile, Places};
+use cover::Cover;
+pub use error::ChangeError;
+use error::step;
+use lease::{Leases, Rewrite};
+use namespace::{Home, Namespace};
+use native::NativeTmpfs;
+use own_file::OwnFile;
 
 /// Time to wait for the leases. A reader in a tight loop delays them by some milliseconds.
 const LEASE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The smallest page size on Linux. Content that fits these pages also fits larger ones.
+const SMALLEST_PAGE_BYTES: u64 = 4096;
 
 /// New content for one of a task's files.
 pub struct NewContent {
-    /// Its absolute path in the task.
+    /// Its absolute path in the task, for error messages.
     pub path: PathBuf,
-    /// Its name in the file system of a container's secrets, which is the id of the secret or config.
+    /// Its name in the file system of a container's secrets, which is the ID of the secret or config.
     pub name: String,
     /// The content; wiped on drop.
     pub data: Zeroizing<Vec<u8>>,
 }
 
-/// Who has made the file system with the files.
+/// What created the file system with the files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FilesOf {
     /// This crate, for a native task.
@@ -47,51 +62,14 @@ pub enum FilesOf {
     Container,
 }
 
-/// The files of a task could not be changed.
-#[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum ChangeError {
-    /// Something else is at a file's path, such as a volume of the image.
-    #[error("`{path}` is hidden by another mount or file of the task")]
-    Hidden {
-        /// The path in the task.
-        path: PathBuf,
-    },
-    /// The pages of a longer content could be swapped out.
-    #[error(
-        "`{path}` has become longer, and this kernel cannot keep the new pages out of swap (that needs \
-         Linux 6.4)"
-    )]
-    Swap {
-        /// The path in the task.
-        path: PathBuf,
-    },
-    /// The file system of a container's secrets was not found.
-    #[error("the engine's file system with the secrets of this container was not found")]
-    NoFileSystem,
-    /// The task has ended.
-    #[error("the task has ended")]
-    Ended,
-    /// A system call failed.
-    #[error("could not {doing}: {source}")]
-    Step {
-        /// The failed step.
-        doing: &'static str,
-        /// The kernel's answer.
-        source: io::Error,
-    },
-}
-
-/// Names the step that failed.
-fn step<E: Into<io::Error>>(doing: &'static str) -> impl FnOnce(E) -> ChangeError {
-    move |error| ChangeError::Step {
-        doing,
-        source: error.into(),
-    }
-}
+/// A file whose content differs from the new content.
+type Outdated<'a> = (&'a OwnFile, &'a NewContent);
 
 /// Gives a task's files new content, all of them before a process can open one of them again. Returns
-/// false if they had it already. Needs root, and blocks for up to some seconds.
+/// false if they had it already. Needs root, and blocks for up to a few seconds.
+///
+/// For a native task, pass all of its files, in the order that [`View::files`](crate::View::files)
+/// received them.
 ///
 /// # Errors
 /// [`ChangeError`]; each file then has its old or its new content.
@@ -100,90 +78,134 @@ pub fn change_files(
     files_of: FilesOf,
     files: &[NewContent],
 ) -> Result<bool, ChangeError> {
+    if files.is_empty() {
+        return Ok(false);
+    }
     // A thread that has entered other namespaces cannot be used for anything else.
-    thread::scope(|scope| {
-        let changing = scope.spawn(|| change(process, files_of, files));
+    let changed = thread::scope(|scope| {
+        let changing = thread::Builder::new()
+            .spawn_scoped(scope, || change(process, files_of, files))
+            .map_err(step("start a thread"))?;
         changing.join().unwrap_or(Err(ChangeError::Ended))
+    });
+    // Any step can fail because the task's mounts disappear with it.
+    changed.map_err(|error| {
+        if process.is_alive() {
+            error
+        } else {
+            ChangeError::Ended
+        }
     })
 }
 
 fn change(
     process: &RunningProcess,
     files_of: FilesOf,
-    files: &[NewContent],
+    contents: &[NewContent],
 ) -> Result<bool, ChangeError> {
-    // 1. Who opens a file with a lease makes the kernel send this signal.
+    // The kernel sends this signal when another process opens a leased file.
     signals::ignore(libc::SIGIO).map_err(step("ignore a signal"))?;
-    // 2. Find the files as the task sees them. What covers them is left from an earlier change.
-    let places = Places::enter(process)?;
-    for file in files {
-        while places.is_covered(&file.path)? {
-            places.uncover(&file.path)?;
+    let home = Home::new()?;
+    let task = home.task(process)?;
+    let mounts = cover::remove_leftovers(&task)?;
+    match files_of {
+        FilesOf::NativeTask => {
+            let (tmpfs, files) = native::open(&task, &mounts, contents)?;
+            let outdated = outdated(&files, contents)?;
+            if !outdated.is_empty() {
+                write_native(&task, &tmpfs, &outdated)?;
+            }
+            Ok(!outdated.is_empty())
+        }
+        FilesOf::Container => {
+            let (tmpfs, files) = container::open(&task, &mounts, contents)?;
+            let outdated = outdated(&files, contents)?;
+            let written = if outdated.is_empty() {
+                Ok(false)
+            } else {
+                tmpfs.make_writable()?;
+                write(&task, &outdated, LEASE_TIMEOUT).map(|()| true)
+            };
+            // An interrupted change may have left it writable too.
+            let restored = tmpfs.make_read_only();
+            written.and_then(|is_changed| restored.map(|()| is_changed))
         }
     }
-    let mut opened = places.open(files_of, files)?;
-    // 3. Change those that differ.
-    let mut different = Vec::new();
-    for (file, new) in opened.files.iter_mut().zip(files) {
-        if !file.has(&new.data).map_err(step("read a file"))? {
-            different.push((file, new));
-        }
-    }
-    let is_changed = !different.is_empty();
-    let written = match is_changed {
-        true => write(&places, &opened.system, &mut different),
-        false => Ok(()),
-    };
-    drop(different);
-    // 4. No file may be open for writing any more.
-    drop(std::mem::take(&mut opened.files));
-    opened.system.close()?;
-    written.map(|()| is_changed)
 }
 
-fn write(
-    places: &Places<'_>,
-    system: &place::FileSystem,
-    files: &mut [(&mut OpenFile, &NewContent)],
+/// Selects the files to write. A hidden file is a problem only if it has to change.
+fn outdated<'a>(
+    files: &'a [OwnFile],
+    contents: &'a [NewContent],
+) -> Result<Vec<Outdated<'a>>, ChangeError> {
+    let mut outdated = Vec::new();
+    for (file, new) in files.iter().zip(contents) {
+        if file.has(&new.data).map_err(step("read a file"))? {
+            continue;
+        }
+        if file.paths.is_empty() {
+            return Err(ChangeError::Hidden {
+                path: new.path.clone(),
+            });
+        }
+        outdated.push((file, new));
+    }
+    Ok(outdated)
+}
+
+fn write_native(
+    task: &Namespace<'_>,
+    tmpfs: &NativeTmpfs,
+    files: &[Outdated<'_>],
 ) -> Result<(), ChangeError> {
-    for (file, new) in &*files {
-        system.check_growth(file, new)?;
-    }
-    system.make_room(files)?;
-    for (file, _) in &mut *files {
-        file.open_for_writing(system)?;
-    }
-    let timeout = match system.is_mapped() {
-        true => Duration::ZERO,
-        false => LEASE_TIMEOUT,
-    };
-    if let Some(leases) = Leases::take(files, Instant::now() + timeout)? {
-        return leases.write(files);
-    }
-    // New readers get the new content from the cover, and only who holds a file open can see it change.
-    let mut covered = Vec::new();
-    let mut outcome = Ok(());
-    for (file, new) in &*files {
-        match places.cover(file, new) {
-            Ok(kept) => covered.push((&new.path, kept)),
-            Err(error) => {
-                outcome = Err(error);
-                break;
+    let mut timeout = LEASE_TIMEOUT;
+    if !tmpfs.noswap {
+        // The shim's mappings prevent leases, and they only lock the pages that exist already.
+        timeout = Duration::ZERO;
+        let pages = |bytes: u64| bytes.div_ceil(SMALLEST_PAGE_BYTES);
+        for (file, new) in files {
+            if pages(new.data.len() as u64) > pages(file.status.st_size.cast_unsigned()) {
+                return Err(ChangeError::Swap {
+                    path: new.path.clone(),
+                });
             }
         }
     }
-    if outcome.is_ok() {
-        outcome = match Leases::take(files, Instant::now() + timeout) {
-            Ok(Some(leases)) => leases.write(files),
-            Ok(None) => lease::write_all(files),
-            Err(error) => Err(error),
-        };
+    tmpfs
+        .make_room(files.iter().map(|(_, new)| new.data.len() as u64))
+        .map_err(step("enlarge a file system"))?;
+    write(task, files, timeout)
+}
+
+fn write(
+    task: &Namespace<'_>,
+    files: &[Outdated<'_>],
+    timeout: Duration,
+) -> Result<(), ChangeError> {
+    let mut rewrites = Vec::with_capacity(files.len());
+    for (file, new) in files {
+        rewrites.push(Rewrite {
+            file: file
+                .open(OFlags::WRONLY)
+                .map_err(step("open a file for writing"))?,
+            data: &new.data,
+        });
     }
-    // What was not written stays covered, which the next change finds.
-    if outcome.is_ok() {
-        covered
-            .into_iter()
-            .try_for_each(|(path, _)| places.uncover(path))?;
+    if let Some(_leases) = Leases::take(&rewrites, timeout)? {
+        return lease::write_all(&rewrites);
     }
-    outcome
+    // New readers use the covers, so only a process that keeps a file open can see it change.
+    let mut covers = Vec::new();
+    let covered = files.iter().try_for_each(|(file, new)| {
+        file.paths.iter().try_for_each(|path| {
+            Cover::mount(task, file, path, &new.data).map(|cover| covers.push(cover))
+        })
+    });
+    if covered.is_ok() {
+        // If this fails, the covers stay until the next change.
+        let _leases = Leases::take(&rewrites, timeout)?;
+        lease::write_all(&rewrites)?;
+    }
+    let removed = covers.into_iter().try_for_each(|cover| cover.remove(task));
+    covered.and(removed)
 }

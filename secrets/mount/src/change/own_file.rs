@@ -1,0 +1,69 @@
+//! A descriptor that is known to refer to one of a task's own files.
+
+use std::fs::File;
+use std::io::{self, Read};
+use std::os::fd::{AsRawFd, OwnedFd};
+use std::path::PathBuf;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use rustix::fs::{CWD, FileType, Mode, OFlags, Stat, fstat, openat};
+use rustix::io::Errno;
+use subtle::ConstantTimeEq;
+use zeroize::Zeroizing;
+
+use super::LEASE_TIMEOUT;
+
+/// Interval between attempts to open a file on which another process holds a lease.
+const OPEN_INTERVAL: Duration = Duration::from_millis(1);
+
+/// A regular file in the tmpfs with a task's secrets and configs.
+pub(super) struct OwnFile {
+    /// An `O_PATH` descriptor, which doesn't prevent a lease, in a mount that the task can't reach.
+    descriptor: OwnedFd,
+    pub(super) status: Stat,
+    /// Where the task sees the file. Empty if it is hidden.
+    pub(super) paths: Vec<PathBuf>,
+}
+
+impl OwnFile {
+    /// Returns `None` unless the descriptor refers to a regular file on `device`.
+    pub(super) fn verify(
+        descriptor: OwnedFd,
+        device: u64,
+        paths: Vec<PathBuf>,
+    ) -> io::Result<Option<Self>> {
+        let status = fstat(&descriptor)?;
+        let is_regular = FileType::from_raw_mode(status.st_mode) == FileType::RegularFile;
+        Ok((is_regular && status.st_dev == device).then_some(Self {
+            descriptor,
+            status,
+            paths,
+        }))
+    }
+
+    /// Returns true if the file has this content.
+    pub(super) fn has(&self, data: &[u8]) -> io::Result<bool> {
+        let mut file = self.open(OFlags::RDONLY)?;
+        if file.metadata()?.len() != data.len() as u64 {
+            return Ok(false);
+        }
+        let mut content = Zeroizing::new(vec![0; data.len()]);
+        file.read_exact(&mut content)?;
+        Ok(content.ct_eq(data).into())
+    }
+
+    /// Opens the same file again without resolving any of the task's paths.
+    pub(super) fn open(&self, access: OFlags) -> io::Result<File> {
+        let itself = format!("/proc/self/fd/{}", self.descriptor.as_raw_fd());
+        // A blocking call would wait 45 seconds for a task that holds a lease on its file.
+        let flags = access | OFlags::NONBLOCK | OFlags::CLOEXEC;
+        let deadline = Instant::now() + LEASE_TIMEOUT;
+        loop {
+            match openat(CWD, &itself, flags, Mode::empty()) {
+                Err(Errno::AGAIN) if Instant::now() < deadline => sleep(OPEN_INTERVAL),
+                opened => return Ok(File::from(opened?)),
+            }
+        }
+    }
+}

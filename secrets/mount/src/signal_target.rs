@@ -1,0 +1,198 @@
+//! Decides which process of a task gets a reload signal, using what `/proc` shows.
+//!
+//! Most signals end a program that doesn't expect them. A program expects a signal if it has a
+//! handler, waits for it with sigwait(3), or reads it from a signalfd(2).
+
+use std::fs::{self, File};
+use std::io::Read;
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+use std::thread::sleep;
+use std::time::Duration;
+
+use crate::process::{children_of, field, start_time};
+
+/// Name prefixes of init processes that forward every signal, whether or not the program expects it.
+const INITS: [&str; 5] = [
+    "catatonit",
+    "docker-init",
+    "dumb-init",
+    "podman-init",
+    "tini",
+];
+/// Limit on nested init processes. `--init` with an image that has its own init makes two.
+const MAX_INITS: usize = 4;
+/// Number of samples. A thread shows which signals it waits for only while it is asleep.
+const SAMPLES: u32 = 25;
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(20);
+/// Limit on the bytes read from a file in `/proc`. The values that matter come first.
+const MAX_PROC_BYTES: u64 = 1 << 20;
+
+/// A set of signals in the kernel's format: bit 0 is signal 1.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+struct SignalSet(u64);
+
+impl SignalSet {
+    fn contains(self, signal: i32) -> bool {
+        (1..=64).contains(&signal) && self.0 >> (signal - 1) & 1 == 1
+    }
+
+    /// Returns true if the set has signals that a program would only include by asking for all.
+    fn is_catch_all(self) -> bool {
+        let unusual = [libc::SIGURG, libc::SIGVTALRM, libc::SIGXFSZ];
+        unusual.into_iter().all(|signal| self.contains(signal))
+    }
+
+    fn from_field(text: &str, name: &str) -> Self {
+        let bits = field(text, name).and_then(|bits| u64::from_str_radix(bits, 16).ok());
+        Self(bits.unwrap_or_default())
+    }
+}
+
+/// What a process does with signals at one moment.
+struct Sample {
+    /// Signals that the process handles, waits for, or reads.
+    expected: SignalSet,
+    /// Signals that no thread would be interrupted by.
+    blocked: SignalSet,
+    threads: usize,
+}
+
+/// Returns the process to send `signal` to, or `None` if the program doesn't expect it. `first` is
+/// the task's first process. Takes half a second if the answer isn't clear immediately.
+pub(crate) fn find(first: u32, signal: i32) -> Option<u32> {
+    let mut blocking = None;
+    for round in 0..SAMPLES {
+        let program = program_below(first);
+        if let Some((target, sample)) = &program
+            && sample.expected.contains(signal)
+        {
+            return Some(*target);
+        }
+        // A program that always blocks the signal is busy between two waits, or it polls. Blocking
+        // all signals doesn't count, because libraries do that temporarily, such as around a fork.
+        blocking = program
+            .filter(|(_, sample)| sample.blocked.contains(signal) && !sample.blocked.is_catch_all())
+            .map(|(target, _)| target)
+            .filter(|target| round == 0 || blocking == Some(*target));
+        sleep(SAMPLE_INTERVAL);
+    }
+    blocking
+}
+
+/// Skips init processes. Returns the process to signal and a sample of the program.
+///
+/// A known init is bypassed, because it may forward the signal to a whole process group. A process
+/// that only behaves like an init gets the signal itself, in case it is the real program.
+fn program_below(first: u32) -> Option<(u32, Sample)> {
+    let (mut pid, mut target) = (first, None);
+    for _ in 0..=MAX_INITS {
+        let name = read(Path::new(&format!("/proc/{pid}/comm")))?;
+        if INITS.iter().any(|init| name.starts_with(init)) {
+            pid = oldest_child(pid)?;
+            continue;
+        }
+        let sample = Sample::take(pid)?;
+        let target = *target.get_or_insert(pid);
+        if sample.threads > 1 || !sample.expected.is_catch_all() {
+            return Some((target, sample));
+        }
+        // Children that run the same executable are a server's workers.
+        let executable = |pid: u32| fs::read_link(format!("/proc/{pid}/exe")).ok();
+        match oldest_child(pid) {
+            Some(child) if executable(child) != executable(pid) => pid = child,
+            _ => return Some((target, sample)),
+        }
+    }
+    None
+}
+
+/// An init's younger children are orphans that it adopted.
+fn oldest_child(pid: u32) -> Option<u32> {
+    let children = children_of(pid).ok()?.into_iter();
+    let started = children.filter_map(|child| Some((start_time(child)?, child)));
+    started.min().map(|(_, child)| child)
+}
+
+impl Sample {
+    fn take(pid: u32) -> Option<Self> {
+        let (mut caught, mut awaited, mut blocked, mut threads) = (0, 0, u64::MAX, 0);
+        let mut live_thread = None;
+        for thread in fs::read_dir(format!("/proc/{pid}/task")).ok()?.flatten() {
+            let thread = thread.path();
+            let Some(status) = read(&thread.join("status")) else {
+                continue;
+            };
+            if field(&status, "State").is_none_or(|state| state.starts_with(['Z', 'X'])) {
+                continue;
+            }
+            // While a thread waits for signals, the kernel shows them as unblocked.
+            let waits_for = awaited_by(&thread).unwrap_or_default();
+            awaited |= waits_for.0;
+            blocked &= SignalSet::from_field(&status, "SigBlk").0 | waits_for.0;
+            caught = SignalSet::from_field(&status, "SigCgt").0;
+            threads += 1;
+            live_thread = Some(thread);
+        }
+        let live_thread = live_thread?;
+        if blocked != 0 {
+            awaited |= read_by_signalfds(&live_thread).0;
+        }
+        Some(Self {
+            // A thread that doesn't block a signal could receive it instead of the one that waits.
+            expected: SignalSet(caught | (awaited & blocked)),
+            blocked: SignalSet(blocked),
+            threads,
+        })
+    }
+}
+
+/// The signals that a thread is waiting for in rt_sigtimedwait(2), whose first argument is the set.
+fn awaited_by(thread: &Path) -> Option<SignalSet> {
+    let call = read(&thread.join("syscall"))?;
+    let mut words = call.split_ascii_whitespace();
+    if words.next()?.parse() != Ok(libc::SYS_rt_sigtimedwait) {
+        return None;
+    }
+    let address = u64::from_str_radix(words.next()?.strip_prefix("0x")?, 16).ok()?;
+    let mut set = [0; size_of::<u64>()];
+    let memory = File::open(thread.join("mem")).ok()?;
+    memory.read_exact_at(&mut set, address).ok()?;
+    // The memory holds the set only as long as the thread is in that call.
+    (read(&thread.join("syscall"))? == call).then_some(SignalSet(u64::from_ne_bytes(set)))
+}
+
+/// The signals of all signalfd(2) descriptors of a thread.
+fn read_by_signalfds(thread: &Path) -> SignalSet {
+    let descriptors = fs::read_dir(thread.join("fd")).into_iter().flatten();
+    let sets = descriptors.flatten().filter_map(|descriptor| {
+        if fs::read_link(descriptor.path()).ok()? != Path::new("anon_inode:[signalfd]") {
+            return None;
+        }
+        let info = read(&thread.join("fdinfo").join(descriptor.file_name()))?;
+        Some(SignalSet::from_field(&info, "sigmask").0)
+    });
+    SignalSet(sets.fold(0, |all, set| all | set))
+}
+
+/// Reads a file in `/proc`. A process chooses its own name, which may not be UTF-8.
+fn read(path: &Path) -> Option<String> {
+    let mut bytes = Vec::new();
+    let mut file = File::open(path).ok()?.take(MAX_PROC_BYTES);
+    file.read_to_end(&mut bytes).ok()?;
+    Some(String::from_utf8_lossy(&bytes).into_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn signal_sets_are_read_by_name() {
+        let status = "Name:\tx\nSigIgn:\t0000000000000001\nSigCgt:\t0000000000000200\n";
+        let caught = SignalSet::from_field(status, "SigCgt");
+        assert!(!caught.contains(1) && caught.contains(10));
+        assert!(!SignalSet(u64::MAX).contains(0) && !SignalSet(u64::MAX).contains(65));
+        assert_eq!(SignalSet::from_field("", "SigCgt"), SignalSet(0));
+    }
+}

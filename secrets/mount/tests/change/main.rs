@@ -1,0 +1,130 @@
+//! Changes the files of running processes. Starting such a process needs a fork, and so a process
+//! with one thread: this binary has its own `main`.
+
+#![expect(clippy::unwrap_used, reason = "a test")]
+
+mod containers;
+mod readers;
+mod untrusted;
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::{ExitCode, exit};
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use waxseal_mount::{
+    ChangeError, FilesOf, Forked, NewContent, RunningProcess, TaskFile, View, change_files,
+    child_status, fork, signals,
+};
+
+/// A name, what the task does, and what is done to it. The task gets an empty directory, and calls
+/// [`ready`] when the test can start. It keeps running until the test ends.
+type Case = (&'static str, fn(&Path), fn(&Task));
+
+struct Task {
+    process: RunningProcess,
+    pid: u32,
+    dir: PathBuf,
+}
+
+impl Task {
+    /// The path at which this process can reach a file in the task's view.
+    fn path(&self, path: impl AsRef<Path>) -> PathBuf {
+        let path = self.dir.join(path);
+        format!("/proc/{}/root{}", self.pid, path.display()).into()
+    }
+
+    fn read(&self, path: impl AsRef<Path>) -> String {
+        fs::read_to_string(self.path(path)).unwrap()
+    }
+
+    /// Changes files, given as the path (and name) and the content.
+    fn change(&self, files_of: FilesOf, files: &[(&str, &str)]) -> Result<bool, ChangeError> {
+        let files = files.iter().map(|(name, data)| NewContent {
+            path: self.dir.join(name),
+            name: (*name).to_owned(),
+            data: data.as_bytes().to_vec().into(),
+        });
+        change_files(&self.process, files_of, &files.collect::<Vec<_>>())
+    }
+}
+
+fn main() -> ExitCode {
+    let arguments: Vec<String> = std::env::args().collect();
+    if let [_, role, pid] = &arguments[..]
+        && role == readers::WRITER
+    {
+        readers::write_until_killed(&RunningProcess::open(pid.parse().unwrap()).unwrap());
+    }
+    if !rustix::process::geteuid().is_root() {
+        println!("changing the files of running tasks: FAILED (run this test as root)");
+        return ExitCode::FAILURE;
+    }
+    let mut failed = false;
+    for (name, task, test) in [readers::CASES, untrusted::CASES, containers::CASES].concat() {
+        let passed = run(task, test);
+        println!("{name}: {}", if passed { "ok" } else { "FAILED" });
+        failed |= !passed;
+    }
+    ExitCode::from(u8::from(failed))
+}
+
+/// Runs `task` in a new process and `test` in this one. Both must succeed.
+fn run(task: fn(&Path), test: fn(&Task)) -> bool {
+    let temporary = tempfile::tempdir().unwrap();
+    let dir = temporary.path().canonicalize().unwrap();
+    let done = dir.join("done");
+    let pid = match fork(false).unwrap() {
+        Forked::Child => {
+            let ran = std::panic::catch_unwind(|| {
+                task(&dir);
+                until(|| done.exists());
+            });
+            exit(i32::from(ran.is_err()));
+        }
+        Forked::Parent(pid) => pid,
+    };
+    // The test's thread ends before the next fork.
+    let testing = std::thread::spawn(move || {
+        until(|| dir.join("ready").exists());
+        let process = RunningProcess::open(pid).unwrap();
+        test(&Task { process, pid, dir });
+    });
+    let tested = testing.join().is_ok();
+    fs::write(done, "").unwrap();
+    if !tested {
+        let _ = signals::send(pid.cast_signed(), libc::SIGKILL);
+    }
+    loop {
+        if let Some((_, status)) = child_status(Some(pid)).unwrap() {
+            return tested && status.exit_status() == Some(0);
+        }
+        sleep(Duration::from_millis(2));
+    }
+}
+
+fn ready(dir: &Path) {
+    fs::write(dir.join("ready"), "").unwrap();
+}
+
+fn until(mut condition: impl FnMut() -> bool) {
+    let deadline = Instant::now() + Duration::from_secs(120);
+    while !condition() {
+        assert!(Instant::now() < deadline, "waited too long");
+        sleep(Duration::from_millis(2));
+    }
+}
+
+/// Gives this process the view of a native task with these files.
+fn become_native_task(paths: &[PathBuf], data: &[u8]) {
+    let files = paths.iter().map(|path| TaskFile {
+        path: path.clone(),
+        uid: 0,
+        gid: 0,
+        mode: 0o400,
+        data: data.to_vec().into(),
+    });
+    let mut view = View::enter().unwrap();
+    drop(view.files(&files.collect::<Vec<_>>()).unwrap());
+}
