@@ -42,7 +42,8 @@ pub enum TargetError {
         /// The given value, cut at 64 characters.
         value: String,
     },
-    /// The mode has more than permission bits.
+    /// The mode has more than permission bits. Kept for compatibility; [`FileTarget::parse`] ignores
+    /// such bits.
     #[error(
         "malformed file {kind} reference, mode {mode:#o} has more than permission bits; use a mode from 0 to 0777"
     )]
@@ -58,7 +59,8 @@ impl FileTarget {
     /// Parses the target of a reference.
     ///
     /// A relative `name` is resolved under `/run/secrets` (secrets) or `/` (configs). `uid` and
-    /// `gid` are decimal. There are no defaults; clients set `0` and mode 0444.
+    /// `gid` are decimal. There are no defaults; clients set `0` and mode 0444. Like a Docker Engine,
+    /// this uses only the permission bits of `mode`.
     ///
     /// # Errors
     /// [`TargetError`], by the invalid part.
@@ -72,14 +74,11 @@ impl FileTarget {
         let path = target_path(kind, name)?;
         let uid = parse_owner(kind, "uid", uid)?;
         let gid = parse_owner(kind, "gid", gid)?;
-        if mode & !PERMISSION_BITS != 0 {
-            return Err(TargetError::BadMode { kind, mode });
-        }
         Ok(FileTarget {
             path,
             uid,
             gid,
-            mode,
+            mode: mode & PERMISSION_BITS,
         })
     }
 
@@ -217,11 +216,10 @@ mod tests {
     }
 
     #[test]
-    fn modes_beyond_permission_bits_are_refused() {
-        for mode in [0o1000, 0o4755, 0o100_644, 1 << 31] {
-            let refused = FileTarget::parse(Kind::Secret, "a", "0", "0", mode);
-            let kind = Kind::Secret;
-            assert_eq!(refused, Err(TargetError::BadMode { kind, mode }));
+    fn only_the_permission_bits_of_a_mode_apply() {
+        for (mode, expected) in [(600, 0o130), (0o4755, 0o755), (0o100_644, 0o644)] {
+            let target = FileTarget::parse(Kind::Secret, "a", "0", "0", mode).unwrap();
+            assert_eq!(target.mode(), expected);
         }
     }
 

@@ -3,7 +3,7 @@
 use time::OffsetDateTime;
 use waxseal_cluster::{
     State,
-    objects::{Service, ServiceSpec, generic_resource::Resource},
+    objects::{Service, ServiceSpec, config_reference::Target, generic_resource::Resource},
     plan::{is_host_image, unplaceable},
 };
 
@@ -11,6 +11,12 @@ use waxseal_cluster::{
 const SELF_ASSERTED: [&str; 3] = ["node.hostname", "node.platform.", "engine.labels."];
 /// Prefixes of constraint keys whose values managers control or observe.
 const MANAGER_CONTROLLED: [&str; 4] = ["node.id", "node.role", "node.labels.", "node.ip"];
+/// Prefix of the service labels that Waxseal reads. Validation rejects unknown labels with this prefix.
+const SECRETS_LABEL: &str = "waxseal.secrets";
+/// Common octal modes that are still valid permissions when they are read as decimal numbers.
+const DECIMAL_MODES: [u32; 4] = [400, 440, 444, 500];
+/// Limit on warnings about single files and labels, which keeps the output readable.
+const MAX_MISTAKES: usize = 20;
 
 /// All warnings for a service with this spec, in the cluster's state at `now`; `id` is empty for a
 /// new service.
@@ -30,7 +36,63 @@ pub(super) fn warnings(
         named_resource(spec),
         no_node(state, &service, now),
     ];
-    warnings.into_iter().flatten().collect()
+    let mistakes = file_modes(spec).into_iter().chain(unused_labels(spec));
+    let warnings = warnings.into_iter().flatten();
+    warnings.chain(mistakes.take(MAX_MISTAKES)).collect()
+}
+
+/// Warns of modes that were probably meant to be octal, such as `mode: 600` in a stack file.
+fn file_modes(spec: &ServiceSpec) -> Vec<String> {
+    let Some(container) = spec.task.as_ref().and_then(|task| task.container.as_ref()) else {
+        return Vec::new();
+    };
+    let secrets = container
+        .secrets
+        .iter()
+        .filter_map(|secret| Some(("secret", &secret.secret_name, secret.file.as_ref()?.mode)));
+    let configs = container
+        .configs
+        .iter()
+        .filter_map(|config| match &config.target {
+            Some(Target::File(file)) => Some(("config", &config.config_name, file.mode)),
+            _ => None,
+        });
+    let files = secrets.chain(configs);
+    let odd = files.filter(|(_, _, mode)| *mode > 0o777 || DECIMAL_MODES.contains(mode));
+    odd.map(|(kind, name, mode)| {
+        let fix = if u32::from_str_radix(&mode.to_string(), 8).is_ok_and(|meant| meant <= 0o777) {
+            format!("if you meant an octal mode, write 0{mode}")
+        } else {
+            "use an octal mode from 0 to 0777".to_owned()
+        };
+        format!(
+            "{kind} {name:?} has the decimal mode {mode}, so its file gets the permissions {:04o}; {fix}",
+            mode & 0o777
+        )
+    })
+    .collect()
+}
+
+/// Warns of labels in Waxseal's namespace that have no effect.
+fn unused_labels(spec: &ServiceSpec) -> Vec<String> {
+    let is_ours = |label: &&String| label.to_ascii_lowercase().starts_with("waxseal.");
+    let of_service = spec.annotations.iter().flat_map(|of| of.labels.keys());
+    let unknown = of_service
+        .filter(is_ours)
+        .filter(|label| !label.starts_with(SECRETS_LABEL))
+        .map(|label| {
+            format!(
+                "the label {label:?} is unknown and has no effect; Waxseal's service labels start with {SECRETS_LABEL}"
+            )
+        });
+    let container = spec.task.as_ref().and_then(|task| task.container.as_ref());
+    let of_container = container.into_iter().flat_map(|of| of.labels.keys());
+    let misplaced = of_container.filter(is_ours).map(|label| {
+        format!(
+            "the label {label:?} has no effect on a container; set it on the service with --label, or under deploy.labels in a stack file"
+        )
+    });
+    unknown.chain(misplaced).collect()
 }
 
 /// Warns of a generic resource that is requested by name. Docker's CLI never does this.
@@ -86,4 +148,52 @@ fn no_node(state: &State, service: &Service, now: OffsetDateTime) -> Option<Stri
     Some(format!(
         "no node can run {what} as asked now, so its tasks wait: {why}; see docker node ls for nodes that are ready and active, and what the service asks of its node"
     ))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+    use crate::services::into_object::service_spec;
+
+    fn spec(labels: Value, mut container: Value) -> ServiceSpec {
+        container["Image"] = json!("bb:1");
+        let spec =
+            json!({"Name": "a", "Labels": labels, "TaskTemplate": {"ContainerSpec": container}});
+        let spec = service_spec(serde_json::from_value(spec).unwrap()).unwrap();
+        waxseal_cluster::validate_service_spec(&spec).unwrap();
+        spec
+    }
+
+    #[test]
+    fn a_decimal_mode_is_accepted_with_a_warning() {
+        let of = |mode: u32| {
+            let file = |name: &str| json!({"Name": name, "UID": "0", "GID": "0", "Mode": mode});
+            let files = json!({
+                "Secrets": [{"SecretID": "s1", "SecretName": "s", "File": file("s")}],
+                "Configs": [{"ConfigID": "c1", "ConfigName": "c", "File": file("c")}],
+            });
+            file_modes(&spec(json!({}), files))
+        };
+        assert_eq!(
+            of(600)[0],
+            "secret \"s\" has the decimal mode 600, so its file gets the permissions 0130; if you meant an octal mode, write 0600"
+        );
+        assert!(of(440)[1].starts_with("config") && of(440)[1].contains("0670"));
+        assert!(of(0o4755)[0].ends_with("from 0 to 0777"));
+        for mode in [0, 0o400, 0o440, 0o444, 0o600, 0o644, 0o755, 0o777] {
+            assert!(of(mode).is_empty(), "{mode:o}");
+        }
+    }
+
+    #[test]
+    fn misspelled_and_misplaced_labels_get_a_warning() {
+        let labels = json!({"app": "a", "waxseal.secrets.signal": "HUP", "waxseal.secret": "pin"});
+        let container = json!({"Labels": {"app": "a", "waxseal.secrets": "pin"}});
+        let warnings = unused_labels(&spec(labels, container));
+        assert_eq!(warnings.len(), 2, "{warnings:?}");
+        assert!(warnings[0].contains("\"waxseal.secret\" is unknown"));
+        assert!(warnings[1].contains("\"waxseal.secrets\" has no effect on a container"));
+    }
 }
