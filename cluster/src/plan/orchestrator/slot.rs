@@ -212,8 +212,11 @@ pub(super) fn keep_best<'a>(tasks: Vec<&'a Task>, changes: &mut Changes) -> Opti
     Some(best)
 }
 
-/// Returns true if a task's node was removed, is down or drained, or no longer satisfies the task's
-/// constraints.
+/// Returns true if a task's node was removed, is down or drained, or is active and no longer
+/// satisfies the constraints.
+///
+/// A task keeps its old constraints when only the service's placement changes, so the node must fail
+/// the service's constraints too. If it fails only those, a rolling update moves the task.
 pub(super) fn is_displaced(view: &View<'_>, task: &Task) -> bool {
     if task.node_id.is_empty() {
         return false;
@@ -221,9 +224,15 @@ pub(super) fn is_displaced(view: &View<'_>, task: &Task) -> bool {
     let Some(node) = view.node(&task.node_id) else {
         return true;
     };
-    let placement = task.spec.as_ref().and_then(|spec| spec.placement.as_ref());
-    let constraints = placement.map_or(&[][..], |placement| &placement.constraints);
-    !holds_tasks(node) || !satisfies_all(constraints, node)
+    let allows = |spec: Option<&TaskSpec>| {
+        let placement = spec.and_then(|spec| spec.placement.as_ref());
+        placement.is_none_or(|placement| satisfies_all(&placement.constraints, node))
+    };
+    let service = view.state.service(&task.service_id);
+    let wanted = service.and_then(|service| service.spec.as_ref()?.task.as_deref());
+    let node_spec = node.spec.as_ref();
+    let is_paused = node_spec.is_some_and(|spec| spec.availability == Availability::Pause as i32);
+    !holds_tasks(node) || !(is_paused || allows(task.spec.as_deref()) || allows(wanted))
 }
 
 /// Returns true if a node may keep its tasks: it is neither down nor drained.

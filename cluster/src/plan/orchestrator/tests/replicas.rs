@@ -210,6 +210,55 @@ fn tasks_leave_a_node_whose_labels_no_longer_fit() {
     assert_eq!(world.only("web").node_id, "n2");
 }
 
+fn label_node(world: &mut World, labels: &[&str]) {
+    world.change_node("n1", |spec| {
+        let labels = labels.iter().map(|key| ((*key).to_owned(), "x".to_owned()));
+        spec.annotations.get_or_insert_default().labels = labels.collect();
+    });
+    world.run();
+}
+
+fn require_label(spec: &mut crate::objects::ServiceSpec, key: &str) {
+    let placement = task_spec(spec).placement.get_or_insert_default();
+    placement.constraints = vec![format!("node.labels.{key}==x")];
+}
+
+#[test]
+fn a_constraint_that_the_service_dropped_no_longer_applies() {
+    for mut spec in [replicated("web", 1), global("web")] {
+        let mut world = World::with_nodes(1);
+        label_node(&mut world, &["old", "new"]);
+        require_label(&mut spec, "old");
+        world.add_service(spec);
+        world.run();
+        let first = world.only("web").id.clone();
+        world.change_service("web", |spec| require_label(spec, "new"));
+        world.run();
+        label_node(&mut world, &["new"]);
+        assert_eq!(world.only("web").id, first);
+        // The new constraint applies, even if the node satisfies the old one.
+        label_node(&mut world, &["old"]);
+        world.run_for(Duration::minutes(1));
+        assert_eq!(world.running("web"), 0);
+    }
+}
+
+#[test]
+fn constraints_are_not_enforced_on_a_paused_node() {
+    let mut world = World::with_nodes(1);
+    label_node(&mut world, &["disk"]);
+    let mut spec = replicated("web", 1);
+    require_label(&mut spec, "disk");
+    world.add_service(spec);
+    world.run();
+    world.change_node("n1", |spec| spec.availability = Availability::Pause as i32);
+    label_node(&mut world, &[]);
+    assert_eq!(world.running("web"), 1);
+    world.change_node("n1", |spec| spec.availability = Availability::Active as i32);
+    world.run();
+    assert_eq!(world.running("web"), 0);
+}
+
 #[test]
 fn a_global_service_runs_on_every_node_that_can() {
     let mut world = World::with_nodes(2);
