@@ -14,7 +14,7 @@ use rustix::process::Signal;
 
 use crate::{
     Cli, Engine, NetworkNamespace, Running, Scene, Switch, eventually, leftovers, require, run,
-    run_with_input, scene::LOG,
+    run_with_input, scene::LOG, wait::is_emulated,
 };
 
 /// The bridge between containers in overlay networks and the engine's host.
@@ -257,8 +257,18 @@ impl Dockerd {
     /// When it is refused.
     pub fn join(&self, token: &str, remote: &str) -> Result<String> {
         let words = self.join_words(token, remote);
-        self.docker
-            .ok(&words.iter().map(String::as_str).collect::<Vec<_>>())
+        let words: Vec<&str> = words.iter().map(String::as_str).collect();
+        match self.docker.ok(&words) {
+            // The command gives up after 20 s, but the engine keeps joining in the background.
+            Err(error) if is_emulated() && format!("{error:#}").contains("Timeout was reached") => {
+                eventually("the engine joins", START, || {
+                    let swarm = &self.engine.get("/info")?["Swarm"];
+                    ensure!(swarm["LocalNodeState"] == "active", "{swarm}");
+                    Ok(String::new())
+                })
+            }
+            joined => joined,
+        }
     }
 
     /// The words of `docker swarm join` at its own address.

@@ -21,6 +21,11 @@ pub(crate) fn stretched(limit: Duration) -> Duration {
     limit * *FACTOR.get_or_init(|| read().unwrap_or(1))
 }
 
+/// Returns true in a guest whose processor is emulated.
+pub(crate) fn is_emulated() -> bool {
+    stretched(PAUSE) > PAUSE
+}
+
 /// Looks until `look` gives `Ok`; its last error is the reason if it never does.
 ///
 /// # Errors

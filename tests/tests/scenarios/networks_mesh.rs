@@ -208,7 +208,26 @@ fn watch(switch: &Switch, log: &Path) -> Result<Running> {
     let mut words = switch.segment().enter();
     let filter = "tcpdump -l -n -Z root -i h1 esp or udp port 4789";
     words.extend(filter.split(' ').map(str::to_owned));
-    Running::start(&words, &[], log)
+    let watcher = Running::start(&words, &[], log)?;
+    eventually("tcpdump listens", SOON, || {
+        let seen = fs::read_to_string(log)?;
+        ensure!(seen.contains("listening on"), "{seen}");
+        Ok(())
+    })?;
+    Ok(watcher)
+}
+
+/// Stops watching after the log shows enough encrypted packets, and returns the log.
+fn captured(watcher: Running, log: &Path) -> Result<String> {
+    // tcpdump writes packets with some delay.
+    sleep(Duration::from_secs(1));
+    eventually("encrypted packets are logged", SOON, || {
+        let seen = fs::read_to_string(log)?;
+        ensure!(seen.matches(" ESP(").count() > 20, "{seen}");
+        Ok(())
+    })?;
+    drop(watcher);
+    Ok(fs::read_to_string(log)?)
 }
 
 /// Creates the network `safe`.
@@ -252,11 +271,7 @@ fn encrypted_networks_carry_nothing_in_clear_while_keys_rotate() -> Result<()> {
                 reach().with_context(|| format!("after rotation {number}"))?;
             }
         }
-        // What was caught is written with some delay.
-        sleep(Duration::from_secs(1));
-        drop(watcher);
-        let seen = fs::read_to_string(&log)?;
-        ensure!(seen.matches(" ESP(").count() > 20, "{seen}");
+        let seen = captured(watcher, &log)?;
         ensure!(!seen.contains("VXLAN"), "in clear: {seen}");
         Ok(())
     })
@@ -285,10 +300,7 @@ fn engines_behind_daemons_have_all_of_it_over_restarts_and_rotations() -> Result
             swarm.rotate_keys()?;
         }
         works(&swarm)?;
-        // What was caught is written with some delay.
-        sleep(Duration::from_secs(1));
-        drop(watcher);
-        let seen = fs::read_to_string(&log)?;
+        let seen = captured(watcher, &log)?;
         let option = "com.docker.network.driver.overlay.vxlanid_list";
         let in_clear = |network: &str| -> Result<usize> {
             let network = swarm.managers.nodes[0]
@@ -301,7 +313,6 @@ fn engines_behind_daemons_have_all_of_it_over_restarts_and_rotations() -> Result
             in_clear("ingress")? > 20,
             "the mesh is not encrypted: {seen}"
         );
-        ensure!(seen.matches(" ESP(").count() > 20, "{seen}");
         ensure!(in_clear("safe")? == 0, "in clear: {seen}");
         Ok(())
     })

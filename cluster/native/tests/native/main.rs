@@ -72,11 +72,15 @@ async fn run(setting: Setting, words: &[String]) -> usize {
         lifetime::CASES,
     ]
     .concat();
-    let chosen = chosen.into_iter().filter(|(name, case)| {
-        case.fits(setting) && (words.is_empty() || words.iter().any(|word| name.contains(word)))
-    });
+    let chosen = chosen
+        .into_iter()
+        .filter(|(name, _)| words.is_empty() || words.iter().any(|word| name.contains(word)));
     let mut failed = 0;
     for (name, case) in chosen {
+        if !case.fits(setting) {
+            println!("{setting}: {name}: ignored (needs root or a PID namespace)");
+            continue;
+        }
         let began = Instant::now();
         let Case { run, .. } = case;
         let passed = tokio::spawn(run(setting)).await.is_ok();
