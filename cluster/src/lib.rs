@@ -30,7 +30,7 @@ pub use objects::names::{
     config_name, hostname, network_name, node_name, secret_name, service_name, task_name,
 };
 pub use objects::references::{config_ids, is_final, observed_state, secret_ids};
-pub use objects::text::is_harmless;
+pub use objects::text::{counted, is_harmless};
 pub use objects::timestamps::{date_time, timestamp};
 pub use state::State;
 pub use state::change::{Applied, Change, Refusal};

@@ -181,7 +181,7 @@ impl Client {
         let answer = self.whole(response.into_body()).await?;
         match status.is_success() {
             true => parse(path, &answer),
-            false => Err(refusal(status, &answer)),
+            false => Err(self.rejection(path, status, &answer)),
         }
     }
 
@@ -204,7 +204,16 @@ impl Client {
         if status.is_success() {
             return Ok(answer);
         }
-        Err(refusal(status, &answer))
+        Err(self.rejection(path, status, &answer))
+    }
+
+    fn rejection(&self, path: &str, status: StatusCode, answer: &[u8]) -> Failure {
+        if !is_from_plain_engine(path, status, answer) {
+            return refusal(status, answer);
+        }
+        let socket = &self.socket;
+        Failure::refused(format!("{socket} is the socket of a Docker Engine, not of a Waxseal daemon"))
+            .hint("use -H to name the daemon's socket, or run `waxseal engine attach` to serve both on this socket")
     }
 
     async fn send(
@@ -348,6 +357,16 @@ fn parse<T: DeserializeOwned>(path: &str, answer: &[u8]) -> Result<T, Failure> {
     })
 }
 
+/// Returns true if a Waxseal route is unknown to the server, and the error has Docker's format. A
+/// daemon that lacks such a route responds with a problem document.
+fn is_from_plain_engine(path: &str, status: StatusCode, answer: &[u8]) -> bool {
+    let body: ErrorBody = serde_json::from_slice(answer).unwrap_or_default();
+    path.starts_with("/waxseal/")
+        && status == StatusCode::NOT_FOUND
+        && body.message == "page not found"
+        && body.detail.is_empty()
+}
+
 fn refusal(status: StatusCode, answer: &[u8]) -> Failure {
     let body: ErrorBody = serde_json::from_slice(answer).unwrap_or_default();
     let text = if body.message.is_empty() {
@@ -392,6 +411,16 @@ mod tests {
     fn names_are_escaped_in_paths() {
         assert_eq!(segment("a-b_c.d"), "a-b_c.d");
         assert_eq!(segment("../nodes?x=1 ü"), "..%2Fnodes%3Fx%3D1%20%C3%BC");
+    }
+
+    #[test]
+    fn a_plain_engine_is_recognized() {
+        let check =
+            |path, body: &str| is_from_plain_engine(path, StatusCode::NOT_FOUND, body.as_bytes());
+        let of_engine = r#"{"message":"page not found"}"#;
+        assert!(check("/waxseal/v1/status", of_engine));
+        assert!(!check("/nodes/x/y", of_engine));
+        assert!(!check("/waxseal/v1/new", r#"{"detail":"page not found"}"#));
     }
 
     #[test]

@@ -160,11 +160,17 @@ fn next(status: &Status) -> Vec<String> {
             CREATE,
         ],
         Some("manager") => &["waxseal swarm join-token worker, to add a node", CREATE],
-        _ => &["nothing; commands about the cluster run on its managers"],
+        _ => &["commands about the cluster run on its managers"],
     };
-    usual.iter().map(|&step| step.to_owned()).collect()
+    let attach = (status.role.is_some() && status.engine.is_none()).then_some(&ATTACH);
+    usual
+        .iter()
+        .chain(attach)
+        .map(|&step| step.to_owned())
+        .collect()
 }
 
+const ATTACH: &str = "waxseal engine attach, to run containers on this node";
 const CREATE: &str =
     "waxseal secret create NAME -, then waxseal service create --secret NAME -- COMMAND";
 
@@ -178,7 +184,8 @@ mod tests {
             role: Some("worker".to_owned()),
             ..Status::default()
         };
-        assert!(next(&status)[0].starts_with("nothing"));
+        assert!(next(&status)[0].starts_with("commands about"));
+        assert_eq!(next(&status)[1], ATTACH);
         let warning = "no session with a manager: the managers refuse this node";
         status.warnings = vec![warning.to_owned()];
         assert!(next(&status)[0].contains("warning above"));

@@ -22,7 +22,7 @@ const ENGINE_ONLY: &[&str] = &[
 const NETWORK_CONTAINER_ACTIONS: [&str; 2] = ["/connect", "/disconnect"];
 
 /// Advice for requests that only a container engine can answer.
-const USE_AN_ENGINE: &str = "containers are run by Docker Engine workers; point DOCKER_HOST at such a worker for this command, or run tasks from here with \"docker service create\"";
+const USE_AN_ENGINE: &str = "containers are run by Docker Engine workers; this daemon has no engine, so run \"waxseal engine attach\" on its host, point DOCKER_HOST at such a worker, or run tasks from here with \"docker service create\"";
 
 /// Returns true if engines answer `HEAD` for the path: `docker cp` uses it for a file in a
 /// container.

@@ -143,7 +143,7 @@ impl Containers {
             let engine = wait_for_engine(&mut status, |engine| !engine.is_empty()).await;
             let taken = match &self.0 {
                 Some(gate) => take(gate, shared, channel, &engine).await,
-                None => Err("this daemon has no engine; start it with --engine".into()),
+                None => Err("this daemon has no engine; run `waxseal engine attach`".into()),
             };
             match taken {
                 Ok(()) => drop(wait_for_engine(&mut status, |now| now != engine).await),

@@ -10,6 +10,17 @@ pub fn is_harmless(character: char) -> bool {
         )
 }
 
+/// Writes a number with its noun, such as `1 worker`, `2 workers`, or `0 entries`.
+pub fn counted(count: impl std::fmt::Display, noun: &str) -> String {
+    let count = count.to_string();
+    match noun.strip_suffix('y') {
+        _ if count == "1" => format!("1 {noun}"),
+        Some(stem) if !stem.ends_with(['a', 'e', 'o', 'u']) => format!("{count} {stem}ies"),
+        _ if noun.ends_with('s') => format!("{count} {noun}es"),
+        _ => format!("{count} {noun}s"),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -22,5 +33,12 @@ mod tests {
             assert!(!is_harmless(character), "{character:?}");
         }
         assert!(['a', 'é', '漢', ' '].into_iter().all(is_harmless));
+    }
+
+    #[test]
+    fn nouns_agree_with_their_number() {
+        assert_eq!(counted(1, "worker"), "1 worker");
+        let plurals = ["worker", "entry", "key", "address"].map(|noun| counted(0, noun));
+        assert_eq!(plurals, ["0 workers", "0 entries", "0 keys", "0 addresses"]);
     }
 }

@@ -81,7 +81,7 @@ fn joins_are_refused_with_their_reason() -> Result<()> {
             .docker
             .fails(&[&words[..], &[&token, &remote]].concat())?;
         ensure!(
-            said.contains("start the daemon with --engine, or leave the address out"),
+            said.contains("run `waxseal engine attach`, or leave the address out"),
             "{said}"
         );
         // The good one, with our own CLI's words too.

@@ -42,7 +42,7 @@ impl Shared {
             if self.gate.is_none() {
                 return Err(ClusterError::NotImplemented(
                     "--data-path-addr (DataPathAddr) is for the traffic of containers, and this node has no \
-                     Docker Engine to run them: start the daemon with --engine, or leave the address out"
+                     Docker Engine to run them: run `waxseal engine attach`, or leave the address out"
                         .to_owned(),
                 ));
             }

@@ -8,6 +8,7 @@ use super::{
     load::Load,
 };
 use crate::{
+    counted,
     objects::{
         Availability, Membership, Mount, Network, Node, NodeDescription, NodeRole, NodeState,
         Platform, Resources, Task, TaskSpec, mount, templates::needs_expansion,
@@ -53,11 +54,9 @@ pub(super) enum Unfit {
 impl Unfit {
     /// The reason, with swarmkit's text if it has one.
     pub(super) fn explain(self, nodes: usize) -> String {
+        let nodes = counted(nodes, "node");
         let what = match self {
-            Unfit::NotAvailable if nodes == 1 => {
-                return "1 node not available for new tasks".to_owned();
-            }
-            Unfit::NotAvailable => return format!("{nodes} nodes not available for new tasks"),
+            Unfit::NotAvailable => return format!("{nodes} not available for new tasks"),
             Unfit::MaxReplicas => return "max replicas per node limit exceed".to_owned(),
             Unfit::NoNativeTasks => "native tasks (image host) not supported",
             Unfit::NativeUser => "native tasks of this user not allowed",
@@ -71,8 +70,7 @@ impl Unfit {
             Unfit::Platform => "unsupported platform",
             Unfit::HostPort => "host-mode port already in use",
         };
-        let plural = if nodes == 1 { "" } else { "s" };
-        format!("{what} on {nodes} node{plural}")
+        format!("{what} on {nodes}")
     }
 }
 
@@ -119,12 +117,13 @@ impl<'a> Needs<'a> {
         })
     }
 
-    /// The cure if no node can take the task, whatever is free.
-    pub(super) fn impossible(&self) -> Option<&'static str> {
-        self.lacks_manager.then_some(
-            "no manager runs containers: start the daemon of one with --engine, beside its Docker \
-             Engine",
-        )
+    /// The fix if no node can take the task because a Docker Engine is missing.
+    pub(super) fn engine_hint(&self, has_native_only: bool) -> Option<&'static str> {
+        if self.lacks_manager {
+            return Some("no manager runs containers: run `waxseal engine attach` on a manager");
+        }
+        has_native_only
+            .then_some("to run containers on such a node, run `waxseal engine attach` there")
     }
 
     /// The reason why the node cannot take the task; `None` if it can.

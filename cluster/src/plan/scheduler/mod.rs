@@ -254,7 +254,7 @@ fn reasons(unfit: &BTreeMap<Unfit, usize>, needs: &Needs<'_>) -> String {
         .map(|(reason, nodes)| reason.explain(*nodes))
         .chain(
             needs
-                .impossible()
+                .engine_hint(unfit.contains_key(&Unfit::NativeOnly))
                 .filter(|_| !unfit.is_empty())
                 .map(str::to_owned),
         )

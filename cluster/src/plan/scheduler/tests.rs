@@ -132,6 +132,9 @@ fn bare(id: &str) -> Node {
     node
 }
 
+const NATIVE_ONLY: &str = "only native tasks (image host) supported on 1 node; to run containers on \
+    such a node, run `waxseal engine attach` there";
+
 #[test]
 fn no_node_fits() {
     const NOT_AVAILABLE: &str = "no suitable node (2 nodes not available for new tasks)";
@@ -187,7 +190,7 @@ fn no_node_fits() {
         (
             one(native_node("n1")),
             image("busybox"),
-            also_manager("only native tasks (image host) supported on 1 node"),
+            also_manager(NATIVE_ONLY),
         ),
         (
             one(policy("off")),
@@ -405,7 +408,7 @@ fn an_unplaceable_service_is_known_before_it_has_tasks() {
     assert_eq!(unplaceable(&world, image("host")), None);
     assert_eq!(
         unplaceable(&world, image("busybox")).unwrap(),
-        format!("{manager}; only native tasks (image host) supported on 1 node")
+        format!("{manager}; {NATIVE_ONLY}")
     );
     // Two and a half of four processors fit once.
     assert_eq!(unplaceable(&world, half("b")), None);
