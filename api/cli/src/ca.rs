@@ -5,6 +5,7 @@ use std::{path::PathBuf, time::Duration};
 use clap::{Subcommand, ValueEnum};
 use serde::Deserialize;
 use serde_json::{Value, json};
+use waxseal_cluster::counted;
 
 use crate::{
     client::Client,
@@ -221,8 +222,8 @@ async fn plan(client: &Client, format: Format) -> Result<(), Failure> {
     let trouble = |node: &&Node| node.contact != "here" || node.progress == "silent";
     let hindered = status.nodes.iter().filter(trouble).count();
     output::line(format!(
-        "{} node(s) would renew, {hindered} of them cannot now",
-        status.nodes.len()
+        "{} would renew, {hindered} of them cannot now",
+        counted(status.nodes.len(), "node")
     ))?;
     let mut table = Table::new(&["ID", "HOSTNAME", "ROLE", "KIND", "NOW", "SINCE", "PROBLEM"]);
     for node in &status.nodes {

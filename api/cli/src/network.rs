@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use clap::Subcommand;
 use serde::Deserialize;
 use serde_json::{Value, json};
+use waxseal_cluster::counted;
 
 use crate::{
     client::{Client, segment},
@@ -159,10 +160,7 @@ impl Network {
 
 impl Service {
     fn text(&self) -> String {
-        let tasks = match self.tasks.len() {
-            1 => "1 task".to_owned(),
-            count => format!("{count} tasks"),
-        };
+        let tasks = counted(self.tasks.len(), "task");
         match self.vip.as_str() {
             "" => tasks,
             vip => format!("{vip}, {tasks}"),
@@ -208,7 +206,8 @@ async fn inspect(client: &Client, args: InspectArgs) -> Result<(), Failure> {
 fn print(raw: Value) -> Result<(), Failure> {
     let network: Network = typed(raw)?;
     let subnets = network.status.ipam.subnets.iter();
-    let free = subnets.map(|(subnet, usage)| format!("{subnet}: {} addresses free", usage.free));
+    let free =
+        subnets.map(|(subnet, usage)| format!("{subnet}: {} free", counted(usage.free, "address")));
     let services = network.services.iter();
     let services = services.map(|(name, service)| format!("{name}: {}", service.text()));
     let mut pairs = Pairs::default();

@@ -7,6 +7,7 @@ use serde::{Serialize, de::DeserializeOwned};
 use serde_json::Value;
 use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 use waxseal_ca::{Clock, SystemClock};
+use waxseal_cluster::counted;
 
 use crate::{failure::Failure, payload::typed};
 
@@ -255,9 +256,7 @@ pub(crate) fn span(span: time::Duration) -> String {
         .into_iter()
         .find(|(size, _)| seconds >= *size)
         .unwrap_or((1, "second"));
-    let count = seconds / size;
-    let plural = if count == 1 { "" } else { "s" };
-    format!("{count} {name}{plural}")
+    counted(seconds / size, name)
 }
 
 /// Formats the span of a setting, in whole days if possible: `90days`, `1h 30m`. The flags accept

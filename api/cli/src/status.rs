@@ -1,6 +1,7 @@
 //! `waxseal status`.
 
 use serde::Deserialize;
+use waxseal_cluster::counted;
 
 use crate::{
     client::Client,
@@ -123,10 +124,7 @@ fn print(status: &Status) -> Result<(), Failure> {
                 format!("{}: {works}{}", way.from, way.protection)
             }),
         )
-        .add_all(
-            "Behind",
-            behind.map(|lag| format!("{lag} {}", if lag == 1 { "entry" } else { "entries" })),
-        )
+        .add_all("Behind", behind.map(|lag| counted(lag, "entry")))
         .add_all("Docker Engine", status.engine.as_ref().map(Engine::text))
         .add("Version", &status.version);
     pairs.print()?;

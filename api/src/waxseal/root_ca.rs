@@ -12,7 +12,7 @@ use waxseal_ca::{
     rotation::{self, Contact, Kind, Member, Plan, Progress, Wait},
 };
 use waxseal_cluster::{
-    Refusal, RotationOptions, abort_rotation, closing_time, date_time,
+    Refusal, RotationOptions, abort_rotation, closing_time, counted, date_time,
     objects::{Actor, Cluster as ClusterObject, Laggards, PastIssuer, RootCa, RootRotation},
     plan::rotation_view,
     signer_urls, signing_issuer, signing_root, timestamp, version_of,
@@ -321,13 +321,14 @@ fn wait_text(wait: Wait, rotation: Option<&RootRotation>) -> String {
         format!("{date} {hour:02}:{minute:02}:{second:02} UTC")
     });
     match wait {
-        Wait::Members { count } => format!("{count} node(s) that have not renewed yet"),
+        Wait::Members { count } => format!("{} to renew", counted(count, "node")),
         Wait::Absent { count } if let Some(end) = end => {
-            format!("{count} node(s) that are away; it ends without them at {end}")
+            format!("{}; the wait ends at {end}", counted(count, "offline node"))
         }
         Wait::Absent { count } => format!(
-            "{count} node(s) that are away; start them, remove them, or run `waxseal ca rotate \
-             --running --laggards quarantine`"
+            "{}; start or remove each one, or run `waxseal ca rotate --running --laggards \
+             quarantine`",
+            counted(count, "offline node")
         ),
         Wait::Quorum { done, needed } => format!(
             "managers: {done} have renewed and {needed} are needed for a majority; start the others"
@@ -724,7 +725,7 @@ mod tests {
         let end = timestamp(OffsetDateTime::UNIX_EPOCH + Duration::seconds(61));
         assert_eq!(
             waits(Some(end)),
-            "2 node(s) that are away; it ends without them at 1970-01-01 00:01:01 UTC"
+            "2 offline nodes; the wait ends at 1970-01-01 00:01:01 UTC"
         );
     }
 

@@ -139,7 +139,7 @@ impl Sample {
             awaited |= read_by_signalfds(&live_thread).0;
         }
         Some(Self {
-            // A thread that doesn't block a signal could receive it instead of the one that waits.
+            // Unless all threads block a signal, the kernel may deliver it to the wrong thread.
             expected: SignalSet(caught | (awaited & blocked)),
             blocked: SignalSet(blocked),
             threads,

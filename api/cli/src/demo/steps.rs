@@ -6,6 +6,7 @@ use http_body_util::BodyExt;
 use serde_json::{Map, Value, json};
 use sha2::{Digest, Sha256};
 use tokio::time::{Instant, sleep};
+use waxseal_cluster::counted;
 use zeroize::Zeroizing;
 
 use super::{
@@ -556,7 +557,10 @@ pub(super) async fn remove(client: &Client, made: &Made) -> Result<Outcome<()>, 
             (),
             ["the task's process is gone, and its tmpfs with it".to_owned()],
         )),
-        count => Err(Failure::refused(format!("{count} secrets are left"))),
+        count => Err(Failure::refused(format!(
+            "the cluster still has {}",
+            counted(count, "secret")
+        ))),
     }
 }
 

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use serde::Deserialize;
 use serde_json::{Value, json};
+use waxseal_cluster::counted;
 
 use crate::{
     client::{Client, segment},
@@ -181,7 +182,10 @@ pub(super) async fn approve(client: &Client, args: ApproveArgs) -> Result<(), Fa
         let Approvals { node_ids } = client.post(&path, &json!({})).await?;
         return match node_ids.len() {
             0 => output::line("no node waits since a restore"),
-            count => output::line(format!("{count} nodes may return; they do within seconds")),
+            count => output::line(format!(
+                "{} may return, which takes a few seconds",
+                counted(count, "node")
+            )),
         };
     };
     let body = json!({ "key": args.key.unwrap_or_default() });

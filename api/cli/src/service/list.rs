@@ -1,6 +1,7 @@
 //! `waxseal service ls`, `ps` and `inspect`.
 
 use serde_json::Value;
+use waxseal_cluster::counted;
 
 use super::{ROUTE, Service, tasks};
 use crate::{
@@ -119,7 +120,7 @@ fn print(service: &Service) -> Result<(), Failure> {
     };
     let replicas = service
         .replicas()
-        .map(|count| format!(", {count} tasks"))
+        .map(|count| format!(", {}", counted(count, "task")))
         .unwrap_or_default();
     let update = service.update_status.as_ref();
     let update = update.map(|update| format!("{} ({})", update.state, update.message));

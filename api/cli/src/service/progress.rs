@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use tokio::time::{Instant, sleep};
+use waxseal_cluster::counted;
 
 use super::{Service, WaitArgs, tasks::Task};
 use crate::{
@@ -59,7 +60,7 @@ pub(super) async fn wait(client: &Client, id: &str, args: &WaitArgs) -> Result<(
             Progress::Under { running, wanted } if running >= wanted => {
                 let since = *steady_since.get_or_insert_with(Instant::now);
                 if since.elapsed() >= STABLE_TIME || wanted == 0 {
-                    printed.line(&format!("all {wanted} tasks run"));
+                    printed.line(&format!("{} running", counted(wanted, "task")));
                     return Ok(());
                 }
             }

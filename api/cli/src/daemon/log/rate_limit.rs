@@ -16,6 +16,7 @@ use tracing_subscriber::fmt::{
     MakeWriter, format,
     time::{FormatTime, SystemTime},
 };
+use waxseal_cluster::counted;
 
 use super::LogFormat;
 
@@ -132,7 +133,10 @@ fn note(left_out: u64, target: &str, format: LogFormat) -> String {
     let mut time = String::new();
     // Writing to a string does not fail.
     let _ = SystemTime.format_time(&mut format::Writer::new(&mut time));
-    let message = format!("{left_out} lines like the next one were left out");
+    let message = format!(
+        "{} left out, similar to the next one",
+        counted(left_out, "line")
+    );
     match format {
         LogFormat::Text => format!("{time}  WARN {target}: {message}\n"),
         LogFormat::Json => {
