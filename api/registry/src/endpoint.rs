@@ -1,34 +1,42 @@
 //! The endpoints of a registry: its URLs, HTTPS or plain HTTP, each with a configured HTTP client.
 
-use std::{net::IpAddr, time::Duration};
+use std::{fmt, net::IpAddr, sync::Arc, time::Duration};
 
-use reqwest::{Client, Url};
+use reqwest::{Client, Proxy, Url, redirect::Policy};
 use waxseal_api::RegistryError;
 use waxseal_cluster::Cidr;
 
-use crate::{Registries, certificates::Files, error_text::innermost, tls};
+use crate::{Registries, certificates::Files, error_text::innermost, proxy::Proxies, tls};
 
 /// The name of Docker Hub in references.
 pub(crate) const HUB: &str = "docker.io";
 /// The URL of Docker Hub's registry.
 const HUB_URL: &str = "https://registry-1.docker.io";
 /// Time limit for an answer, the same as Docker Engines'.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
+pub(crate) const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
 /// Time limit for a connection, so that another address of the same name is tried.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A URL of a registry, with the client to use for it.
-#[derive(Debug)]
 pub(crate) struct Endpoint {
     /// The URL; that of a mirror may have a path.
     pub(crate) url: Url,
     /// Uses the registry's certificates.
     pub(crate) client: Client,
+    pub(crate) proxies: Arc<Proxies>,
+    /// True if this is the previous endpoint's registry over plain HTTP.
+    pub(crate) is_plain_fallback: bool,
+}
+
+impl fmt::Debug for Endpoint {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.url.as_str())
+    }
 }
 
 /// Returns true for the names of Docker Hub.
 pub(crate) fn is_hub(domain: &str) -> bool {
-    matches!(domain, HUB | "index.docker.io" | "registry-1.docker.io")
+    matches!(domain, HUB | "index.docker.io")
 }
 
 impl Registries {
@@ -47,6 +55,7 @@ impl Registries {
         } else {
             urls.push(format!("https://{domain}"));
         }
+        let proxies = Arc::new(Proxies::from_environment());
         let mut endpoints = Vec::new();
         for text in urls {
             let url = Url::parse(&text)
@@ -56,17 +65,25 @@ impl Registries {
                     RegistryError::Failed(format!("{text} is not the address of a registry"))
                 })?;
             let authority = authority(&url);
-            let is_insecure = self.is_insecure(&url, &authority).await;
+            // Docker Hub always requires verified TLS, whatever its name resolves to.
+            let is_insecure = text != HUB_URL && self.is_insecure(&url, &authority).await;
             let named = text.split_once("://").map_or("", |(_, rest)| rest);
             let named = named.split('/').next().unwrap_or_default();
-            let client = self.client(named, &authority, is_insecure)?;
+            let client = self.client(named, &authority, is_insecure, Arc::clone(&proxies))?;
             let mut plain = url.clone();
             endpoints.push(Endpoint {
                 url,
                 client: client.clone(),
+                proxies: Arc::clone(&proxies),
+                is_plain_fallback: false,
             });
             if is_insecure && plain.scheme() == "https" && plain.set_scheme("http").is_ok() {
-                endpoints.push(Endpoint { url: plain, client });
+                endpoints.push(Endpoint {
+                    url: plain,
+                    client,
+                    proxies: Arc::clone(&proxies),
+                    is_plain_fallback: true,
+                });
             }
         }
         Ok(endpoints)
@@ -89,8 +106,8 @@ impl Registries {
         };
         let networks = self.insecure.iter().filter_map(|entry| entry.parse().ok());
         let networks: Vec<Cidr> = networks.collect();
-        addresses.iter().any(|address| {
-            address.is_loopback() || networks.iter().any(|network| network.contains(*address))
+        addresses.iter().map(IpAddr::to_canonical).any(|address| {
+            address.is_loopback() || networks.iter().any(|network| network.contains(address))
         })
     }
 
@@ -101,6 +118,7 @@ impl Registries {
         named: &str,
         authority: &str,
         is_insecure: bool,
+        proxies: Arc<Proxies>,
     ) -> Result<Client, RegistryError> {
         let dir = Some(self.certificates.join(named)).filter(|dir| dir.is_dir());
         let dir = dir.unwrap_or_else(|| self.certificates.join(authority));
@@ -115,7 +133,8 @@ impl Registries {
         Client::builder()
             .http1_only()
             .connect_timeout(CONNECT_TIMEOUT)
-            .timeout(ANSWER_TIMEOUT)
+            .redirect(Policy::none())
+            .proxy(Proxy::custom(move |url| proxies.for_url(url).cloned()))
             .user_agent(concat!("waxseal/", env!("CARGO_PKG_VERSION")))
             .tls_backend_preconfigured(tls)
             .build()
@@ -165,6 +184,7 @@ mod tests {
     async fn docker_hub_is_asked_after_its_mirrors() {
         let registries = Registries {
             mirrors: vec!["https://192.0.2.7".to_owned()],
+            insecure: vec!["registry-1.docker.io".to_owned()],
             ..Registries::default()
         };
         let expected = ["https://192.0.2.7/", "https://registry-1.docker.io/"];

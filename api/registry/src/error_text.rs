@@ -15,11 +15,28 @@ const MAX_ERROR_BYTES: usize = 64 << 10;
 const MAX_TEXT_CHARS: usize = 256;
 
 /// The error for a request without an answer.
-pub(crate) fn unreachable(method: &str, url: &Url, error: &reqwest::Error) -> RegistryError {
-    RegistryError::Failed(format!("{method} \"{url}\": {}", reason(url, error)))
+pub(crate) fn unreachable(
+    method: &str,
+    url: &Url,
+    proxy: Option<&Url>,
+    error: &reqwest::Error,
+) -> RegistryError {
+    RegistryError::Failed(format!("{method} \"{url}\": {}", reason(url, proxy, error)))
 }
 
-fn reason(url: &Url, error: &reqwest::Error) -> String {
+/// Removes the parts of a URL that can grant access, such as the signature of a download link.
+pub(crate) fn without_secrets(url: &Url) -> Url {
+    let mut url = url.clone();
+    url.set_query(None);
+    // These fail only for URLs that can't have a user.
+    let _ = (url.set_username(""), url.set_password(None));
+    url
+}
+
+fn reason(url: &Url, proxy: Option<&Url>, error: &reqwest::Error) -> String {
+    let dialed = proxy.unwrap_or(url);
+    let host = dialed.host_str().unwrap_or_default();
+    let dial = proxy.map_or("dial tcp", |_| "proxyconnect tcp: dial tcp");
     let registry = authority(url);
     if error.is_timeout() {
         let exceeded = "(Client.Timeout exceeded while awaiting headers)";
@@ -41,9 +58,8 @@ fn reason(url: &Url, error: &reqwest::Error) -> String {
             _ => "",
         };
         if !said.is_empty() {
-            let port = url.port_or_known_default().unwrap_or_default();
-            let host = url.host_str().unwrap_or_default();
-            return format!("dial tcp {host}:{port}: connect: {said}");
+            let port = dialed.port_or_known_default().unwrap_or_default();
+            return format!("{dial} {host}:{port}: connect: {said}");
         }
         source = match io.get_ref() {
             Some(inner) => Some(inner),
@@ -51,8 +67,7 @@ fn reason(url: &Url, error: &reqwest::Error) -> String {
         };
     }
     if error.is_dns() {
-        let host = url.host_str().unwrap_or_default();
-        return format!("dial tcp: lookup {host}: no such host");
+        return format!("{dial}: lookup {host}: no such host");
     }
     innermost(error)
 }

@@ -9,11 +9,15 @@ mod challenge;
 mod endpoint;
 mod error_text;
 mod manifest;
+mod proxy;
+mod request;
 mod session;
 mod settings;
+#[cfg(test)]
+mod tests;
 mod tls;
 
-use std::path::PathBuf;
+use std::{iter::Peekable, path::PathBuf, vec};
 
 use waxseal_api::{ImageDescription, RegistryCredentials, RegistryError};
 use waxseal_cluster::ImageReference;
@@ -57,7 +61,8 @@ impl Registries {
     /// Looks up the digest and platforms of an image.
     ///
     /// # Errors
-    /// [`RegistryError`]; of several addresses, that of the last one.
+    /// The [`RegistryError`] from the last mirror or registry that responded, or from the last one
+    /// if none did.
     pub async fn describe(
         &self,
         image: &str,
@@ -68,13 +73,24 @@ impl Registries {
         let domain = image.domain.unwrap_or(HUB);
         let endpoints = self.endpoints(domain, true).await?;
         let is_hub = endpoint::is_hub(domain);
-        let repository = match is_hub && !image.path.contains('/') {
-            true => format!("library/{}", image.path),
-            false => image.path.to_owned(),
+        let repository = if is_hub && !image.path.contains('/') {
+            format!("library/{}", image.path)
+        } else {
+            image.path.to_owned()
         };
-        let session = open(endpoints, credentials, &Scope::Pull(&repository)).await?;
         let reference = image.digest.or(image.tag).unwrap_or("latest");
-        manifest::describe(&session, &repository, reference).await
+        let mut attempts = Attempts::new(endpoints);
+        while let Some(mut session) = attempts.next_session(credentials).await {
+            let described = async {
+                session.authorize(&Scope::Pull(&repository)).await?;
+                manifest::describe(&session, &repository, reference).await
+            };
+            match described.await {
+                Ok(description) => return Ok(description),
+                Err(error) => attempts.rejection = Some(error),
+            }
+        }
+        Err(attempts.into_error())
     }
 
     /// Checks credentials with their registry. Returns the identity token that replaces the
@@ -89,27 +105,52 @@ impl Registries {
             "" => HUB,
             domain => domain,
         };
-        let endpoints = self.endpoints(domain, false).await?;
-        let session = open(endpoints, credentials, &Scope::Login).await?;
+        let mut attempts = Attempts::new(self.endpoints(domain, false).await?);
+        let Some(mut session) = attempts.next_session(credentials).await else {
+            return Err(attempts.into_error());
+        };
+        session.authorize(&Scope::Login).await?;
         session.check().await?;
         Ok(session.into_identity_token())
     }
 }
 
-/// Opens a session with the first endpoint that answers.
-async fn open<'c>(
-    endpoints: Vec<Endpoint>,
-    credentials: &'c RegistryCredentials,
-    scope: &Scope<'_>,
-) -> Result<Session<'c>, RegistryError> {
-    let mut last = RegistryError::Failed("there is no address for this registry".to_owned());
-    for endpoint in endpoints {
-        match Session::open(endpoint, credentials, scope).await {
-            Ok(session) => return Ok(session),
-            // The registry has answered, and the other endpoints are the same registry.
-            Err(error @ RegistryError::Unauthorized(_)) => return Err(error),
-            Err(error) => last = error,
+/// Tries a registry's endpoints in order.
+struct Attempts {
+    endpoints: Peekable<vec::IntoIter<Endpoint>>,
+    /// The error from the last endpoint that responded.
+    rejection: Option<RegistryError>,
+    /// The error from the last endpoint that didn't.
+    unreachable: RegistryError,
+}
+
+impl Attempts {
+    fn new(endpoints: Vec<Endpoint>) -> Attempts {
+        Attempts {
+            endpoints: endpoints.into_iter().peekable(),
+            rejection: None,
+            unreachable: RegistryError::Failed("there is no address for this registry".to_owned()),
         }
     }
-    Err(last)
+
+    /// Opens a session with the next endpoint that responds.
+    async fn next_session<'c>(
+        &mut self,
+        credentials: &'c RegistryCredentials,
+    ) -> Option<Session<'c>> {
+        loop {
+            match Session::open(self.endpoints.next()?, credentials).await {
+                Ok(session) => {
+                    // A registry that supports TLS is never retried without it.
+                    self.endpoints.next_if(|next| next.is_plain_fallback);
+                    return Some(session);
+                }
+                Err(error) => self.unreachable = error,
+            }
+        }
+    }
+
+    fn into_error(self) -> RegistryError {
+        self.rejection.unwrap_or(self.unreachable)
+    }
 }

@@ -1,7 +1,7 @@
 //! Reads image manifests: the digest of an image, and the platforms that it runs on.
 
 use serde::Deserialize;
-use sha2::{Digest as _, Sha256};
+use sha2::{Digest as _, Sha256, Sha384, Sha512};
 use waxseal_api::{ImageDescription, ImageDescriptor, Platform, RegistryError, read_json};
 
 use crate::session::Session;
@@ -46,8 +46,14 @@ pub(crate) async fn describe(
     let accept = [MANIFEST, MANIFEST_LIST, OCI_MANIFEST, OCI_INDEX].join(", ");
     let path = format!("/v2/{repository}/manifests/{reference}");
     let (served_as, content) = session.get(&path, &accept, MAX_MANIFEST_BYTES).await?;
-    let digest = format!("sha256:{}", hex::encode(Sha256::digest(&content)));
-    if reference.starts_with("sha256:") && reference != digest {
+    // A tag can't contain a colon.
+    let algorithm = reference.split_once(':').map(|(algorithm, _)| algorithm);
+    let digest = match algorithm {
+        Some("sha384") => format!("sha384:{}", hex::encode(Sha384::digest(&content))),
+        Some("sha512") => format!("sha512:{}", hex::encode(Sha512::digest(&content))),
+        _ => format!("sha256:{}", hex::encode(Sha256::digest(&content))),
+    };
+    if algorithm.is_some() && reference != digest {
         return Err(RegistryError::Failed(format!(
             "manifest verification failed for digest {reference}: the registry serves {digest}"
         )));

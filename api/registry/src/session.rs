@@ -1,14 +1,16 @@
 //! Authenticated requests to one registry.
 
-use reqwest::{
-    Method, RequestBuilder, Response, StatusCode, Url,
-    header::{ACCEPT, CONTENT_TYPE},
-};
+use reqwest::{Response, StatusCode, Url, header::CONTENT_TYPE};
 use serde::Deserialize;
 use waxseal_api::{RegistryCredentials, RegistryError, read_json};
 use zeroize::{Zeroize, Zeroizing};
 
-use crate::{challenge::Challenge, endpoint::Endpoint, error_text};
+use crate::{
+    challenge::Challenge,
+    endpoint::Endpoint,
+    error_text,
+    request::{Request, Secret},
+};
 
 /// The client id that Docker Engines send to token servers; some registries accept only known ones.
 const CLIENT_ID: &str = "docker";
@@ -34,6 +36,9 @@ enum Authorization {
 pub(crate) struct Session<'c> {
     endpoint: Endpoint,
     credentials: &'c RegistryCredentials,
+    challenge: Option<Challenge>,
+    /// The URL that sent the challenge. Only its origin receives the authorization.
+    challenger: Url,
     authorization: Authorization,
     /// The identity token, which replaces the password; empty if the registry has issued none.
     identity_token: Zeroizing<String>,
@@ -49,41 +54,59 @@ struct Token {
 }
 
 impl<'c> Session<'c> {
-    /// Asks the registry which authentication it requires, and gets a token if necessary.
+    /// Asks the registry which authentication it requires, without sending credentials.
     pub(crate) async fn open(
         endpoint: Endpoint,
         credentials: &'c RegistryCredentials,
-        scope: &Scope<'_>,
     ) -> Result<Session<'c>, RegistryError> {
         let mut session = Session {
+            challenge: None,
+            challenger: endpoint.url.clone(),
             endpoint,
             credentials,
             authorization: Authorization::None,
             identity_token: Zeroizing::new(credentials.identitytoken.clone()),
         };
-        if !credentials.registrytoken.is_empty() {
-            let token = Zeroizing::new(credentials.registrytoken.clone());
-            session.authorization = Authorization::Bearer(token);
-            return Ok(session);
+        let answer = session.call(&session.url("/v2/"), "").await?;
+        if answer.status() == StatusCode::UNAUTHORIZED {
+            session.challenge = Challenge::of(answer.headers());
+            session.challenger = answer.url().clone();
         }
-        let url = session.url("/v2/");
-        let answer = send(session.endpoint.client.get(url.clone()), "Get", &url).await?;
-        if answer.status() != StatusCode::UNAUTHORIZED {
-            return Ok(session);
-        }
-        session.authorization = match Challenge::of(answer.headers()) {
-            None => Authorization::None,
-            Some(Challenge::Basic) if credentials.username.is_empty() => {
+        Ok(session)
+    }
+
+    /// Responds to the registry's challenge, and gets a token if necessary.
+    pub(crate) async fn authorize(&mut self, scope: &Scope<'_>) -> Result<(), RegistryError> {
+        let Some(challenge) = self.challenge.take() else {
+            return Ok(());
+        };
+        let url = self.url("/v2/");
+        // The target of a redirect must not receive the credentials, or choose who does.
+        let anonymous = RegistryCredentials::default();
+        let credentials = if self.challenger.origin() == url.origin() {
+            self.credentials
+        } else if matches!(scope, Scope::Pull(_)) {
+            &anonymous
+        } else {
+            return Err(RegistryError::Failed(format!(
+                "{url} redirects to {}; credentials are not sent there, so log in to that registry",
+                self.challenger.origin().ascii_serialization()
+            )));
+        };
+        self.authorization = match challenge {
+            Challenge::Basic if !has_password(credentials) => {
                 let text = format!("Get \"{url}\": no basic auth credentials");
                 return Err(RegistryError::Unauthorized(text));
             }
-            Some(Challenge::Basic) => Authorization::Basic,
-            Some(Challenge::Bearer { realm, service }) => {
-                let token = session.token(&realm, &service, scope).await?;
-                Authorization::Bearer(token)
+            Challenge::Basic => Authorization::Basic,
+            Challenge::Bearer { .. } if !credentials.registrytoken.is_empty() => {
+                Authorization::Bearer(Zeroizing::new(credentials.registrytoken.clone()))
+            }
+            Challenge::Bearer { realm, service } => {
+                Authorization::Bearer(self.token(credentials, &realm, &service, scope).await?)
             }
         };
-        Ok(session)
+        Ok(())
     }
 
     /// Checks that the registry accepts the credentials.
@@ -93,7 +116,7 @@ impl<'c> Session<'c> {
         let status = answer.status();
         let failed = format!("login attempt to {url} failed with status: {status}");
         match status {
-            status if status.is_success() => Ok(()),
+            StatusCode::OK => Ok(()),
             StatusCode::UNAUTHORIZED => Err(RegistryError::Unauthorized(failed)),
             _ => Err(RegistryError::Failed(failed)),
         }
@@ -125,23 +148,24 @@ impl<'c> Session<'c> {
     }
 
     async fn call(&self, url: &Url, accept: &str) -> Result<Response, RegistryError> {
-        let mut request = self.endpoint.client.request(Method::GET, url.clone());
-        if !accept.is_empty() {
-            request = request.header(ACCEPT, accept);
-        }
-        request = match &self.authorization {
-            Authorization::None => request,
-            Authorization::Basic => {
-                request.basic_auth(&self.credentials.username, Some(&self.credentials.password))
-            }
-            Authorization::Bearer(token) => request.bearer_auth(&**token),
+        let secret = match &self.authorization {
+            Authorization::None => Secret::None,
+            Authorization::Basic => basic(self.credentials),
+            Authorization::Bearer(token) => Secret::Bearer(token),
         };
-        send(request, "Get", url).await
+        let request = Request {
+            url,
+            accept,
+            secret,
+            trusted: &self.challenger,
+        };
+        request.send(&self.endpoint).await
     }
 
     /// Requests a token from the token server.
     async fn token(
         &mut self,
+        credentials: &RegistryCredentials,
         realm: &str,
         service: &str,
         scope: &Scope<'_>,
@@ -154,49 +178,45 @@ impl<'c> Session<'c> {
         };
         let mut url = Url::parse(realm).map_err(|_| wrong("has no valid URL"))?;
         let is_plain = url.scheme() != "https";
-        if is_plain && self.endpoint.url.scheme() == "https" && !self.credentials.is_anonymous() {
+        if is_plain && self.endpoint.url.scheme() == "https" && !credentials.is_anonymous() {
             return Err(wrong("has no TLS; credentials are not sent there"));
         }
         let pull = match scope {
             Scope::Login => None,
             Scope::Pull(repository) => Some(format!("repository:{repository}:pull")),
         };
-        let client = &self.endpoint.client;
-        let credentials = self.credentials;
-        let (request, method) = if credentials.identitytoken.is_empty() {
-            {
-                let mut query = url.query_pairs_mut();
+        let mut form = Url::parse("form:").map_err(|_| wrong("has no valid URL"))?;
+        let secret = if credentials.identitytoken.is_empty() {
+            let mut query = url.query_pairs_mut();
+            if !service.is_empty() {
                 query.append_pair("service", service);
-                if let Some(pull) = &pull {
-                    query.append_pair("scope", pull);
-                } else {
-                    query.append_pair("offline_token", "true");
-                    query.append_pair("client_id", CLIENT_ID);
-                }
-                if !credentials.username.is_empty() {
-                    query.append_pair("account", &credentials.username);
-                }
             }
-            let request = client.get(url.clone());
-            let request = match credentials.username.is_empty() {
-                true => request,
-                false => request.basic_auth(&credentials.username, Some(&credentials.password)),
-            };
-            (request, "Get")
+            if let Some(pull) = &pull {
+                query.append_pair("scope", pull);
+            } else {
+                query.append_pair("offline_token", "true");
+                query.append_pair("client_id", CLIENT_ID);
+            }
+            if has_password(credentials) {
+                query.append_pair("account", &credentials.username);
+            }
+            basic(credentials)
         } else {
-            let mut form = Url::parse("form:").map_err(|_| wrong("has no valid URL"))?;
             form.query_pairs_mut()
                 .append_pair("grant_type", "refresh_token")
                 .append_pair("refresh_token", &credentials.identitytoken)
                 .append_pair("service", service)
                 .append_pair("client_id", CLIENT_ID)
                 .append_pair("scope", pull.as_deref().unwrap_or_default());
-            let form = form.query().unwrap_or_default().to_owned();
-            let request = client.post(url.clone());
-            let request = request.header(CONTENT_TYPE, "application/x-www-form-urlencoded");
-            (request.body(form), "Post")
+            Secret::Form(form.query().unwrap_or_default())
         };
-        let answer = send(request, method, &url).await?;
+        let request = Request {
+            url: &url,
+            accept: "",
+            secret,
+            trusted: &url,
+        };
+        let answer = request.send(&self.endpoint).await?;
         if !answer.status().is_success() {
             return Err(error_text::refused(answer).await);
         }
@@ -206,14 +226,15 @@ impl<'c> Session<'c> {
         if !token.refresh_token.is_empty() {
             self.identity_token = Zeroizing::new(std::mem::take(&mut token.refresh_token));
         }
-        let access = match token.token.is_empty() {
-            true => std::mem::take(&mut token.access_token),
-            false => std::mem::take(&mut token.token),
+        let access = if token.access_token.is_empty() {
+            std::mem::take(&mut token.token)
+        } else {
+            std::mem::take(&mut token.access_token)
         };
-        match access.is_empty() {
-            true => Err(wrong("did not send a token")),
-            false => Ok(Zeroizing::new(access)),
+        if access.is_empty() {
+            return Err(wrong("did not send a token"));
         }
+        Ok(Zeroizing::new(access))
     }
 
     fn url(&self, path: &str) -> Url {
@@ -224,18 +245,28 @@ impl<'c> Session<'c> {
     }
 }
 
-async fn send(request: RequestBuilder, method: &str, url: &Url) -> Result<Response, RegistryError> {
-    let sent = request.send().await;
-    sent.map_err(|error| error_text::unreachable(method, url, &error))
+fn has_password(credentials: &RegistryCredentials) -> bool {
+    !credentials.username.is_empty() && !credentials.password.is_empty()
+}
+
+fn basic(credentials: &RegistryCredentials) -> Secret<'_> {
+    if has_password(credentials) {
+        Secret::Basic {
+            username: &credentials.username,
+            password: &credentials.password,
+        }
+    } else {
+        Secret::None
+    }
 }
 
 /// Reads a whole body of at most `limit` bytes.
 pub(crate) async fn body(mut answer: Response, limit: usize) -> Result<Vec<u8>, RegistryError> {
-    let url = answer.url().clone();
+    let url = error_text::without_secrets(answer.url());
     let mut content = Vec::new();
     loop {
         let chunk = answer.chunk().await;
-        match chunk.map_err(|error| error_text::unreachable("Get", &url, &error))? {
+        match chunk.map_err(|error| error_text::unreachable("Get", &url, None, &error))? {
             None => return Ok(content),
             Some(chunk) if content.len() + chunk.len() > limit => {
                 let text = format!("Get \"{url}\": the answer has more than {limit} bytes");
@@ -243,94 +274,5 @@ pub(crate) async fn body(mut answer: Response, limit: usize) -> Result<Vec<u8>, 
             }
             Some(chunk) => content.extend_from_slice(&chunk),
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use tokio::{
-        io::{AsyncReadExt, AsyncWriteExt},
-        net::TcpListener,
-    };
-
-    use crate::Registries;
-
-    use super::*;
-
-    /// A registry on the loopback that gives these answers, each on its own connection.
-    async fn registry(answers: Vec<(&'static str, String)>) -> String {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let address = listener.local_addr().unwrap().to_string();
-        let own = address.clone();
-        tokio::spawn(async move {
-            loop {
-                let (mut connection, _) = listener.accept().await.unwrap();
-                let mut request = vec![0; 4096];
-                let read = connection.read(&mut request).await.unwrap_or(0);
-                let request = String::from_utf8_lossy(&request[..read]);
-                let path = request.split(' ').nth(1).unwrap_or_default();
-                // TLS is tried first, and matches no path.
-                let found = answers.iter().find(|(prefix, _)| path.starts_with(prefix));
-                if let Some((_, answer)) = found {
-                    let answer = answer.replace("HOST", &own);
-                    let _ = connection.write_all(answer.as_bytes()).await;
-                }
-            }
-        });
-        address
-    }
-
-    fn answer(status: &str, headers: &str, body: &str) -> String {
-        let length = body.len();
-        format!(
-            "HTTP/1.1 {status}\r\nConnection: close\r\nContent-Length: {length}\r\n{headers}\r\n{body}"
-        )
-    }
-
-    #[tokio::test]
-    async fn a_login_at_what_is_no_registry_names_the_status() {
-        for (status, body) in [
-            ("404 Not Found", "404 page not found"),
-            ("403 Forbidden", ""),
-            (
-                "500 Internal Server Error",
-                r#"{"errors":[{"code":"UNKNOWN"}]}"#,
-            ),
-        ] {
-            let address = registry(vec![("/v2/", answer(status, "", body))]).await;
-            let credentials = format!(r#"{{"username":"u","serveraddress":"{address}"}}"#);
-            let credentials = read_json(credentials.as_bytes()).unwrap();
-            let refused = Registries::default().log_in(&credentials).await;
-            let refused = refused.unwrap_err().to_string();
-            let expected = format!("login attempt to http://{address}/v2/ failed with status: ");
-            assert_eq!(refused, expected + status);
-        }
-    }
-
-    #[tokio::test]
-    async fn a_null_in_an_answer_is_what_is_left_out() {
-        let challenge = "WWW-Authenticate: Bearer realm=\"http://HOST/token\"\r\n";
-        let token = r#"{"token":"T","access_token":null,"refresh_token":null}"#;
-        let index = r#"{"mediaType":null,"config":null,"manifests":[
-            {"platform":{"architecture":"arm","os":"linux","variant":null,"os.features":null}},
-            {"platform":null}]}"#;
-        let kind = "Content-Type: application/vnd.oci.image.index.v1+json\r\n";
-        let plain = r#"{"config":{"digest":null},"manifests":null}"#;
-        let address = registry(vec![
-            ("/v2/a/manifests/index", answer("200 OK", kind, index)),
-            ("/v2/a/manifests/plain", answer("200 OK", kind, plain)),
-            ("/v2/", answer("401 Unauthorized", challenge, "")),
-            ("/token", answer("200 OK", "", token)),
-        ])
-        .await;
-        let anonymous = RegistryCredentials::default();
-        let describe = async |tag: &str| {
-            let image = format!("{address}/a:{tag}");
-            Registries::default().describe(&image, &anonymous).await
-        };
-        let platforms = describe("index").await.unwrap().platforms.unwrap();
-        assert_eq!(platforms.len(), 2);
-        assert_eq!((&*platforms[0].os, &*platforms[1].os), ("linux", ""));
-        assert_eq!(describe("plain").await.unwrap().platforms, None);
     }
 }

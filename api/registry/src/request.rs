@@ -1,0 +1,108 @@
+//! Sends a request and follows its redirects. This is the only place where credentials are added to
+//! a request, and they only go to the origin (scheme, host, and port) that they're meant for.
+
+use reqwest::{
+    RequestBuilder, Response, StatusCode, Url,
+    header::{ACCEPT, CONTENT_TYPE, LOCATION},
+};
+use tokio::time::Instant;
+use waxseal_api::RegistryError;
+
+use crate::{
+    endpoint::{ANSWER_TIMEOUT, Endpoint},
+    error_text,
+};
+
+/// Maximum number of requests in a chain of redirects, the same as Docker Engine's.
+const MAX_REQUESTS: usize = 10;
+
+/// The secret part of a request.
+#[derive(Clone, Copy)]
+pub(crate) enum Secret<'a> {
+    None,
+    Basic {
+        username: &'a str,
+        password: &'a str,
+    },
+    Bearer(&'a str),
+    /// A form with a refresh token, which makes the request a `POST`.
+    Form(&'a str),
+}
+
+/// A request to a registry or its token server.
+pub(crate) struct Request<'a> {
+    pub(crate) url: &'a Url,
+    /// The `Accept` header; empty for none.
+    pub(crate) accept: &'a str,
+    pub(crate) secret: Secret<'a>,
+    /// Only this URL's origin receives the secret.
+    pub(crate) trusted: &'a Url,
+}
+
+impl Request<'_> {
+    /// Returns the first response that isn't a redirect.
+    pub(crate) async fn send(mut self, endpoint: &Endpoint) -> Result<Response, RegistryError> {
+        let is_post = matches!(self.secret, Secret::Form(_));
+        let method = if is_post { "Post" } else { "Get" };
+        let first = self.url;
+        let failed = |why: &str| RegistryError::Failed(format!("{method} \"{first}\": {why}"));
+        let deadline = Instant::now() + ANSWER_TIMEOUT;
+        let (mut url, mut shown) = (first.clone(), first.clone());
+        for _ in 0..MAX_REQUESTS {
+            let proxy = endpoint.proxies.for_url(&url);
+            if proxy.is_some_and(|proxy| !matches!(proxy.scheme(), "http" | "https")) {
+                return Err(failed("only HTTP and HTTPS proxies are supported"));
+            }
+            let Some(request) = self.build(endpoint, &url) else {
+                return Err(failed(
+                    "the token server redirects to another origin; credentials are not sent there",
+                ));
+            };
+            let request = request.timeout(deadline.saturating_duration_since(Instant::now()));
+            let sent = request.send().await;
+            let response =
+                sent.map_err(|error| error_text::unreachable(method, &shown, proxy, &error))?;
+            let keeps_body = match response.status() {
+                StatusCode::MOVED_PERMANENTLY | StatusCode::FOUND | StatusCode::SEE_OTHER => false,
+                StatusCode::TEMPORARY_REDIRECT | StatusCode::PERMANENT_REDIRECT => true,
+                _ => return Ok(response),
+            };
+            let Some(location) = response.headers().get(LOCATION) else {
+                return Ok(response);
+            };
+            let next = location.to_str().ok().and_then(|text| url.join(text).ok());
+            url = next
+                .filter(|next| matches!(next.scheme(), "http" | "https"))
+                .ok_or_else(|| failed("the redirect's location is not an HTTP or HTTPS URL"))?;
+            shown = error_text::without_secrets(&url);
+            if is_post && !keeps_body {
+                self.secret = Secret::None;
+            }
+        }
+        Err(failed(&format!("stopped after {MAX_REQUESTS} redirects")))
+    }
+
+    /// Builds the request for one hop. Returns `None` if the request is pointless without its secret.
+    fn build(&self, endpoint: &Endpoint, url: &Url) -> Option<RequestBuilder> {
+        let is_trusted = url.origin() == self.trusted.origin();
+        let get = || endpoint.client.get(url.clone());
+        let request = match self.secret {
+            Secret::Basic { username, password } if is_trusted => {
+                get().basic_auth(username, Some(password))
+            }
+            Secret::Bearer(token) if is_trusted => get().bearer_auth(token),
+            Secret::Form(form) if is_trusted => {
+                let post = endpoint.client.post(url.clone());
+                let post = post.header(CONTENT_TYPE, "application/x-www-form-urlencoded");
+                post.body(form.to_owned())
+            }
+            Secret::Form(_) => return None,
+            Secret::None | Secret::Basic { .. } | Secret::Bearer(_) => get(),
+        };
+        Some(if self.accept.is_empty() {
+            request
+        } else {
+            request.header(ACCEPT, self.accept)
+        })
+    }
+}

@@ -1,0 +1,226 @@
+//! Lookups and logins against mock registries on the loopback interface.
+
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    net::TcpListener,
+};
+
+use super::*;
+
+/// The requests that a server received.
+type Requests = Arc<Mutex<String>>;
+
+async fn registry(answers: Vec<(&'static str, String)>) -> String {
+    recording(answers).await.0
+}
+
+/// Starts a server that sends the first response whose prefix matches the request's path.
+async fn recording(answers: Vec<(&'static str, String)>) -> (String, Requests) {
+    let requests = Requests::default();
+    let seen = Arc::clone(&requests);
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    let own = address.clone();
+    tokio::spawn(async move {
+        loop {
+            let (mut connection, _) = listener.accept().await.unwrap();
+            let mut request = vec![0; 4096];
+            let read = connection.read(&mut request).await.unwrap_or(0);
+            let request = String::from_utf8_lossy(&request[..read]);
+            let path = request.split(' ').nth(1).unwrap_or_default();
+            // TLS is tried first, and matches no path.
+            let found = answers.iter().find(|(prefix, _)| path.starts_with(prefix));
+            if let Some((_, answer)) = found {
+                seen.lock().push_str(&request);
+                let answer = answer.replace("HOST", &own);
+                let _ = connection.write_all(answer.as_bytes()).await;
+            }
+        }
+    });
+    (address, requests)
+}
+
+fn answer(status: &str, headers: &str, body: &str) -> String {
+    let length = body.len();
+    format!(
+        "HTTP/1.1 {status}\r\nConnection: close\r\nContent-Length: {length}\r\n{headers}\r\n{body}"
+    )
+}
+
+#[tokio::test]
+async fn a_login_at_what_is_no_registry_names_the_status() {
+    for (status, body) in [
+        ("404 Not Found", "404 page not found"),
+        ("403 Forbidden", ""),
+        (
+            "500 Internal Server Error",
+            r#"{"errors":[{"code":"UNKNOWN"}]}"#,
+        ),
+    ] {
+        let address = registry(vec![("/v2/", answer(status, "", body))]).await;
+        let credentials = format!(r#"{{"username":"u","serveraddress":"{address}"}}"#);
+        let credentials = read_json(credentials.as_bytes()).unwrap();
+        let refused = Registries::default().log_in(&credentials).await;
+        let refused = refused.unwrap_err().to_string();
+        let expected = format!("login attempt to http://{address}/v2/ failed with status: ");
+        assert_eq!(refused, expected + status);
+    }
+}
+
+#[tokio::test]
+async fn a_null_in_an_answer_is_what_is_left_out() {
+    let challenge = "WWW-Authenticate: Bearer realm=\"http://HOST/token\"\r\n";
+    let token = r#"{"token":"T","access_token":null,"refresh_token":null}"#;
+    let index = r#"{"mediaType":null,"config":null,"manifests":[
+            {"platform":{"architecture":"arm","os":"linux","variant":null,"os.features":null}},
+            {"platform":null}]}"#;
+    let kind = "Content-Type: application/vnd.oci.image.index.v1+json\r\n";
+    let plain = r#"{"config":{"digest":null},"manifests":null}"#;
+    let address = registry(vec![
+        ("/v2/a/manifests/index", answer("200 OK", kind, index)),
+        ("/v2/a/manifests/plain", answer("200 OK", kind, plain)),
+        ("/v2/", answer("401 Unauthorized", challenge, "")),
+        ("/token", answer("200 OK", "", token)),
+    ])
+    .await;
+    let anonymous = RegistryCredentials::default();
+    let describe = async |tag: &str| {
+        let image = format!("{address}/a:{tag}");
+        Registries::default().describe(&image, &anonymous).await
+    };
+    let platforms = describe("index").await.unwrap().platforms.unwrap();
+    assert_eq!(platforms.len(), 2);
+    assert_eq!((&*platforms[0].os, &*platforms[1].os), ("linux", ""));
+    assert_eq!(describe("plain").await.unwrap().platforms, None);
+}
+
+const BASIC: &str = "WWW-Authenticate: Basic realm=\"r\"\r\n";
+const BEARER: &str = "WWW-Authenticate: Bearer realm=\"http://HOST/token\"\r\n";
+const PASSWORD: &str = r#"{"username":"u","password":"marker"}"#;
+const IDENTITY_TOKEN: &str = r#"{"identitytoken":"marker"}"#;
+const REGISTRY_TOKEN: &str = r#"{"registrytoken":"marker"}"#;
+
+fn index() -> String {
+    let kind = "Content-Type: application/vnd.oci.image.index.v1+json\r\n";
+    answer("200 OK", kind, "{}")
+}
+
+fn token() -> String {
+    answer("200 OK", "", r#"{"token":"marker"}"#)
+}
+
+fn challenge(header: &str) -> String {
+    answer("401 Unauthorized", header, "")
+}
+
+fn redirect(location: &str) -> String {
+    answer("307 Moved", &format!("Location: {location}\r\n"), "")
+}
+
+async fn describe(address: &str, credentials: &str) -> Result<ImageDescription, RegistryError> {
+    let credentials = read_json(credentials.as_bytes()).unwrap();
+    let image = format!("{address}/a:1");
+    Registries::default().describe(&image, &credentials).await
+}
+
+fn has_credentials(requests: &Requests) -> bool {
+    let requests = requests.lock().to_lowercase();
+    requests.contains("authorization") || requests.contains("marker")
+}
+
+#[tokio::test]
+async fn credentials_follow_redirects_only_within_their_origin() {
+    for (header, credentials) in [
+        (BASIC, PASSWORD),
+        (BEARER, PASSWORD),
+        (BEARER, REGISTRY_TOKEN),
+    ] {
+        let storage = vec![("/first", redirect("/second")), ("/second", index())];
+        let (storage, at_storage) = recording(storage).await;
+        let (address, at_registry) = recording(vec![
+            ("/v2/a/", redirect("/moved")),
+            ("/moved", redirect(&format!("http://{storage}/first"))),
+            ("/v2/", challenge(header)),
+            ("/token", token()),
+        ])
+        .await;
+        describe(&address, credentials).await.unwrap();
+        let at_registry = at_registry.lock();
+        let (_, moved) = at_registry.split_once("GET /moved").unwrap();
+        assert!(moved.contains("authorization"), "{moved}");
+        assert!(!has_credentials(&at_storage), "{}", at_storage.lock());
+    }
+}
+
+#[tokio::test]
+async fn a_token_request_does_not_take_credentials_to_another_origin() {
+    for (credentials, succeeds) in [(PASSWORD, true), (IDENTITY_TOKEN, false)] {
+        let other = vec![("/first", redirect("/second")), ("/second", token())];
+        let (other, seen) = recording(other).await;
+        let address = registry(vec![
+            ("/v2/a/", index()),
+            ("/v2/", challenge(BEARER)),
+            ("/token", redirect(&format!("http://{other}/first"))),
+        ])
+        .await;
+        assert_eq!(describe(&address, credentials).await.is_ok(), succeeds);
+        assert!(!has_credentials(&seen), "{}", seen.lock());
+    }
+}
+
+#[tokio::test]
+async fn a_challenge_from_another_origin_gets_an_anonymous_token() {
+    let (other, seen) = recording(vec![
+        ("/v2/a/", index()),
+        ("/v2/", challenge(BEARER)),
+        ("/token", answer("200 OK", "", r#"{"token":"public"}"#)),
+    ])
+    .await;
+    let address = registry(vec![
+        ("/v2/a/", redirect(&format!("http://{other}/v2/a/"))),
+        ("/v2/", redirect(&format!("http://{other}/v2/"))),
+    ])
+    .await;
+    for credentials in [PASSWORD, IDENTITY_TOKEN, REGISTRY_TOKEN] {
+        describe(&address, credentials).await.unwrap();
+    }
+    let mut credentials: RegistryCredentials = read_json(PASSWORD.as_bytes()).unwrap();
+    credentials.serveraddress = address;
+    let error = Registries::default().log_in(&credentials).await;
+    assert!(error.unwrap_err().to_string().contains(&other));
+    let seen = seen.lock();
+    assert_eq!(seen.matches("authorization: ").count(), 3, "{seen}");
+    assert_eq!(seen.matches("Bearer public").count(), 3, "{seen}");
+    assert!(!seen.contains("marker"), "{seen}");
+}
+
+#[tokio::test]
+async fn a_redirect_loop_ends() {
+    let address = registry(vec![("/v2/", redirect("/v2/"))]).await;
+    let error = describe(&address, "{}").await.unwrap_err().to_string();
+    assert!(error.ends_with("stopped after 10 redirects"), "{error}");
+}
+
+/// Looks up an image on Docker Hub. The last mirror has it, so Docker Hub itself isn't contacted.
+#[tokio::test]
+async fn any_failure_of_a_mirror_leads_to_the_next_one() {
+    let mut registries = Registries::default();
+    for answers in [
+        vec![],
+        vec![("/v2/", answer("404 Not Found", "", ""))],
+        vec![("/v2/", answer("500 Error", "", ""))],
+        vec![("/v2/", challenge(BASIC))],
+        vec![("/v2/", challenge(BEARER)), ("/token", challenge(""))],
+        vec![("/v2/", answer("200 OK", "", "not a manifest"))],
+        vec![("/v2/", index())],
+    ] {
+        let mirror = format!("http://{}", registry(answers).await);
+        registries.mirrors.push(mirror);
+    }
+    let anonymous = RegistryCredentials::default();
+    let found = registries.describe("nginx", &anonymous).await.unwrap();
+    assert_eq!(found.descriptor.size, 2);
+}
