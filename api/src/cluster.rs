@@ -250,6 +250,8 @@ pub struct LogLine {
     pub stderr: bool,
     /// The line with its newline.
     pub data: Bytes,
+    /// Keys and values that the log driver adds, such as those named by `--log-opt env=…`.
+    pub attributes: Vec<(String, String)>,
 }
 
 /// The Raft group as a manager sees it.

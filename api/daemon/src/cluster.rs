@@ -8,7 +8,6 @@ use futures::{
 };
 use time::OffsetDateTime;
 use tokio::sync::broadcast;
-use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use waxseal_api::{
     Cluster, ClusterError, DaemonInfo, ImageDescription, InitRequest, JoinRequest, LocalNode,
@@ -235,13 +234,13 @@ impl Cluster for DaemonCluster {
                     LogsError::NoLeader => ClusterError::NoLeader,
                     other => ClusterError::Unavailable(other.to_string()),
                 })?;
-        let lines = ReceiverStream::new(lines).flat_map(|lines| {
+        let lines = lines.flat_map(|lines| {
             let (lines, missing) = match lines {
                 Ok(messages) => (messages, None),
                 Err(missing) => (Vec::new(), Some(missing)),
             };
             let lines = lines.into_iter().map(|message| Ok(log_line(message)));
-            let missing = missing.map(|nodes| Err(ClusterError::Unavailable(nodes.to_string())));
+            let missing = missing.map(|error| Err(ClusterError::Unavailable(error.to_string())));
             stream::iter(lines.chain(missing))
         });
         Ok(lines.boxed())
@@ -316,6 +315,7 @@ fn subscription(request: LogRequest) -> (LogSelector, LogSubscriptionOptions) {
 fn log_line(message: LogMessage) -> LogLine {
     let stderr = message.stream() == LogStream::Stderr;
     let context = message.context.unwrap_or_default();
+    let attributes = message.attrs.into_iter();
     LogLine {
         node_id: context.node_id,
         service_id: context.service_id,
@@ -327,5 +327,6 @@ fn log_line(message: LogMessage) -> LogLine {
             .unwrap_or(OffsetDateTime::UNIX_EPOCH),
         stderr,
         data: message.data.into(),
+        attributes: attributes.map(|attr| (attr.key, attr.value)).collect(),
     }
 }

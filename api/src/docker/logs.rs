@@ -11,7 +11,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use futures::{
     FutureExt, StreamExt,
     future::{self, Either},
-    stream::BoxStream,
+    stream::{self, BoxStream},
 };
 use http::HeaderValue;
 use time::OffsetDateTime;
@@ -45,11 +45,16 @@ const STDERR: u8 = 2;
 const SYSTEM_ERROR: u8 = 3;
 /// Lines that are available at once are sent together, up to this many bytes.
 const BATCH_BYTES: usize = 16 * 1024;
+/// Enough space for a line's timestamp and the usual details.
+const DETAILS_BYTES: usize = 256;
 /// Time that live lines wait for a reader whose queue is full.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
 /// The error for a reader that takes nothing for longer.
 const TOO_SLOW: &str =
     "lines came faster than they were read, and none was read for 10 s; ask again with since";
+
+/// The error that ends the stream when the daemon shuts down.
+const STOPPING: &str = "incomplete log stream: the daemon is shutting down";
 
 /// The query parameters.
 const QUERY: [&str; 8] = [
@@ -147,8 +152,9 @@ async fn answer<C: Cluster>(
     query.request.follow &= until.is_none_or(|until| until > now);
     let follow = query.request.follow;
     let (sender, chunks) = bounded_stream::queue();
+    let form = query.form(tty);
     let reading = LineSender {
-        form: query.form(tty),
+        form,
         until,
         live_since: follow.then_some(now),
         sender,
@@ -164,11 +170,22 @@ async fn answer<C: Cluster>(
     let content_type = version
         .is_modern()
         .then_some(if tty { RAW } else { FRAMES });
+    // A stream that the shutdown cuts short must not look complete.
+    let chunks = chunks.take_until(api.stopped().boxed());
+    let chunks = stream::unfold(Some(chunks), move |chunks| async move {
+        let mut chunks = chunks?;
+        if let Some(chunk) = chunks.next().await {
+            return Some((chunk, Some(chunks)));
+        }
+        chunks.take_result()?;
+        let error = ClusterError::Unavailable(STOPPING.to_owned());
+        Some((form.error(&error), None))
+    });
     let chunks = chunks.map(move |chunk| {
         let _held = (&place, &tasks);
         Ok(chunk)
     });
-    Ok(respond::stream(api, content_type, chunks))
+    Ok(respond::self_ending_stream(content_type, chunks))
 }
 
 /// Formats log lines and sends them to a reader's queue.
@@ -193,9 +210,10 @@ impl LineSender {
                 // An error is always the last item.
                 is_over = line.is_err();
                 let is_enough = is_over || frames.len() >= BATCH_BYTES;
-                next = match is_enough {
-                    true => None,
-                    false => lines.next().now_or_never().flatten(),
+                next = if is_enough {
+                    None
+                } else {
+                    lines.next().now_or_never().flatten()
                 };
             }
             if frames.is_empty() {
@@ -344,18 +362,14 @@ impl LineFormat {
 
     /// Writes time, details and the line, in this order.
     fn line(self, line: &LogLine, to: &mut BytesMut) {
-        let mut prefix = String::new();
+        let mut prefix = String::with_capacity(if self.details { DETAILS_BYTES } else { 0 });
         if self.timestamps {
             prefix.push_str(&fixed_time(line.time));
             prefix.push(' ');
         }
         if self.details {
-            // Writing to a string cannot fail.
-            let _ = write!(
-                prefix,
-                "com.docker.swarm.node.id={},com.docker.swarm.service.id={},com.docker.swarm.task.id={} ",
-                line.node_id, line.service_id, line.task_id
-            );
+            write_details(line, &mut prefix);
+            prefix.push(' ');
         }
         let stream = if line.stderr { STDERR } else { STDOUT };
         self.frame(stream, prefix.as_bytes(), &line.data, to);
@@ -384,6 +398,50 @@ impl LineFormat {
     }
 }
 
+/// Writes the line's IDs and attributes as `key=value` pairs, sorted by key and separated by commas.
+/// An attribute can't replace an ID.
+fn write_details(line: &LogLine, to: &mut String) {
+    let ids = [
+        ("com.docker.swarm.node.id", line.node_id.as_str()),
+        ("com.docker.swarm.service.id", line.service_id.as_str()),
+        ("com.docker.swarm.task.id", line.task_id.as_str()),
+    ];
+    let attributes = line.attributes.iter();
+    let attributes = attributes.map(|(key, value)| (key.as_str(), value.as_str()));
+    let mut pairs: Vec<_> = ids.into_iter().chain(attributes).collect();
+    // The sort is stable, so an ID comes before an attribute with the same key.
+    pairs.sort_by_key(|(key, _)| *key);
+    pairs.dedup_by_key(|(key, _)| *key);
+    for (index, (key, value)) in pairs.into_iter().enumerate() {
+        if index > 0 {
+            to.push(',');
+        }
+        write_escaped(key, to);
+        to.push('=');
+        write_escaped(value, to);
+    }
+}
+
+/// Escapes text as in a URL query, which is how clients decode details.
+fn write_escaped(text: &str, to: &mut String) {
+    let is_plain =
+        |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.' | b'~');
+    if text.bytes().all(is_plain) {
+        to.push_str(text);
+        return;
+    }
+    for byte in text.bytes() {
+        if is_plain(byte) {
+            to.push(char::from(byte));
+        } else if byte == b' ' {
+            to.push('+');
+        } else {
+            // Writing to a string can't fail.
+            let _ = write!(to, "%{byte:02X}");
+        }
+    }
+}
+
 /// RFC 3339 in UTC with all nine fractional digits, so that lines are aligned.
 fn fixed_time(time: OffsetDateTime) -> String {
     let time = time.to_offset(time::UtcOffset::UTC);
@@ -409,6 +467,7 @@ mod tests {
                 + time::Duration::nanoseconds(36_483_710),
             stderr,
             data: Bytes::from_static(data.as_bytes()),
+            attributes: Vec::new(),
         })
     }
 
@@ -512,6 +571,25 @@ mod tests {
             b"2026-11-20T04:39:26.036483710Z com.docker.swarm.node.id=n,com.docker.swarm.service.id=s,com.docker.swarm.task.id=t tick\n"
         );
         assert_eq!(usize::from(chunk[7]), chunk.len() - HEADER_BYTES);
+    }
+
+    #[test]
+    fn attributes_are_sorted_and_escaped_and_cannot_replace_ids() {
+        let mut line = line("tick\n", false).unwrap();
+        line.attributes = [
+            ("tier", "a b,c=é\n"),
+            ("com.docker.swarm.task.id", "forged"),
+            ("MODE", ""),
+        ]
+        .map(|(key, value)| (key.to_owned(), value.to_owned()))
+        .into();
+        let mut details = String::new();
+        write_details(&line, &mut details);
+        assert_eq!(
+            details,
+            "MODE=,com.docker.swarm.node.id=n,com.docker.swarm.service.id=s,\
+             com.docker.swarm.task.id=t,tier=a+b%2Cc%3D%C3%A9%0A"
+        );
     }
 
     #[test]

@@ -69,8 +69,15 @@ pub(crate) fn stream<C: Cluster>(
     content_type: Option<HeaderValue>,
     chunks: impl Stream<Item = Result<Bytes, std::io::Error>> + Send + 'static,
 ) -> Response {
-    let stopped = api.stopped();
-    let mut response = Response::new(Body::from_stream(chunks.take_until(stopped).boxed()));
+    self_ending_stream(content_type, chunks.take_until(api.stopped()))
+}
+
+/// Like [`stream`], for chunks that handle a server shutdown themselves.
+pub(crate) fn self_ending_stream(
+    content_type: Option<HeaderValue>,
+    chunks: impl Stream<Item = Result<Bytes, std::io::Error>> + Send + 'static,
+) -> Response {
+    let mut response = Response::new(Body::from_stream(chunks.boxed()));
     response.extensions_mut().insert(Streamed);
     if let Some(content_type) = content_type {
         response.headers_mut().insert(CONTENT_TYPE, content_type);

@@ -462,6 +462,7 @@ fn log_lines(answer: &Value, recorded: &Recorded) -> Vec<LogLine> {
             time: time.map_or(time::OffsetDateTime::UNIX_EPOCH, Result::unwrap),
             stderr: head[0] == 2,
             data: bytes::Bytes::copy_from_slice(text.as_bytes()),
+            attributes: Vec::new(),
         });
     }
     lines

@@ -8,17 +8,14 @@ use std::{
     time::Duration,
 };
 
-use tokio::{
-    sync::{mpsc, watch},
-    time,
-};
+use tokio::{sync::watch, time};
 use tracing::warn;
 use waxseal_cluster::objects::{NodeDescription, Task, TaskStatus};
 use waxseal_engine::{ContainerState, EngineCallError, EngineStatus, Gate, StatusReceiver};
 use waxseal_wire::{
     ManagerChannel,
     assignments::AssignedSet,
-    swarmkit::{PublishLogsMessage, SessionMessage, SubscriptionMessage},
+    swarmkit::SessionMessage,
     waxseal::{OfferGateRequest, TakeEngineRequest},
 };
 
@@ -186,29 +183,5 @@ impl Containers {
     /// Ends all containers, as the node was removed from its cluster. Returns false if it had none.
     pub(crate) fn end_all(&self) -> bool {
         self.0.as_ref().is_some_and(|gate| gate.end_all())
-    }
-
-    /// Sends the output of containers that a subscription is for, until its end.
-    pub(crate) async fn send_logs(
-        self,
-        subscription: SubscriptionMessage,
-        sender: mpsc::Sender<PublishLogsMessage>,
-    ) {
-        let logs = self.0.as_ref().and_then(|gate| gate.logs(subscription));
-        let Some(mut logs) = logs else { return };
-        while let Some(message) = logs.next().await {
-            // The subscription ends when native tasks have sent everything too.
-            let is_last = message.close;
-            let lines = PublishLogsMessage {
-                close: false,
-                ..message
-            };
-            if !lines.messages.is_empty() && sender.send(lines).await.is_err() {
-                return;
-            }
-            if is_last {
-                return;
-            }
-        }
     }
 }

@@ -56,11 +56,15 @@ pub trait Executor: Send + Sync {
     /// If something could not be removed.
     fn remove<'a>(&'a self, task_id: &'a str) -> BoxFuture<'a, io::Result<()>>;
 
-    /// Reads a task's log, oldest record first.
+    /// Reads a task's log, oldest record first. An error in the channel marks a gap.
     ///
     /// # Errors
     /// `NotFound` if the task has no log.
-    fn logs(&self, task_id: &str, options: LogOptions) -> io::Result<mpsc::Receiver<LogRecord>>;
+    fn logs(
+        &self,
+        task_id: &str,
+        options: LogOptions,
+    ) -> io::Result<mpsc::Receiver<io::Result<LogRecord>>>;
 
     /// Returns true if tasks are stopped when this node is removed from its cluster.
     fn stops_orphans(&self) -> bool {
@@ -140,7 +144,11 @@ impl Executor for NativeExecutor {
         Box::pin(NativeExecutor::remove(self, task_id))
     }
 
-    fn logs(&self, task_id: &str, options: LogOptions) -> io::Result<mpsc::Receiver<LogRecord>> {
+    fn logs(
+        &self,
+        task_id: &str,
+        options: LogOptions,
+    ) -> io::Result<mpsc::Receiver<io::Result<LogRecord>>> {
         NativeExecutor::logs(self, task_id, options)
     }
 

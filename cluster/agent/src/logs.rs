@@ -1,28 +1,33 @@
 //! Sends task logs to managers that have subscribed to them.
+//!
+//! Flow control is the only rate limit. A call ends with the closing message only if all output was
+//! sent; otherwise the manager reports an error to the reader.
 
 use std::{
     collections::{HashMap, HashSet},
     convert::Infallible,
-    io,
+    fmt, io,
     sync::Arc,
     time::Duration,
 };
 
-use parking_lot::Mutex;
 use prost_types::Timestamp;
 use tokio::{
     sync::{mpsc, watch},
-    task::JoinSet,
-    time::{self, Instant},
+    task::{AbortHandle, JoinSet},
+    time,
 };
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status};
 use tracing::{debug, warn};
 use waxseal_cluster::objects::Task;
+use waxseal_engine::Gate;
 use waxseal_native::{LogOptions, LogRecord, LogStream, Streams};
 use waxseal_wire::{
     ManagerChannel,
     assignments::AssignedSet,
+    limits::LOG_SUBSCRIPTIONS_PER_NODE,
+    logs::{BATCH_BYTES, LogPosition},
     swarmkit::{
         ListenSubscriptionsRequest, LogContext, LogMessage, LogSelector, LogStream as WireStream,
         LogSubscriptionOptions, PublishLogsMessage, SubscriptionMessage,
@@ -31,18 +36,14 @@ use waxseal_wire::{
 
 use crate::shared::{Shared, from_timestamp, timestamp};
 
-/// Rate limit for logs, in bytes per second over all subscriptions.
-const BYTES_PER_SECOND: u64 = 1024 * 1024;
-/// Delay of a followed log after which lines are dropped.
-const LAG_LIMIT: Duration = Duration::from_secs(5);
-/// Concurrent subscriptions; further ones are refused.
-const MAX_SUBSCRIPTIONS: usize = 64;
-/// Messages buffered between a subscription's tasks and its call.
-const QUEUE_MESSAGES: usize = 16;
-/// Records that are sent together if they are available.
-const BATCH_RECORDS: usize = 1024;
-/// Bytes that are sent together.
-const BATCH_BYTES: usize = 64 * 1024;
+/// Batches buffered between a subscription's tasks and its call.
+const QUEUE_BATCHES: usize = 2;
+/// Concurrent calls that reject a subscription. The session needs the remaining streams.
+const MAX_REJECTIONS: usize = 16;
+/// Approximate size of a line's IDs and timestamp on the wire.
+const LINE_OVERHEAD_BYTES: usize = 128;
+/// Delay before followed output is requested again from the engine.
+const ENGINE_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Interval between checks for the log of a task that has none yet. It doubles each time.
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -68,7 +69,7 @@ pub(crate) async fn serve(
     };
     // The calls end with the session, since dropping the set aborts them.
     let mut calls = JoinSet::new();
-    let mut open = HashMap::new();
+    let mut open = HashMap::<String, AbortHandle>::new();
     loop {
         let message = tokio::select! {
             message = messages.message() => match message {
@@ -76,43 +77,49 @@ pub(crate) async fn serve(
                 Ok(None) => return Err(Status::unavailable("the manager ended the stream")),
                 Err(status) => return tolerate(status).await,
             },
-            Some(ended) = calls.join_next() => {
-                if let Ok(id) = ended {
-                    open.remove(&id);
-                }
+            Some(_) = calls.join_next() => {
+                open.retain(|_, call| !call.is_finished());
                 continue;
             }
         };
         if message.close {
             if let Some(call) = open.remove(&message.id) {
-                tokio::task::AbortHandle::abort(&call);
+                call.abort();
             }
             continue;
         }
-        if open.len() >= MAX_SUBSCRIPTIONS {
-            warn!("too many log subscriptions at once; one is not served");
-            continue;
-        }
-        if open.contains_key(&message.id) {
+        if open
+            .get(&message.id)
+            .is_some_and(|call| !call.is_finished())
+        {
             continue;
         }
         let id = message.id.clone();
+        if open.len() >= LOG_SUBSCRIPTIONS_PER_NODE {
+            warn!("too many log subscriptions; rejecting one");
+            if calls.len() < LOG_SUBSCRIPTIONS_PER_NODE + MAX_REJECTIONS {
+                calls.spawn(reject(channel.clone(), id));
+            }
+            continue;
+        }
         let subscription = Subscription {
             shared: Arc::clone(shared),
-            channel: channel.clone(),
             assigned: assigned.subscribe(),
             message,
         };
-        let call = calls.spawn({
-            let id = id.clone();
-            async move {
-                if let Err(status) = subscription.publish().await {
-                    debug!(%status, "publishing logs failed");
-                }
-                id
-            }
-        });
-        open.insert(id, call);
+        open.insert(id, calls.spawn(subscription.publish(channel.clone())));
+    }
+}
+
+/// Ends a subscription's call without the closing message, so that its reader doesn't wait forever.
+async fn reject(channel: ManagerChannel, subscription_id: String) {
+    let empty = PublishLogsMessage {
+        subscription_id,
+        ..PublishLogsMessage::default()
+    };
+    let mut log_broker = channel.log_broker();
+    if let Err(status) = log_broker.publish_logs(tokio_stream::once(empty)).await {
+        debug!(%status, "rejecting a log subscription failed");
     }
 }
 
@@ -127,61 +134,113 @@ async fn tolerate(status: Status) -> Result<Infallible, Status> {
 /// A subscription to logs of this node's tasks.
 struct Subscription {
     shared: Arc<Shared>,
-    channel: ManagerChannel,
+    /// The node's native tasks.
     assigned: watch::Receiver<Option<AssignedSet>>,
     message: SubscriptionMessage,
 }
 
 impl Subscription {
-    async fn publish(self) -> Result<(), Status> {
-        let (sender, receiver) = mpsc::channel(QUEUE_MESSAGES);
-        let mut log_broker = self.channel.log_broker();
+    async fn publish(self, channel: ManagerChannel) {
+        let (sender, receiver) = mpsc::channel(QUEUE_BATCHES);
+        let output = Output {
+            subscription_id: self.message.id.clone(),
+            sender,
+        };
+        let mut log_broker = channel.log_broker();
         let publishing = log_broker.publish_logs(ReceiverStream::new(receiver));
-        let (answer, ()) = tokio::join!(publishing, self.send_logs(sender));
-        answer.map(drop)
+        if let (Err(status), _) = tokio::join!(publishing, self.send_logs(output)) {
+            debug!(%status, "publishing logs failed");
+        }
     }
 
-    /// Sends the logs of all matching tasks, and then the closing message.
-    async fn send_logs(mut self, sender: mpsc::Sender<PublishLogsMessage>) {
+    /// Sends the logs of all matching tasks, and then the closing message if nothing is missing.
+    async fn send_logs(mut self, output: Output) -> Result<(), Incomplete> {
         let options = self.message.options.clone().unwrap_or_default();
         let selector = self.message.selector.clone().unwrap_or_default();
-        let mut known = HashSet::new();
+        // This tells the manager which subscription the call belongs to, even if it fails early.
+        output.send(Vec::new(), false).await?;
+        // After a restart, the subscription can arrive before the first assignments.
+        if self.assigned.wait_for(Option::is_some).await.is_err() {
+            return Err(Incomplete);
+        }
         let mut senders = JoinSet::new();
-        let containers = self.shared.containers.clone();
-        senders.spawn(containers.send_logs(self.message.clone(), sender.clone()));
+        if let Some(gate) = self.shared.containers.0.clone() {
+            let (message, output) = (self.message.clone(), output.clone());
+            if options.follow {
+                let position = LogPosition::new(options.clone(), timestamp(self.shared.now()));
+                senders.spawn(follow_containers(gate, message, position, output));
+            } else if let Some(context) = self.first_container(&selector) {
+                let now = timestamp(self.shared.now());
+                let note = gap_note(&context, now, "the node's Docker Engine is disconnected");
+                senders.spawn(read_containers(gate, message, note, output));
+            }
+        }
+        let mut known = HashSet::new();
+        let mut outcome = Ok(());
         loop {
-            let assigned = self
-                .assigned
-                .borrow_and_update()
-                .clone()
-                .unwrap_or_default();
-            for task in assigned.tasks.values() {
-                if matches(&selector, task, &self.shared.node_id) && known.insert(task.id.clone()) {
-                    let task_sender = TaskLogSender::new(&self, task, &options, sender.clone());
-                    senders.spawn(task_sender.run());
-                }
-            }
-            if senders.is_empty() && !options.follow {
-                break;
-            }
-            tokio::select! {
-                // The manager has closed the call.
-                () = sender.closed() => return,
-                ended = senders.join_next(), if !senders.is_empty() => drop(ended),
-                changed = self.assigned.changed(), if options.follow => {
-                    if changed.is_err() {
-                        return;
+            if let Some(assigned) = &*self.assigned.borrow_and_update() {
+                for task in assigned.tasks.values() {
+                    if matches(&selector, task, &self.shared.node_id)
+                        && known.insert(task.id.clone())
+                    {
+                        let task_sender = TaskLogSender {
+                            shared: Arc::clone(&self.shared),
+                            context: context_of(task, &self.shared),
+                            options: log_options(&options),
+                            output: output.clone(),
+                        };
+                        senders.spawn(task_sender.run());
                     }
                 }
             }
+            if senders.is_empty() && !options.follow {
+                outcome?;
+                return output.send(Vec::new(), true).await;
+            }
+            tokio::select! {
+                // The manager has closed the call.
+                () = output.sender.closed() => return Err(Incomplete),
+                Some(sent) = senders.join_next() => {
+                    outcome = outcome.and(sent.unwrap_or(Err(Incomplete)));
+                }
+                changed = self.assigned.changed(), if options.follow => {
+                    changed.map_err(|_| Incomplete)?;
+                }
+            }
         }
-        let close = PublishLogsMessage {
-            subscription_id: self.message.id,
-            messages: Vec::new(),
-            close: true,
+    }
+
+    /// Returns one of the selected tasks that the engine runs, if there are any.
+    fn first_container(&self, selector: &LogSelector) -> Option<LogContext> {
+        let shared = &self.shared;
+        let assigned = shared.assigned.borrow();
+        let task = assigned.as_ref()?.tasks.values().find(|task| {
+            matches(selector, task, &shared.node_id) && shared.containers.is_container(shared, task)
+        })?;
+        Some(context_of(task, shared))
+    }
+}
+
+/// Some of the requested output wasn't sent.
+#[derive(Clone, Copy)]
+struct Incomplete;
+
+/// The queue of a subscription's call.
+#[derive(Clone)]
+struct Output {
+    subscription_id: String,
+    sender: mpsc::Sender<PublishLogsMessage>,
+}
+
+impl Output {
+    /// Waits for space in the queue. Fails if the manager has closed the call.
+    async fn send(&self, messages: Vec<LogMessage>, close: bool) -> Result<(), Incomplete> {
+        let message = PublishLogsMessage {
+            subscription_id: self.subscription_id.clone(),
+            messages,
+            close,
         };
-        // Fails if the manager has closed the call.
-        let _ = sender.send(close).await;
+        self.sender.send(message).await.map_err(|_| Incomplete)
     }
 }
 
@@ -191,37 +250,62 @@ fn matches(selector: &LogSelector, task: &Task, node_id: &str) -> bool {
         || selector.node_ids.iter().any(|id| id == node_id)
 }
 
-/// Sends the log of one task.
+fn context_of(task: &Task, shared: &Shared) -> LogContext {
+    LogContext {
+        service_id: task.service_id.clone(),
+        node_id: shared.node_id.clone(),
+        task_id: task.id.clone(),
+    }
+}
+
+/// Sends the existing output of containers, followed by `gap_note` if it breaks off.
+async fn read_containers(
+    gate: Arc<Gate>,
+    subscription: SubscriptionMessage,
+    gap_note: LogMessage,
+    output: Output,
+) -> Result<(), Incomplete> {
+    if let Some(mut logs) = gate.logs(subscription) {
+        while let Some(batch) = logs.next().await {
+            output.send(batch.messages, false).await?;
+            if batch.close {
+                return Ok(());
+            }
+        }
+    }
+    output.send(vec![gap_note], false).await?;
+    Err(Incomplete)
+}
+
+/// Sends the output of containers until the call ends, and resumes it when the engine reconnects.
+async fn follow_containers(
+    gate: Arc<Gate>,
+    mut subscription: SubscriptionMessage,
+    mut position: LogPosition,
+    output: Output,
+) -> Result<(), Incomplete> {
+    loop {
+        let mut logs = gate.logs(subscription.clone()).ok_or(Incomplete)?;
+        while let Some(mut batch) = logs.next().await {
+            position.retain_new(&mut batch.messages);
+            output.send(batch.messages, false).await?;
+        }
+        subscription.options = Some(position.resume());
+        time::sleep(ENGINE_RETRY_DELAY).await;
+    }
+}
+
+/// Sends the log of one native task.
 struct TaskLogSender {
     shared: Arc<Shared>,
-    subscription_id: String,
     context: LogContext,
     options: LogOptions,
-    sender: mpsc::Sender<PublishLogsMessage>,
+    output: Output,
 }
 
 impl TaskLogSender {
-    fn new(
-        subscription: &Subscription,
-        task: &Task,
-        options: &LogSubscriptionOptions,
-        sender: mpsc::Sender<PublishLogsMessage>,
-    ) -> TaskLogSender {
-        TaskLogSender {
-            shared: Arc::clone(&subscription.shared),
-            subscription_id: subscription.message.id.clone(),
-            context: LogContext {
-                service_id: task.service_id.clone(),
-                node_id: subscription.shared.node_id.clone(),
-                task_id: task.id.clone(),
-            },
-            options: log_options(options),
-            sender,
-        }
-    }
-
     /// Opens the task's log; when following, waits until it exists.
-    async fn open(&self) -> io::Result<mpsc::Receiver<LogRecord>> {
+    async fn open(&self) -> io::Result<mpsc::Receiver<io::Result<LogRecord>>> {
         let mut options = self.options.clone();
         let mut pause = MIN_POLL_INTERVAL;
         loop {
@@ -241,66 +325,55 @@ impl TaskLogSender {
         }
     }
 
-    async fn run(self) {
-        let started = self.shared.now();
+    async fn run(self) -> Result<(), Incomplete> {
+        // A gap has the time of the line before it, so that the task's lines stay in order.
+        let mut time = timestamp(self.shared.now());
         let mut records = match self.open().await {
             Ok(records) => records,
+            // The task never started.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
             Err(error) => {
-                debug!(task = %self.context.task_id, %error, "no log to send");
-                return;
+                let note = gap_note(&self.context, time, error);
+                self.output.send(vec![note], false).await?;
+                return Err(Incomplete);
             }
         };
-        let mut dropped = 0u64;
+        let mut outcome = Ok(());
         while let Some(first) = records.recv().await {
-            let mut messages = Vec::new();
+            let mut lines = Vec::new();
             let mut bytes = 0;
             let mut next = Some(first);
             while let Some(record) = next {
-                // Only records written since the subscription can be late.
-                let late = self.options.follow
-                    && record.time > started
-                    && self.shared.now() - record.time > LAG_LIMIT;
-                if late && !self.shared.log_budget.is_free() {
-                    dropped += u64::from(!record.data.is_empty()) + u64::from(record.lost);
-                } else {
-                    let lost = dropped + u64::from(record.lost);
-                    dropped = 0;
-                    bytes += record.data.len();
-                    self.push(&mut messages, record, lost);
+                match record {
+                    Ok(record) => {
+                        time = timestamp(record.time);
+                        bytes += record.data.len();
+                        self.push(&mut lines, record);
+                    }
+                    Err(error) => {
+                        lines.push(gap_note(&self.context, time, error));
+                        outcome = Err(Incomplete);
+                    }
                 }
-                let full = messages.len() >= BATCH_RECORDS || bytes >= BATCH_BYTES;
-                next = if full { None } else { records.try_recv().ok() };
+                let is_full = bytes + lines.len() * LINE_OVERHEAD_BYTES >= BATCH_BYTES;
+                next = if is_full {
+                    None
+                } else {
+                    records.try_recv().ok()
+                };
             }
-            if messages.is_empty() {
-                continue;
-            }
-            self.shared.log_budget.take(bytes).await;
-            let message = PublishLogsMessage {
-                subscription_id: self.subscription_id.clone(),
-                messages,
-                close: false,
-            };
-            if self.sender.send(message).await.is_err() {
-                return;
-            }
+            self.output.send(lines, false).await?;
         }
-        if dropped > 0 {
-            let message = PublishLogsMessage {
-                subscription_id: self.subscription_id.clone(),
-                messages: vec![self.note(dropped, Some(timestamp(self.shared.now())))],
-                close: false,
-            };
-            // Fails if the manager has closed the call.
-            let _ = self.sender.send(message).await;
-        }
+        outcome
     }
 
     /// Adds a record, preceded by a line with the number of lost ones. A record without data only
     /// adds that line.
-    fn push(&self, messages: &mut Vec<LogMessage>, record: LogRecord, lost: u64) {
-        let time = Some(timestamp(record.time));
-        if lost > 0 {
-            messages.push(self.note(lost, time));
+    fn push(&self, lines: &mut Vec<LogMessage>, record: LogRecord) {
+        let time = timestamp(record.time);
+        if record.lost > 0 {
+            let note = format!("waxseal: {} log lines dropped here\n", record.lost);
+            lines.push(line(&self.context, WireStream::Stderr, time, note.into()));
         }
         if record.data.is_empty() {
             return;
@@ -309,23 +382,23 @@ impl TaskLogSender {
             LogStream::Stdout => WireStream::Stdout,
             LogStream::Stderr => WireStream::Stderr,
         };
-        messages.push(self.message(stream, time, record.data));
+        lines.push(line(&self.context, stream, time, record.data));
     }
+}
 
-    /// Returns a line with the number of dropped lines.
-    fn note(&self, lost: u64, time: Option<Timestamp>) -> LogMessage {
-        let note = format!("waxseal: {lost} log lines dropped here\n");
-        self.message(WireStream::Stderr, time, note.into_bytes())
-    }
+/// Returns the line that tells the reader why output is missing.
+fn gap_note(context: &LogContext, time: Timestamp, reason: impl fmt::Display) -> LogMessage {
+    let note = format!("waxseal: log lines may be missing here: {reason}\n");
+    line(context, WireStream::Stderr, time, note.into())
+}
 
-    fn message(&self, stream: WireStream, time: Option<Timestamp>, data: Vec<u8>) -> LogMessage {
-        LogMessage {
-            context: Some(self.context.clone()),
-            timestamp: time,
-            stream: stream.into(),
-            data,
-            attrs: Vec::new(),
-        }
+fn line(context: &LogContext, stream: WireStream, time: Timestamp, data: Vec<u8>) -> LogMessage {
+    LogMessage {
+        context: Some(context.clone()),
+        timestamp: Some(time),
+        stream: stream.into(),
+        data,
+        attrs: Vec::new(),
     }
 }
 
@@ -347,64 +420,9 @@ fn log_options(options: &LogSubscriptionOptions) -> LogOptions {
     }
 }
 
-/// Rate limit for this node's logs: a token bucket that holds one second's worth.
-#[derive(Debug)]
-pub(crate) struct LogBudget {
-    /// Time at which the bytes taken so far are sent at the allowed rate.
-    spent_until: Mutex<Instant>,
-}
-
-impl LogBudget {
-    pub(crate) fn new() -> LogBudget {
-        LogBudget {
-            spent_until: Mutex::new(Instant::now()),
-        }
-    }
-
-    /// Returns true if something can be sent without waiting.
-    fn is_free(&self) -> bool {
-        let spent_until = *self.spent_until.lock();
-        spent_until <= Instant::now() + BURST
-    }
-
-    /// Waits until this many bytes may be sent.
-    async fn take(&self, bytes: usize) {
-        let bytes = u64::try_from(bytes).unwrap_or(u64::MAX);
-        let wait_until = {
-            let mut spent_until = self.spent_until.lock();
-            let now = Instant::now();
-            let begin = (*spent_until).max(now);
-            *spent_until = begin + Duration::from_micros(bytes * 1_000_000 / BYTES_PER_SECOND);
-            begin.checked_sub(BURST).unwrap_or(now)
-        };
-        time::sleep_until(wait_until).await;
-    }
-}
-
-/// Burst size, as the time in which it is sent at the allowed rate.
-const BURST: Duration = Duration::from_secs(1);
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[tokio::test(start_paused = true)]
-    async fn more_than_the_budget_waits() {
-        let budget = LogBudget::new();
-        let start = Instant::now();
-        budget.take(1024 * 1024).await;
-        assert!(budget.is_free());
-        assert_eq!(start.elapsed(), Duration::ZERO);
-        for _ in 0..10 {
-            budget.take(1024 * 1024).await;
-        }
-        assert!(!budget.is_free());
-        assert!(
-            start.elapsed() >= Duration::from_secs(9),
-            "{:?}",
-            start.elapsed()
-        );
-    }
 
     #[test]
     fn options_follow_swarmkits_numbers() {

@@ -22,7 +22,6 @@ use waxseal_wire::{Credentials, DialError, ManagerChannel, Unreachable, assignme
 use crate::{
     containers::Containers,
     executor::Executor,
-    logs::LogBudget,
     managers::{ManagerAddress, RecentFailures},
     node_description::HostFacts,
     random::random,
@@ -56,8 +55,6 @@ pub(crate) struct Shared {
     pub(crate) new_managers: Notify,
     /// Requests of this node itself for a renewal.
     pub(crate) renewal_requests: RenewalRequests,
-    /// Rate limit for logs, over all sessions.
-    pub(crate) log_budget: LogBudget,
     /// Counts renewals; a session with an older identity is restarted.
     pub(crate) renewals: watch::Sender<u64>,
     /// The latest certificate request, to distinguish its answers from those to others.
@@ -91,7 +88,6 @@ impl Shared {
             reclaim_needed: Notify::new(),
             new_managers: Notify::new(),
             renewal_requests: RenewalRequests::default(),
-            log_budget: LogBudget::new(),
             renewals: watch::Sender::new(0),
             newest_csr: Mutex::default(),
             recent_failures: Mutex::default(),

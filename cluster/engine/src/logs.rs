@@ -7,15 +7,18 @@ use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tokio_stream::{Stream, StreamExt, wrappers::UnboundedReceiverStream};
 use tonic::{Request, Response, Status, Streaming};
-use waxseal_wire::swarmkit::{
-    ListenSubscriptionsRequest, PublishLogsMessage, PublishLogsResponse, SubscriptionMessage,
-    log_broker_server,
+use waxseal_wire::{
+    logs::LogBatches,
+    swarmkit::{
+        ListenSubscriptionsRequest, PublishLogsMessage, PublishLogsResponse, SubscriptionMessage,
+        log_broker_server,
+    },
 };
 
 use crate::shared::Shared;
 
-/// Messages between the engine and a reader; beyond that the engine waits.
-const QUEUE: usize = 16;
+/// Batches between the engine and a reader; beyond that the engine waits.
+const QUEUE: usize = 2;
 
 /// The readers of containers' output.
 #[derive(Clone, Default)]
@@ -25,19 +28,22 @@ pub(crate) struct Subscriptions(Arc<Mutex<Open>>);
 struct Open {
     /// The engine's stream.
     engine: Option<mpsc::UnboundedSender<SubscriptionMessage>>,
+    /// While the engine is disconnected, these readers wait for it.
     readers: HashMap<String, Reader>,
+    next_id: u64,
+}
+
+impl Open {
+    fn disconnect(&mut self) {
+        if self.engine.take().is_some() {
+            self.readers.clear();
+        }
+    }
 }
 
 struct Reader {
     message: SubscriptionMessage,
     sender: mpsc::Sender<PublishLogsMessage>,
-}
-
-impl Reader {
-    fn follows(&self) -> bool {
-        let options = self.message.options.as_ref();
-        options.is_some_and(|options| options.follow)
-    }
 }
 
 /// Notices the end of an engine's stream.
@@ -63,7 +69,8 @@ pub struct LogStream {
 }
 
 impl LogStream {
-    /// The next lines; `None` when the engine has sent everything.
+    /// Returns the next lines. The output is complete once a batch has `close` set. Without such a
+    /// batch, `None` means that the output broke off.
     pub async fn next(&mut self) -> Option<PublishLogsMessage> {
         self.receiver.recv().await
     }
@@ -87,6 +94,9 @@ impl Subscriptions {
             .is_some_and(|options| options.follow);
         let (sender, receiver) = mpsc::channel(QUEUE);
         let mut open = self.0.lock();
+        // The engine ignores an ID that it knows, even from an earlier session.
+        message.id = format!("{}-{}", message.id, open.next_id);
+        open.next_id += 1;
         let is_sent = open
             .engine
             .as_ref()
@@ -109,7 +119,7 @@ impl Subscriptions {
             return;
         };
         if let Some(engine) = &open.engine {
-            // Fails if the engine is away: it then forgets its subscriptions by itself.
+            // Fails if the engine has disconnected.
             let _ = engine.send(SubscriptionMessage {
                 close: true,
                 ..reader.message
@@ -121,14 +131,9 @@ impl Subscriptions {
     fn connect(&self) -> (mpsc::UnboundedReceiver<SubscriptionMessage>, Disconnection) {
         let (sender, receiver) = mpsc::unbounded_channel();
         let mut open = self.0.lock();
-        // Those that do not follow would get everything twice.
-        open.readers.retain(|_, reader| reader.follows());
+        open.disconnect();
         for reader in open.readers.values() {
-            let mut message = reader.message.clone();
-            if let Some(options) = &mut message.options {
-                options.tail = -1;
-            }
-            let _ = sender.send(message);
+            let _ = sender.send(reader.message.clone());
         }
         let disconnection = Disconnection {
             subscriptions: self.clone(),
@@ -138,11 +143,9 @@ impl Subscriptions {
         (receiver, disconnection)
     }
 
-    /// Ends the readers that do not follow, as an engine that is away sends nothing more.
+    /// Ends the readers that the engine was serving.
     pub(crate) fn disconnect(&self) {
-        let mut open = self.0.lock();
-        open.engine = None;
-        open.readers.retain(|_, reader| reader.follows());
+        self.0.lock().disconnect();
     }
 
     fn reader(&self, id: &str) -> Option<mpsc::Sender<PublishLogsMessage>> {
@@ -178,28 +181,30 @@ impl log_broker_server::LogBroker for LogBroker {
         request: Request<Streaming<PublishLogsMessage>>,
     ) -> Result<Response<PublishLogsResponse>, Status> {
         self.0.check_engine(&request)?;
-        let mut messages = request.into_inner();
-        while let Some(message) = messages.message().await? {
-            let id = message.subscription_id.clone();
-            let Some(reader) = self.0.logs.reader(&id) else {
-                return Err(Status::not_found("nobody reads these logs any more"));
-            };
-            let is_last = message.close;
-            if reader.send(message).await.is_err() {
-                return Err(Status::not_found("nobody reads these logs any more"));
-            }
-            if is_last {
-                self.0.logs.finish(&id);
-            }
+        let mut batches = LogBatches::new(request.into_inner());
+        let mut call = None;
+        while let Some(batch) = batches.next().await? {
+            let call = call.get_or_insert_with(|| Call {
+                id: batch.subscription_id.clone(),
+                subscriptions: &self.0.logs,
+            });
+            let unread = || Status::not_found("these logs no longer have a reader");
+            let reader = self.0.logs.reader(&call.id).ok_or_else(unread)?;
+            reader.send(batch).await.map_err(|_| unread())?;
         }
         Ok(Response::new(PublishLogsResponse {}))
     }
 }
 
-impl Subscriptions {
-    /// Ends a reader's stream, as the engine has sent everything.
-    fn finish(&self, id: &str) {
-        self.0.lock().readers.remove(id);
+/// Ends a subscription when the engine's call for it ends, for any reason.
+struct Call<'a> {
+    id: String,
+    subscriptions: &'a Subscriptions,
+}
+
+impl Drop for Call<'_> {
+    fn drop(&mut self) {
+        self.subscriptions.close(&self.id);
     }
 }
 
@@ -242,9 +247,18 @@ mod tests {
         let _reader = subscriptions.open(subscription("b", true)).unwrap();
         let (mut engine, _connected) = subscriptions.connect();
         let message = engine.try_recv().unwrap();
-        assert_eq!(
-            (message.id.as_str(), message.options.unwrap().tail),
-            ("b", -1)
-        );
+        assert_eq!(message.options, subscription("b", true).options);
+    }
+
+    #[tokio::test]
+    async fn readers_end_without_a_closing_message_when_the_engine_disconnects() {
+        let subscriptions = Subscriptions::default();
+        let (mut engine, connected) = subscriptions.connect();
+        let readers = [false, true].map(|follow| subscriptions.open(subscription("a", follow)));
+        assert_ne!(engine.try_recv().unwrap().id, engine.try_recv().unwrap().id);
+        drop(connected);
+        for reader in readers {
+            assert!(reader.unwrap().next().await.is_none());
+        }
     }
 }

@@ -479,7 +479,7 @@ impl NativeExecutor {
 
     /// Reads a task's log records, oldest first, through a bounded channel. The channel ends with
     /// the last record or, when following, once the task has ended or the receiver is dropped. Must
-    /// be called in a tokio runtime.
+    /// be called in a tokio runtime. An error in the channel marks a gap in the log.
     ///
     /// # Errors
     /// `NotFound` when the task has no log.
@@ -487,7 +487,7 @@ impl NativeExecutor {
         &self,
         task_id: &str,
         options: LogOptions,
-    ) -> io::Result<mpsc::Receiver<LogRecord>> {
+    ) -> io::Result<mpsc::Receiver<io::Result<LogRecord>>> {
         if !is_task_id(task_id) {
             return Err(ErrorKind::NotFound.into());
         }

@@ -478,7 +478,11 @@ fn http2_builder(streams: StreamTasks, caller: Caller) -> http2::Builder<StreamT
         .keep_alive_interval(limits::KEEP_ALIVE_INTERVAL)
         .keep_alive_timeout(limits::KEEP_ALIVE_TIMEOUT);
     match caller {
-        Caller::Node => {}
+        Caller::Node => {
+            builder
+                .initial_connection_window_size(limits::NODE_WINDOW)
+                .initial_stream_window_size(limits::NODE_STREAM_WINDOW);
+        }
         Caller::Anonymous => {
             builder
                 .max_concurrent_streams(limits::ANONYMOUS_STREAMS)

@@ -37,6 +37,7 @@ mod envelope;
 mod features;
 mod gossip;
 pub mod limits;
+pub mod logs;
 mod peer;
 mod reclaim;
 mod redact;

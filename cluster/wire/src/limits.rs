@@ -104,8 +104,25 @@ pub const REQUEST_BYTES_PER_MANAGER: usize = 4 * REQUEST_BYTES_PER_NODE;
 /// stream that is not read leaves room for others.
 pub const MANAGER_STREAM_WINDOW: u32 = 256 * 1024;
 
-/// Receive window of a manager's connection, in bytes.
-pub const MANAGER_WINDOW: u32 = 64 * 1024 * 1024;
+/// Receive window of a manager's connection, in bytes. A slow log reader stalls one relayed stream
+/// per node, and thousands of those must not block heartbeats. Only the streams' windows are ever
+/// buffered.
+pub const MANAGER_WINDOW: u32 = 1024 * 1024 * 1024;
+
+/// Receive window of a node's stream, in bytes. It limits the log lines buffered for a slow reader.
+pub const NODE_STREAM_WINDOW: u32 = 128 * 1024;
+
+/// Receive window of a node's connection, in bytes: twice as much as all its streams can hold.
+///
+/// Stalled log streams must not block heartbeats. In addition, h2 charges each buffered DATA frame
+/// for the bytes it lacks to reach 256, and closes the connection when the total exceeds half of
+/// this window. Docker Engine sends one frame of at least 130 bytes per log line, so the charge
+/// never exceeds the buffered bytes.
+pub const NODE_WINDOW: u32 = 2 * STREAMS_PER_NODE * NODE_STREAM_WINDOW;
+
+/// Concurrent log subscriptions per node. Each uses one of the node's [`STREAMS_PER_NODE`], and the
+/// session needs the rest.
+pub const LOG_SUBSCRIPTIONS_PER_NODE: usize = 96;
 
 /// Largest message in a stream from a manager, which sends snapshots in chunks.
 pub const MANAGER_STREAM_MESSAGE_LIMIT: usize = SERVER_MESSAGE_LIMIT;

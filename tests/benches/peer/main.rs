@@ -15,6 +15,7 @@
 //! (ours alone), `fanout` (a service's secret to its tasks), `stack` (in overlay networks, until its
 //! tasks run), `addresses` and `failover-networks` (ours, with networks and without), `contents`
 //! (new data of a secret to running tasks, ours alone). `one-socket` measures a Docker Engine behind our daemon beside the same engine's own socket.
+//! `logs` reads a million lines with `docker service logs`.
 
 mod backup;
 mod catchup;
@@ -26,6 +27,7 @@ mod h2;
 mod http;
 mod joins;
 mod lists;
+mod logs;
 mod machine;
 mod managers;
 mod measure;
@@ -48,7 +50,7 @@ const ROUNDS: usize = 3;
 const MAX_ROUNDS: usize = 20;
 
 /// Parts that can be measured by themselves.
-const PARTS: [&str; 20] = [
+const PARTS: [&str; 21] = [
     "secrets",
     "lists",
     "objects",
@@ -69,6 +71,7 @@ const PARTS: [&str; 20] = [
     "failover-networks",
     "contents",
     "one-socket",
+    "logs",
 ];
 
 /// What to measure.
@@ -155,6 +158,7 @@ fn measure_part(scene: &Scene, part: &str, rounds: usize) -> Result<()> {
         "failover-networks" => fleet::failover(scene, rounds),
         "contents" => fleet::contents(scene, rounds),
         "one-socket" => one_socket::one_socket(scene, rounds),
+        "logs" => logs::logs(scene, rounds),
         "fleet-idle" => fleet::idle(scene),
         "fleet-rotation" => fleet::rotation(scene),
         "fleet-quarantine" => fleet::quarantine(scene),

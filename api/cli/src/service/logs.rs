@@ -19,11 +19,19 @@ use crate::{
 
 /// Size of the header before each payload: stream, three zeros, length (u32, big endian).
 const HEAD_BYTES: usize = 8;
-/// Limit for a payload: a line has at most 16 KiB, with details and time before it.
+/// Limit for a payload: a line, with details and time before it.
 const MAX_PAYLOAD_BYTES: usize = 1 << 20;
 
 /// The stream of the daemon's own messages, after 1 (standard output) and 2 (standard error).
 const SYSTEM_ERROR: u8 = 3;
+
+/// Keys of the IDs that the daemon adds to every line's details.
+const ID_KEYS: [&str; 3] = [
+    "com.docker.swarm.node.id",
+    "com.docker.swarm.service.id",
+    TASK_KEY,
+];
+const TASK_KEY: &str = "com.docker.swarm.task.id";
 
 /// Show the output of a service's tasks
 #[derive(Debug, clap::Args)]
@@ -37,6 +45,9 @@ pub(crate) struct Args {
     /// Begin each line with its time
     #[arg(short, long)]
     timestamps: bool,
+    /// Show the attributes that the log driver adds, such as those named by `--log-opt env=NAME`
+    #[arg(long)]
+    details: bool,
     /// Print the lines unchanged, without the tasks' names
     #[arg(long)]
     raw: bool,
@@ -57,16 +68,20 @@ pub(crate) struct Line {
 #[derive(Debug, Default)]
 pub(crate) struct Frames {
     pending: Vec<u8>,
+    /// Number of bytes at the start of `pending` that were already returned.
+    consumed: usize,
 }
 
 impl Frames {
     pub(crate) fn add(&mut self, data: &[u8]) {
+        self.pending.drain(..std::mem::take(&mut self.consumed));
         self.pending.extend_from_slice(data);
     }
 
     /// The next whole line.
     pub(crate) fn next(&mut self) -> Result<Option<Line>, Failure> {
-        let Some((head, rest)) = self.pending.split_first_chunk::<HEAD_BYTES>() else {
+        let Some((head, rest)) = self.pending[self.consumed..].split_first_chunk::<HEAD_BYTES>()
+        else {
             return Ok(None);
         };
         let [stream, _, _, _, a, b, c, d] = *head;
@@ -85,7 +100,7 @@ impl Frames {
             is_stderr: stream == 2,
             data: data.to_vec(),
         };
-        self.pending.drain(..HEAD_BYTES + length);
+        self.consumed += HEAD_BYTES + length;
         Ok(Some(line))
     }
 }
@@ -120,7 +135,7 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
         "&follow={}&timestamps={}&details={}&tail={tail}",
         flag(args.follow),
         flag(args.timestamps),
-        flag(!args.raw),
+        flag(args.details || !args.raw),
     );
     let mut prefixes = Prefixes {
         client,
@@ -132,15 +147,25 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
     let mut frames = Frames::default();
     while let Some(data) = next_part(&mut body, "logs").await? {
         frames.add(&data);
-        while let Some(line) = frames.next()? {
-            let mut text = Vec::new();
-            if !args.raw {
-                prefixes.put(&line, args.timestamps, &mut text).await?;
-            } else {
-                text.extend_from_slice(&line.data);
+        // Consecutive lines of one stream are printed with a single write.
+        let (mut text, mut is_stderr) = (Vec::new(), false);
+        let outcome = loop {
+            let line = match frames.next() {
+                Ok(Some(line)) => line,
+                other => break other,
+            };
+            if line.is_stderr != is_stderr {
+                print(is_stderr, &std::mem::take(&mut text))?;
+                is_stderr = line.is_stderr;
             }
-            print(line.is_stderr, &text)?;
-        }
+            if args.raw {
+                text.extend_from_slice(&line.data);
+            } else {
+                prefixes.put(&line, &args, &mut text).await?;
+            }
+        };
+        print(is_stderr, &text)?;
+        outcome?;
     }
     Ok(())
 }
@@ -189,12 +214,8 @@ struct Prefixes<'a> {
 }
 
 impl Prefixes<'_> {
-    async fn put(
-        &mut self,
-        line: &Line,
-        has_time: bool,
-        text: &mut Vec<u8>,
-    ) -> Result<(), Failure> {
+    async fn put(&mut self, line: &Line, args: &Args, text: &mut Vec<u8>) -> Result<(), Failure> {
+        let has_time = args.timestamps;
         // [time blank] details blank text
         let mut parts = line
             .data
@@ -203,13 +224,16 @@ impl Prefixes<'_> {
             text.extend_from_slice(parts.next().unwrap_or_default());
             text.push(b' ');
         }
-        let details = String::from_utf8_lossy(parts.next().unwrap_or_default()).into_owned();
+        let details = String::from_utf8_lossy(parts.next().unwrap_or_default());
         let task_id = details
             .split(',')
-            .find_map(|pair| pair.strip_prefix("com.docker.swarm.task.id="))
+            .find_map(|pair| pair.strip_prefix(TASK_KEY)?.strip_prefix('='))
             .unwrap_or_default();
         text.extend_from_slice(self.name(task_id).await?.as_bytes());
         text.extend_from_slice(b" | ");
+        if args.details {
+            put_attributes(&details, text);
+        }
         text.extend_from_slice(parts.next().unwrap_or_default());
         if text.last() != Some(&b'\n') {
             text.push(b'\n');
@@ -236,6 +260,26 @@ impl Prefixes<'_> {
         let name = self.tasks.entry(task_id.to_owned());
         Ok(name.or_insert_with(|| output::shown(task_id)).clone())
     }
+}
+
+/// Appends the details other than the IDs, decoded and followed by a space.
+fn put_attributes(details: &str, text: &mut Vec<u8>) {
+    let is_id = |pair: &str| {
+        pair.split_once('=')
+            .is_some_and(|(key, _)| ID_KEYS.contains(&key))
+    };
+    let pairs: Vec<_> = details.split(',').filter(|pair| !is_id(pair)).collect();
+    let pairs = pairs.join(",").replace('+', " ");
+    let mut parts = pairs.split('%');
+    text.extend_from_slice(parts.next().unwrap_or_default().as_bytes());
+    for part in parts {
+        let escape = part.split_at_checked(2);
+        let escape = escape.and_then(|(hex, rest)| Some((u8::from_str_radix(hex, 16).ok()?, rest)));
+        let (byte, rest) = escape.unwrap_or((b'%', part));
+        text.push(byte);
+        text.extend_from_slice(rest.as_bytes());
+    }
+    text.push(b' ');
 }
 
 #[cfg(test)]
@@ -278,6 +322,16 @@ mod tests {
             frames.add(bytes);
             assert!(frames.next().is_err());
         }
+    }
+
+    #[test]
+    fn attributes_are_decoded_without_the_ids() {
+        let mut text = Vec::new();
+        put_attributes(
+            "A=%,com.docker.swarm.task.id=t,tier=a+b%2B%C3%A9",
+            &mut text,
+        );
+        assert_eq!(String::from_utf8(text).unwrap(), "A=%,tier=a b+é ");
     }
 
     #[test]

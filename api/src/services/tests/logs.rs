@@ -72,6 +72,7 @@ fn line(data: &'static str, stderr: bool) -> LogLine {
         time: OffsetDateTime::UNIX_EPOCH,
         stderr,
         data: Bytes::from_static(data.as_bytes()),
+        attributes: Vec::new(),
     }
 }
 

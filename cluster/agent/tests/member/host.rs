@@ -27,6 +27,8 @@ pub(crate) struct Kept {
     pub(crate) found: HashMap<String, Option<Exit>>,
     pub(crate) adoptions: usize,
     pub(crate) log: Vec<LogRecord>,
+    /// The error that follows the log's records.
+    pub(crate) log_error: Option<&'static str>,
     /// Number of times that tasks do not yet have a log.
     pub(crate) looks_in_vain: usize,
     pub(crate) store_fails: bool,
@@ -215,7 +217,11 @@ impl Executor for Host {
         self.with(|kept| kept.stops_orphans)
     }
 
-    fn logs(&self, _: &str, options: LogOptions) -> io::Result<mpsc::Receiver<LogRecord>> {
+    fn logs(
+        &self,
+        _: &str,
+        options: LogOptions,
+    ) -> io::Result<mpsc::Receiver<io::Result<LogRecord>>> {
         let is_in_vain = self.with(|kept| {
             let left = kept.looks_in_vain;
             kept.looks_in_vain = left.saturating_sub(1);
@@ -230,7 +236,10 @@ impl Executor for Host {
             LogStream::Stdout => options.streams.stdout,
             LogStream::Stderr => options.streams.stderr,
         });
-        wanted.for_each(|record| sender.try_send(record).unwrap());
+        wanted.for_each(|record| sender.try_send(Ok(record)).unwrap());
+        if let Some(reason) = self.with(|kept| kept.log_error) {
+            sender.try_send(Err(io::Error::other(reason))).unwrap();
+        }
         if options.follow {
             tokio::spawn(async move { sender.closed().await });
         }

@@ -77,6 +77,8 @@ pub(crate) struct Behaviour {
     pub(crate) statuses: Vec<(String, TaskStatus)>,
     pub(crate) logs: Vec<LogMessage>,
     pub(crate) logs_closed: bool,
+    /// True once a `PublishLogs` call has ended, with or without the closing message.
+    pub(crate) logs_ended: bool,
     session: Option<Sender<SessionMessage>>,
     assignments: Option<Sender<AssignmentsMessage>>,
     subscriptions: Option<Sender<SubscriptionMessage>>,
@@ -276,6 +278,7 @@ impl Behaviour {
             statuses: Vec::new(),
             logs: Vec::new(),
             logs_closed: false,
+            logs_ended: false,
             session: None,
             assignments: None,
             subscriptions: None,
@@ -609,6 +612,7 @@ impl LogBroker for Services {
             state.logs_closed |= message.close;
             state.logs.extend(message.messages);
         }
+        self.state.lock().logs_ended = true;
         Ok(Response::new(PublishLogsResponse {}))
     }
 }

@@ -307,6 +307,34 @@ async fn logs_have_their_context_and_count_lost_lines() {
 }
 
 #[tokio::test]
+async fn an_unreadable_log_is_not_reported_as_complete() {
+    let (manager, host) = (Manager::start().await, Host::default());
+    manager.with(|behaviour| behaviour.complete = vec![task("t", "")]);
+    host.with(|kept| kept.log_error = Some("bad disk"));
+    let _agent = host.agent(&manager);
+    manager.wait_for_state("t", TaskState::Running.into()).await;
+    let selector = LogSelector {
+        task_ids: vec!["t".to_owned()],
+        ..Default::default()
+    };
+    manager
+        .subscribe(SubscriptionMessage {
+            id: "sub".to_owned(),
+            selector: Some(selector),
+            ..Default::default()
+        })
+        .await;
+    manager
+        .wait_for(|behaviour| behaviour.logs_ended.then_some(()))
+        .await;
+    manager.with(|behaviour| {
+        assert!(!behaviour.logs_closed);
+        let note = b"waxseal: log lines may be missing here: bad disk\n";
+        assert_eq!(behaviour.logs[0].data, note);
+    });
+}
+
+#[tokio::test]
 async fn a_follower_waits_for_a_log_that_does_not_exist_yet() {
     let (manager, host) = (Manager::start().await, Host::default());
     manager.with(|behaviour| behaviour.complete = vec![task("t", "")]);

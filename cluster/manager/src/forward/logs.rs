@@ -2,20 +2,18 @@
 
 use std::time::Duration;
 
+use futures::StreamExt;
 use prost_types::Timestamp;
-use tokio::sync::mpsc;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tonic::{Code, Streaming};
 use waxseal_wire::{
     RemoteLeader,
-    swarmkit::{LogMessage, LogSelector, LogSubscriptionOptions},
+    logs::LogPosition,
+    swarmkit::{LogSelector, LogSubscriptionOptions},
     waxseal::{LogsRequest, LogsResponse},
 };
 
-use crate::log_broker::{IncompleteLogs, LogLines, TooManyReaders};
-
-/// Number of batches that wait for a reader; the leader and the nodes then wait too.
-const BACKLOG: usize = 4;
+use crate::log_broker::{LinesSender, LogLines, TooManyReaders};
 
 /// Reason why the output of tasks cannot be read.
 #[derive(Debug, thiserror::Error)]
@@ -35,7 +33,7 @@ pub enum LogsError {
     },
 }
 
-/// Subscribes through the leader; the lines end when it loses its role.
+/// Subscribes through the leader; the lines end with an error when it loses its role.
 pub(super) async fn from(
     leader: std::sync::Arc<RemoteLeader>,
     selector: LogSelector,
@@ -62,14 +60,16 @@ pub(super) async fn from(
             });
         }
     };
-    let (lines, receiver) = mpsc::channel(BACKLOG);
+    let (lines, receiver) = LinesSender::channel();
     tasks.spawn(async move {
-        let pumping = pump(answers, &lines);
-        tokio::select! {
-            () = pumping => {}
-            () = leader.over.cancelled() => {}
+        let missing_nodes = tokio::select! {
+            missing_nodes = pump(answers, &lines) => missing_nodes,
+            () = leader.over.cancelled() => None,
             // Dropping the stream tells the leader, which tells the nodes.
-            () = lines.closed() => {}
+            () = lines.batches.closed() => None,
+        };
+        if let Some(nodes) = missing_nodes {
+            lines.finish(nodes);
         }
     });
     Ok(receiver)
@@ -78,14 +78,11 @@ pub(super) async fn from(
 /// Interval between attempts to find a new leader.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Continues the output after a change of leader: when the lines end, `subscribe` is called for
-/// those after the newest one, until the reader is gone.
-///
-/// Timestamps come from the nodes' clocks. Where these differ, lines printed around the change may
-/// be missing.
+/// Continues followed output after a leader change, until the reader disconnects. When the lines
+/// end, `subscribe` is called with the options that resume them.
 pub(crate) fn across_leaders<S, F>(
     first: LogLines,
-    mut options: LogSubscriptionOptions,
+    options: LogSubscriptionOptions,
     now: Timestamp,
     subscribe: S,
     tasks: &TaskTracker,
@@ -95,131 +92,102 @@ where
     S: Fn(LogSubscriptionOptions) -> F + Send + 'static,
     F: Future<Output = Result<LogLines, LogsError>> + Send,
 {
-    let (sender, receiver) = mpsc::channel(BACKLOG);
-    // Older lines were already sent, or left out, at the start.
-    let mut newest = now;
+    let (sender, receiver) = LinesSender::channel();
+    let batches = sender.batches.clone();
+    let mut position = LogPosition::new(options, now);
     let following = async move {
         let mut lines = first;
         loop {
-            while let Some(line) = lines.recv().await {
-                for time in line.iter().flatten().filter_map(|line| line.timestamp) {
-                    if (time.seconds, time.nanos) > (newest.seconds, newest.nanos) {
-                        newest = time;
-                    }
-                }
-                if sender.send(line).await.is_err() {
+            while let Some(Ok(mut batch)) = lines.next().await {
+                position.retain_new(&mut batch);
+                if !batch.is_empty() && batches.send(batch).await.is_err() {
                     return;
                 }
             }
-            options.since = Some(after(newest));
-            options.tail = 0;
             lines = loop {
-                match subscribe(options.clone()).await {
+                tokio::time::sleep(RETRY_INTERVAL).await;
+                match subscribe(position.resume()).await {
                     Ok(lines) => break lines,
                     Err(error) => {
                         tracing::debug!(%error, "waiting for a leader to continue the logs")
                     }
                 }
-                tokio::select! {
-                    () = tokio::time::sleep(RETRY_INTERVAL) => {}
-                    () = sender.closed() => return,
-                }
             };
         }
     };
-    tasks.spawn(stopped.run_until_cancelled_owned(following));
+    tasks.spawn(async move {
+        tokio::select! {
+            () = following => {}
+            () = sender.batches.closed() => {}
+            () = stopped.cancelled() => {}
+        }
+        // This reports the interruption, so the task must own the whole sender until now.
+        drop(sender);
+    });
     receiver
 }
 
-fn after(time: Timestamp) -> Timestamp {
-    match time.nanos {
-        0..999_999_999 => Timestamp {
-            nanos: time.nanos + 1,
-            ..time
-        },
-        _ => Timestamp {
-            seconds: time.seconds.saturating_add(1),
-            nanos: 0,
-        },
-    }
-}
-
-async fn pump(
-    mut answers: Streaming<LogsResponse>,
-    lines: &mpsc::Sender<Result<Vec<LogMessage>, IncompleteLogs>>,
-) {
-    while let Ok(Some(answer)) = answers.message().await {
-        let LogsResponse {
-            messages,
-            incomplete_nodes: nodes,
-        } = answer;
-        if !messages.is_empty() && lines.send(Ok(messages)).await.is_err() {
-            return;
+/// Forwards the leader's lines. Returns the nodes whose output is missing, or `None` if the stream
+/// broke off.
+async fn pump(mut answers: Streaming<LogsResponse>, lines: &LinesSender) -> Option<Vec<String>> {
+    while let Some(answer) = answers.message().await.ok()? {
+        if !answer.messages.is_empty() {
+            lines.batches.send(answer.messages).await.ok()?;
         }
-        if !nodes.is_empty() && lines.send(Err(IncompleteLogs { nodes })).await.is_err() {
-            return;
+        if !answer.incomplete_nodes.is_empty() {
+            return Some(answer.incomplete_nodes);
         }
     }
+    Some(Vec::new())
 }
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
     use parking_lot::Mutex;
+    use waxseal_wire::swarmkit::{LogContext, LogMessage};
 
     use super::*;
 
-    fn line(seconds: i64, nanos: i32) -> Result<Vec<LogMessage>, IncompleteLogs> {
-        Ok(vec![LogMessage {
-            timestamp: Some(Timestamp { seconds, nanos }),
+    fn at(seconds: i64) -> Timestamp {
+        Timestamp { seconds, nanos: 0 }
+    }
+
+    fn line(task_id: &str, seconds: i64) -> LogMessage {
+        LogMessage {
+            context: Some(LogContext {
+                task_id: task_id.to_owned(),
+                ..LogContext::default()
+            }),
+            timestamp: Some(at(seconds)),
             ..LogMessage::default()
-        }])
+        }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn output_continues_after_the_newest_line_with_the_next_leader() {
-        let (before, first) = mpsc::channel(4);
-        let asked = Arc::new(Mutex::new(Vec::new()));
-        let (after_it, second) = mpsc::channel(4);
-        let second = Mutex::new(Some(second));
-        let subscribe = {
-            let asked = Arc::clone(&asked);
-            move |options: LogSubscriptionOptions| {
-                let mut asked = asked.lock();
-                asked.push((options.since.unwrap(), options.tail));
-                // At first there is no leader yet.
-                let lines = (asked.len() > 1).then(|| second.lock().take().unwrap());
-                async move { lines.ok_or(LogsError::NoLeader) }
-            }
+    async fn each_task_continues_after_its_own_last_line_with_the_next_leader() {
+        let (old_leader, first) = LinesSender::channel();
+        let (new_leader, second) = LinesSender::channel();
+        // At first there is no leader yet.
+        let answers = Mutex::new(vec![Ok(second), Err(LogsError::NoLeader)]);
+        let subscribe = move |options: LogSubscriptionOptions| {
+            assert_eq!((options.since, options.tail), (None, 0));
+            std::future::ready(answers.lock().pop().unwrap())
         };
         let options = LogSubscriptionOptions {
             follow: true,
-            tail: -11,
             ..LogSubscriptionOptions::default()
         };
-        let now = Timestamp {
-            seconds: 5,
-            nanos: 0,
-        };
         let (tasks, stopped) = (TaskTracker::new(), CancellationToken::new());
-        let mut lines = across_leaders(first, options, now, subscribe, &tasks, stopped);
-        before.send(line(7, 999_999_999)).await.unwrap();
-        before.send(line(6, 0)).await.unwrap();
-        drop(before);
-        after_it.send(line(9, 1)).await.unwrap();
-        for seconds in [7, 6, 9] {
-            let messages = lines.recv().await.unwrap().unwrap();
-            assert_eq!(messages[0].timestamp.unwrap().seconds, seconds);
+        let mut lines = across_leaders(first, options, at(50), subscribe, &tasks, stopped);
+        let log = [line("a", 70), line("b", 1), line("b", 2), line("a", 71)];
+        old_leader.batches.send(log[..2].to_vec()).await.unwrap();
+        drop(old_leader);
+        new_leader.batches.send(log.to_vec()).await.unwrap();
+        for expected in log.chunks(2) {
+            assert_eq!(lines.next().await.unwrap().unwrap(), expected);
         }
-        let since = Timestamp {
-            seconds: 8,
-            nanos: 0,
-        };
-        assert_eq!(*asked.lock(), [(since, 0), (since, 0)]);
-        // The reader is gone, so the subscription ends.
+        // The subscription ends with its reader, even if no more lines arrive.
         drop(lines);
-        let _ = after_it.send(line(10, 0)).await;
-        after_it.closed().await;
+        new_leader.batches.closed().await;
     }
 }

@@ -3,7 +3,7 @@
 use std::{pin::Pin, sync::Arc};
 
 use futures::StreamExt;
-use tokio_stream::{Stream, wrappers::ReceiverStream};
+use tokio_stream::Stream;
 use tonic::{Request, Response, Status};
 use waxseal_cluster::Wiped;
 use waxseal_wire::{
@@ -16,7 +16,10 @@ use waxseal_wire::{
 };
 
 use super::wire_result;
-use crate::{authorize, consensus::engine::Engine, context::Core, leader::LeaderSlot};
+use crate::{
+    authorize, consensus::engine::Engine, context::Core, leader::LeaderSlot,
+    log_broker::IncompleteLogs,
+};
 
 /// Serves `Control`.
 pub(crate) struct ControlService {
@@ -86,17 +89,16 @@ impl control_server::Control for ControlService {
         let (selector, options) = (selector.unwrap_or_default(), options.unwrap_or_default());
         let lines = leading.subscriptions.subscribe(selector, options);
         let lines = lines.map_err(|error| Status::resource_exhausted(error.to_string()))?;
-        let answers = ReceiverStream::new(lines).map(|line| {
-            Ok(match line {
-                Ok(messages) => LogsResponse {
-                    messages,
-                    incomplete_nodes: Vec::new(),
-                },
-                Err(missing) => LogsResponse {
-                    messages: Vec::new(),
-                    incomplete_nodes: missing.nodes,
-                },
-            })
+        let answers = lines.map(|batch| match batch {
+            Ok(messages) => Ok(LogsResponse {
+                messages,
+                incomplete_nodes: Vec::new(),
+            }),
+            Err(IncompleteLogs::Nodes(incomplete_nodes)) => Ok(LogsResponse {
+                messages: Vec::new(),
+                incomplete_nodes,
+            }),
+            Err(IncompleteLogs::Interrupted) => Err(not_leading()),
         });
         Ok(Response::new(Box::pin(answers)))
     }

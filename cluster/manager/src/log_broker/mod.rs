@@ -1,9 +1,11 @@
 //! The log broker: requests the output of tasks from nodes and collects it.
 
-mod budget;
+mod lines;
 mod service;
 mod subscriptions;
 
+pub(crate) use lines::LinesSender;
+pub use lines::{IncompleteLogs, LogLines};
 pub(crate) use service::LogBroker;
 pub(crate) use subscriptions::Subscriptions;
-pub use subscriptions::{IncompleteLogs, LogLines, TooManyReaders};
+pub use subscriptions::TooManyReaders;

@@ -1,21 +1,21 @@
 //! The LogBroker service, as used by nodes.
 
-use std::{pin::Pin, sync::Arc, time::Duration};
+use std::{pin::Pin, sync::Arc};
 
 use futures::StreamExt;
 use tokio_stream::{Stream, wrappers::ReceiverStream};
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
-use waxseal_wire::swarmkit::{
-    ListenSubscriptionsRequest, PublishLogsMessage, PublishLogsResponse, SubscriptionMessage,
-    log_broker_server,
+use waxseal_wire::{
+    logs::LogBatches,
+    swarmkit::{
+        ListenSubscriptionsRequest, PublishLogsMessage, PublishLogsResponse, SubscriptionMessage,
+        log_broker_server,
+    },
 };
 
 use super::subscriptions::{Part, Subscriptions};
 use crate::{authorize, context::Core};
-
-/// Without a line for this long, the reader is told of dropped ones.
-const DROPPED_NOTE_DELAY: Duration = Duration::from_secs(1);
 
 /// Serves nodes that listen for subscriptions and send output.
 pub(crate) struct LogBroker {
@@ -40,28 +40,16 @@ impl LogBroker {
     async fn publish(
         &self,
         node_id: &str,
-        mut stream: Streaming<PublishLogsMessage>,
+        stream: Streaming<PublishLogsMessage>,
     ) -> Result<(), Status> {
         let mut part: Option<Part> = None;
-        loop {
-            let next = match &mut part {
-                Some(part) if part.has_unreported_drops() => {
-                    match tokio::time::timeout(DROPPED_NOTE_DELAY, stream.next()).await {
-                        Ok(next) => next,
-                        Err(_) => {
-                            part.send_note().await;
-                            continue;
-                        }
-                    }
-                }
-                _ => stream.next().await,
-            };
-            let Some(message) = next else { break };
+        let mut batches = LogBatches::new(stream);
+        while let Some(batch) = batches.next().await? {
             let PublishLogsMessage {
                 subscription_id: id,
                 messages,
                 close,
-            } = message?;
+            } = batch;
             let part = match &mut part {
                 Some(part) if part.id() == id => part,
                 Some(_) => {
@@ -76,14 +64,15 @@ impl LogBroker {
                     part.insert(begun)
                 }
             };
-            if !part.send(messages).await || close {
+            if !part.send(messages).await {
                 break;
             }
-        }
-        // A stream that ends without the closing message ends the node's part too.
-        if let Some(part) = &mut part {
-            part.send_note().await;
-            part.complete();
+            // Only the closing message proves that the output is complete. A canceled call looks
+            // like a normal end of the stream.
+            if close {
+                part.complete();
+                break;
+            }
         }
         Ok(())
     }

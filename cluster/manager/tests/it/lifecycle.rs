@@ -123,7 +123,7 @@ async fn a_stop_with_open_streams_takes_less_than_a_second() {
             .await
             .is_none_or(|message| message.is_err())
     );
-    assert!(lines.recv().await.is_none());
+    assert!(lines.next().await.unwrap().is_err());
     timeout(DEADLINE, worker.closed()).await.unwrap();
     let late = create_secret(&manager, "late", 10).await;
     assert!(matches!(late, Err(ProposeError::Stopped)));

@@ -425,20 +425,20 @@ async fn logs_are_read_through_any_manager() {
     };
     let nothing = group.at(follower).logs(Default::default(), options(false));
     let mut nothing = nothing.await.unwrap();
-    let end = timeout(DEADLINE, nothing.recv()).await.unwrap();
+    let end = timeout(DEADLINE, nothing.next()).await.unwrap();
     assert!(end.is_none());
     let following = group.at(follower).logs(Default::default(), options(true));
     let mut following = following.await.unwrap();
-    let early = timeout(Duration::from_millis(300), following.recv()).await;
+    let early = timeout(Duration::from_millis(300), following.next()).await;
     assert!(early.is_err(), "it waits for lines");
     let leader = group.leader().await;
     group.kill(leader);
     // Readers that follow do not notice: the output continues with the next leader.
-    let end = timeout(Duration::from_secs(3), following.recv()).await;
+    let end = timeout(Duration::from_secs(3), following.next()).await;
     assert!(end.is_err(), "{end:?}");
     group.end().await;
-    let end = timeout(DEADLINE, following.recv()).await;
-    assert!(end.unwrap().is_none(), "it ends with its manager");
+    let end = timeout(DEADLINE, following.next()).await;
+    assert!(end.unwrap().unwrap().is_err(), "it fails with its manager");
 }
 
 /// A manager whose record changed to worker may not relay, although its certificate and its

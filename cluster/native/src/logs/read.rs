@@ -22,7 +22,7 @@ const CHUNK_BYTES: usize = 64 << 10;
 const POLL_INTERVAL: Duration = Duration::from_millis(150);
 
 /// Reads the log in `dir` into a channel. When following, it continues until `ended` returns true
-/// and everything was read. Must be called in a tokio runtime.
+/// and everything was read. Must be called in a tokio runtime. An error in the channel marks a gap.
 ///
 /// # Errors
 /// `NotFound` when there is no log.
@@ -30,12 +30,14 @@ pub(crate) fn follow(
     dir: &Path,
     options: LogOptions,
     ended: impl Fn() -> bool + Send + 'static,
-) -> io::Result<mpsc::Receiver<LogRecord>> {
+) -> io::Result<mpsc::Receiver<io::Result<LogRecord>>> {
     let reader = LogReader::open(dir)?;
     let (sender, receiver) = mpsc::channel(CHANNEL_RECORDS);
     tokio::spawn(async move {
         if let Err(error) = send_records(reader, options, ended, &sender).await {
             tracing::warn!(%error, "a task's log could not be read to its end");
+            // The receiver may have been dropped.
+            let _ = sender.send(Err(error)).await;
         }
     });
     Ok(receiver)
@@ -45,7 +47,7 @@ async fn send_records(
     mut reader: LogReader,
     options: LogOptions,
     ended: impl Fn() -> bool,
-    sender: &mpsc::Sender<LogRecord>,
+    sender: &mpsc::Sender<io::Result<LogRecord>>,
 ) -> io::Result<()> {
     let mut tail = options.tail.map(Tail::of);
     let mut lost = LossCount::default();
@@ -56,6 +58,12 @@ async fn send_records(
             let (back, batch) = blocking(reader, LogReader::batch).await?;
             reader = back;
             let batch = batch?;
+            if std::mem::take(&mut reader.file.follows_gap) {
+                let gap = io::Error::other("the log was rotated faster than it was read");
+                if sender.send(Err(gap)).await.is_err() {
+                    return Ok(());
+                }
+            }
             if batch.is_empty() {
                 break;
             }
@@ -65,20 +73,20 @@ async fn send_records(
                 };
                 match &mut tail {
                     Some(tail) => tail.push(record),
-                    None if sender.send(record).await.is_err() => return Ok(()),
+                    None if sender.send(Ok(record)).await.is_err() => return Ok(()),
                     None => {}
                 }
             }
         }
         for record in tail.take().into_iter().flat_map(|tail| tail.kept) {
-            if sender.send(record).await.is_err() {
+            if sender.send(Ok(record)).await.is_err() {
                 return Ok(());
             }
         }
         if last {
             if let Some(record) = lost.rest() {
                 // The receiver may have been dropped.
-                let _ = sender.send(record).await;
+                let _ = sender.send(Ok(record)).await;
             }
             return Ok(());
         }
@@ -176,6 +184,8 @@ struct Source {
     file: File,
     inode: u64,
     started: bool,
+    /// True if files before this one may have been deleted before they were read.
+    follows_gap: bool,
     bytes: Vec<u8>,
 }
 
@@ -190,6 +200,7 @@ impl Source {
                     file,
                     inode,
                     started: false,
+                    follows_gap: false,
                     bytes: Vec::new(),
                 }))
             }
@@ -287,7 +298,12 @@ impl LogReader {
         }
         let older = inode(OLDER);
         let missed = older.is_some() && older != Some(self.file.inode);
-        Source::open(&self.dir.join(if missed { OLDER } else { CURRENT }))
+        let next = Source::open(&self.dir.join(if missed { OLDER } else { CURRENT }))?;
+        // Files aren't numbered, so there is no way to tell how many rotations were missed.
+        Ok(next.map(|next| Source {
+            follows_gap: missed,
+            ..next
+        }))
     }
 }
 
@@ -350,6 +366,25 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn files_that_were_deleted_before_they_were_read_are_reported() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut writer = LogWriter::create(dir.path()).unwrap();
+        // The reader has opened the first file, but doesn't run until this task waits.
+        let mut receiver = follow(dir.path(), LogOptions::default(), || true).unwrap();
+        let line = vec![b'x'; MAX_LINE_BYTES];
+        for second in 0..(3 * MAX_FILE_BYTES / MAX_LINE_BYTES as u64) as i64 {
+            writer.add(LogStream::Stdout, at(second), &line);
+            writer.flush();
+        }
+        let mut next = 0;
+        while let Ok(record) = receiver.recv().await.unwrap() {
+            assert_eq!(record.time, at(next));
+            next += 1;
+        }
+        assert!(receiver.recv().await.unwrap().unwrap().time > at(next));
+    }
+
+    #[tokio::test]
     async fn tail_since_and_streams_select_records() {
         let dir = tempfile::tempdir().unwrap();
         let mut writer = LogWriter::create(dir.path()).unwrap();
@@ -366,7 +401,7 @@ mod tests {
             let mut receiver = follow(dir.path(), options, || true).unwrap();
             let mut seconds = Vec::new();
             while let Some(record) = receiver.recv().await {
-                seconds.push(record.time.unix_timestamp());
+                seconds.push(record.unwrap().time.unix_timestamp());
             }
             seconds
         };
@@ -420,6 +455,7 @@ mod tests {
             let mut receiver = follow(dir.path(), options, || true).unwrap();
             let mut read = Vec::new();
             while let Some(record) = receiver.recv().await {
+                let record = record.unwrap();
                 read.push((String::from_utf8(record.data).unwrap(), record.lost));
             }
             read

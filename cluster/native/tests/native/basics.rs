@@ -140,7 +140,7 @@ async fn a_log_is_followed_to_its_end(_: Setting) {
     };
     let mut records = host.executor.logs("t1", follow).unwrap();
     for expected in ["1\n", "2\n", "3\n"] {
-        let record = within(records.recv()).await.unwrap();
+        let record = within(records.recv()).await.unwrap().unwrap();
         assert_eq!(
             (record.data.as_slice(), record.lost),
             (expected.as_bytes(), 0)
@@ -148,7 +148,7 @@ async fn a_log_is_followed_to_its_end(_: Setting) {
         assert_eq!(record.stream, LogStream::Stdout);
     }
     running.kill().await.unwrap();
-    assert_eq!(within(records.recv()).await, None);
+    assert!(within(records.recv()).await.is_none());
 }
 
 async fn environment_directory_hostname(_: Setting) {

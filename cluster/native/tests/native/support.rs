@@ -114,6 +114,7 @@ impl Host {
         let mut records = self.executor.logs(id, LogOptions::default()).unwrap();
         let mut bytes = Vec::new();
         while let Some(record) = records.recv().await {
+            let record = record.unwrap();
             if record.stream == LogStream::Stderr {
                 bytes.extend_from_slice(b"E:");
             }

@@ -649,6 +649,32 @@ async fn an_unread_stream_does_not_block_the_others() {
     publishing.abort();
 }
 
+/// Docker Engine sends each log line in its own small DATA frame.
+#[tokio::test]
+async fn stalled_streams_of_short_lines_do_not_end_the_connection() {
+    let world = World::new().await;
+    for server in [&world.leader, &world.follower] {
+        let channel = world.dial(server, "worker", Role::Worker).await;
+        let flood = async || {
+            let (sender, receiver) = mpsc::channel(1);
+            let mut log_broker = channel.log_broker();
+            let call = async move { log_broker.publish_logs(ReceiverStream::new(receiver)).await };
+            let call = tokio::spawn(call);
+            // The line is accepted until every buffer on the way is full.
+            let stalled = Duration::from_millis(300);
+            while let Ok(sent) = timeout(stalled, sender.send(lines("stop", 120))).await {
+                sent.unwrap();
+                tokio::task::yield_now().await;
+            }
+            (call, sender)
+        };
+        let calls = tokio::join!(flood(), flood());
+        let seen = timeout(Duration::from_secs(5), beat(&channel, BEAT, &[])).await;
+        assert!(seen.unwrap().is_ok());
+        assert!(!calls.0.0.is_finished() && !calls.1.0.is_finished());
+    }
+}
+
 #[tokio::test]
 async fn an_end_on_either_side_ends_the_other() {
     let world = World::new().await;

@@ -1,5 +1,12 @@
 //! One node per host, which runs containers and native tasks.
 
+use std::{
+    io::{Read, Write},
+    os::unix::net::UnixStream,
+    thread,
+    time::Duration,
+};
+
 use anyhow::{Result, ensure};
 use serde_json::json;
 use waxseal_tests::{EngineSwarm, eventually, node_id, scenario};
@@ -22,6 +29,7 @@ fn a_host_is_one_node_with_containers_and_native_tasks() -> Result<()> {
         secret_on_the_manager(&swarm)?;
         networks(&swarm)?;
         logs(&swarm)?;
+        long_log(&swarm)?;
         new_address(&mut swarm)?;
         // Native tasks end with their node, containers too.
         for (daemon, engine) in swarm.managers.nodes.iter().zip(&swarm.engines).rev() {
@@ -132,4 +140,31 @@ fn logs(swarm: &EngineSwarm) -> Result<()> {
         ensure!(expected.iter().all(is_listed), "{listed}");
         Ok(())
     })
+}
+
+/// A reader that starts late gets every line of a long log, with the log driver's attributes.
+fn long_log(swarm: &EngineSwarm) -> Result<()> {
+    const LINES: usize = 30_000;
+    let docker = swarm.docker();
+    let flags = "--constraint node.role==worker --network host --stop-signal KILL \
+                 --log-driver json-file --log-opt env=TIER --env TIER=a,b";
+    let script = format!("busybox seq {LINES}; exec sleep 1000");
+    create(docker, "long", flags, &["bb:1", "sh", "-c", &script])?;
+    eventually("the container has written all lines", SOON, || {
+        let last = docker.ok(&["service", "logs", "--raw", "--tail", "1", "long"])?;
+        ensure!(last == LINES.to_string(), "{last}");
+        Ok(())
+    })?;
+    let mut socket = UnixStream::connect(swarm.managers.nodes[0].engine.socket())?;
+    socket.set_read_timeout(Some(SOON))?;
+    socket.write_all(b"GET /services/long/logs?stdout=1&details=1 HTTP/1.0\r\n\r\n")?;
+    // All buffers between the engine and the reader fill up.
+    thread::sleep(Duration::from_secs(2));
+    let mut response = Vec::new();
+    socket.read_to_end(&mut response)?;
+    let response = String::from_utf8_lossy(&response);
+    let count = response.matches("TIER=a%2Cb,com.docker.swarm.").count();
+    ensure!(count == LINES, "{count} lines");
+    ensure!(response.ends_with(&format!(" {LINES}\n")));
+    docker.ok(&["service", "rm", "long"]).map(drop)
 }
