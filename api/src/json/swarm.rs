@@ -357,17 +357,16 @@ impl Spec {
     /// The settings merged into those of a new cluster: missing or zero fields keep their value
     /// there.
     pub(crate) fn merged_into(self, mut spec: objects::ClusterSpec) -> objects::ClusterSpec {
+        // Zero is a valid limit, so only a missing limit keeps the default.
+        let history_limit = self.orchestration.task_history_retention_limit;
         let given = self.replacing();
         let name = spec.annotations.take().unwrap_or_default().name;
         spec.annotations = given.annotations.map(|mut annotations| {
             annotations.name = name;
             annotations
         });
-        if let (Some(over), Some(under)) = (given.orchestration, &mut spec.orchestration) {
-            merge(
-                &mut under.task_history_retention_limit,
-                over.task_history_retention_limit,
-            );
+        if history_limit.is_some() {
+            spec.orchestration = given.orchestration;
         }
         if let (Some(over), Some(under)) = (given.raft, &mut spec.raft) {
             merge(&mut under.snapshot_interval, over.snapshot_interval);

@@ -36,21 +36,26 @@ pub(super) fn external_cas(given: &[ExternalCa]) -> Result<Vec<objects::External
 }
 
 fn external_ca(given: &ExternalCa) -> Result<objects::ExternalCa, ApiError> {
-    if given.protocol != "cfssl" {
+    if !given.protocol.eq_ignore_ascii_case("cfssl") {
         return Err(ApiError::bad_request(format!(
             "invalid protocol: {:?}",
             given.protocol
         )));
     }
-    // As in a Docker Engine, a malformed certificate matches no root.
-    let ca_cert = import::certificates_pem(given.ca_cert.as_bytes());
+    // The text is stored as written, because configuration tools compare it with what they read
+    // back. The exception is a file that includes a private key, which must never be returned.
+    let ca_cert = if given.ca_cert.contains("PRIVATE KEY") {
+        import::certificates_pem(given.ca_cert.as_bytes()).map_err(|error| {
+            ApiError::invalid_argument(format!("invalid external CA certificate: {error}"))
+        })?
+    } else {
+        given.ca_cert.clone()
+    };
     Ok(objects::ExternalCa {
         protocol: Protocol::Cfssl.into(),
         url: given.url.clone(),
         options: given.options.clone(),
-        ca_cert: ca_cert
-            .unwrap_or_else(|_| given.ca_cert.clone())
-            .into_bytes(),
+        ca_cert: ca_cert.into_bytes(),
     })
 }
 

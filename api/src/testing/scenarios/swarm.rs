@@ -456,6 +456,40 @@ async fn without_its_key_a_root_needs_an_external_ca_that_answers() {
 }
 
 /// Changes the CA's settings and returns status and text of the answer.
+#[tokio::test]
+async fn settings_are_read_back_as_they_were_written() {
+    let cluster = FakeCluster::inactive();
+    let client = Client::of(&cluster);
+    let ca = RootAuthority::generate(cluster.now()).unwrap();
+    let external = |cert: &str| json!([{"Protocol": "cfssl", "URL": "https://a/", "Options": {"a": "b"}, "CACert": cert}]);
+    let commented = format!("subject=CN=ca\r\n{}", ca.cert_pem().replace('\n', "\r\n"));
+    let mut spec = json!({
+        "Name": "default",
+        "Labels": {"a": "b"},
+        "Orchestration": {"TaskHistoryRetentionLimit": 0},
+        "Raft": {
+            "SnapshotInterval": 7, "KeepOldSnapshots": 2, "LogEntriesForSlowFollowers": 9,
+            "ElectionTick": 20, "HeartbeatTick": 2,
+        },
+        "Dispatcher": {"HeartbeatPeriod": 1_500_000_001},
+        "CAConfig": {"NodeCertExpiry": 7_200_000_000_001_i64, "ExternalCAs": external(&commented)},
+        "TaskDefaults": {"LogDriver": {"Name": "local", "Options": {"max-size": "1m"}}},
+        "EncryptionConfig": {"AutoLockManagers": false},
+    });
+    let init = json!({"ListenAddr": "0.0.0.0:2377", "Spec": spec});
+    assert_eq!(client.post("/swarm/init", &init).await.status, 200);
+    assert_eq!(client.get("/swarm").await.json()["Spec"], spec);
+    // A private key in the certificate's file is the only thing that is dropped.
+    let with_key = format!("{}{}", ca.cert_pem(), &*ca.key_pem());
+    let trimmed = ca.cert_pem().trim_end();
+    for (written, read) in [(trimmed, trimmed), (with_key.as_str(), ca.cert_pem())] {
+        let change = json!({"ExternalCAs": external(written)});
+        assert_eq!(change_ca(&client, change).await.0, 200);
+        spec["CAConfig"]["ExternalCAs"] = external(read);
+        assert_eq!(client.get("/swarm").await.json()["Spec"], spec);
+    }
+}
+
 async fn change_ca(client: &Client, change: serde_json::Value) -> (u16, String) {
     let before = client.get("/swarm").await.json();
     let mut spec = before["Spec"].clone();
