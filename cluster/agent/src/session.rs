@@ -12,7 +12,7 @@ use tracing::{debug, info, warn};
 use waxseal_ca::{IssuerRules, PublicKeyDigest, Role, TrustBundle};
 use waxseal_cluster::objects::{Node, NodeDescription, NodeRole, NodeSpec};
 use waxseal_wire::{
-    DialError, ManagerChannel, Unreachable, announce_time,
+    DialError, ManagerChannel, UNKNOWN_NODE, Unreachable, announce_time,
     assignments::{AssignedSet, AssignmentStream, SequenceError},
     engine_text,
     swarmkit::{AssignmentsRequest, HeartbeatRequest, SessionMessage, SessionRequest},
@@ -88,6 +88,9 @@ impl SessionEnd {
         match self {
             SessionEnd::Unreachable(error) => {
                 matches!(error.cause, Unreachable::CertificateRefused { .. })
+            }
+            SessionEnd::Call { status, .. } if status.code() == Code::NotFound => {
+                status.message().contains(UNKNOWN_NODE)
             }
             SessionEnd::Call { status, .. } => {
                 matches!(
@@ -581,6 +584,19 @@ async fn description_changes(shared: &Shared, sent: &NodeDescription) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_unknown_node_is_told_to_join_again_and_keeps_its_tasks() {
+        let end = |status| SessionEnd::Call {
+            call: "Session",
+            status,
+        };
+        let unknown = end(waxseal_wire::unknown_node_status(&"n".repeat(25)));
+        assert!(unknown.is_refusal() && !unknown.is_removal());
+        assert!(unknown.to_string().ends_with("then join it again"));
+        // A Docker manager responds this way when only the session has ended.
+        assert!(!end(Status::not_found("node not registered")).is_refusal());
+    }
 
     #[test]
     fn issuer_rules_are_all_valid_or_ignored() {

@@ -7,7 +7,7 @@ use waxseal_cluster::{
     objects::{Node, NodeRole},
     signs_on_record_only,
 };
-use waxseal_wire::{Peer, Retain};
+use waxseal_wire::{Peer, Retain, unknown_node_status};
 
 use crate::context::Core;
 
@@ -141,7 +141,7 @@ pub(crate) fn check_identity<'a>(
     }
     // 4. The node must have a record.
     let node = state.node(node_id);
-    let node = node.ok_or_else(|| Status::not_found("node not registered"))?;
+    let node = node.ok_or_else(|| unknown_node_status(node_id))?;
     // 5. One from a backup does not say what happened to the node since.
     if awaits_approval(node) {
         return Err(Status::unavailable(format!(

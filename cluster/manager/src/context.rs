@@ -12,7 +12,7 @@ use waxseal_cluster::{
 
 use crate::{
     engine_ports::ClosedPorts, error::ProposeError, forward::LeaderClient,
-    health::metrics::Timings, manager,
+    health::metrics::Timings, manager, unknown_nodes::UnknownNodes,
 };
 
 /// Shared by the manager's services and loops.
@@ -29,6 +29,7 @@ pub(crate) struct Core {
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) timings: Arc<Timings>,
     pub(crate) closed_ports: ClosedPorts,
+    pub(crate) unknown_nodes: UnknownNodes,
 }
 
 impl Core {

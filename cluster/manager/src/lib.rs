@@ -28,6 +28,7 @@ mod resources;
 mod server;
 #[cfg(test)]
 mod testing;
+mod unknown_nodes;
 
 pub use ca::{ExternalConfigError, ExternalError, ExternalSigner, IssuerError, OwnCertificate};
 pub use config::{JoinCluster, ManagerConfig, NewCluster, Start};

@@ -162,6 +162,7 @@ impl World {
             clock,
             timings: Arc::default(),
             closed_ports: ClosedPorts::default(),
+            unknown_nodes: Default::default(),
         })
     }
 }

@@ -60,5 +60,7 @@ pub use features::{
 pub use gossip::{GOSSIP_PORT, MAX_INTRODUCTIONS, connect_engine, introduce};
 pub use peer::Peer;
 pub use sealing::Sealing;
-pub use status::{engine_text, issuance_status, reclaim_status, refusal_status};
+pub use status::{
+    UNKNOWN_NODE, engine_text, issuance_status, reclaim_status, refusal_status, unknown_node_status,
+};
 pub use text::{PEER_TEXT_LIMIT, clean_name, clean_text, peer_text};

@@ -6,6 +6,18 @@ use waxseal_cluster::Refusal;
 
 use crate::text::peer_text;
 
+/// Identifies [`unknown_node_status`] in an error's text. The status code isn't enough, because a
+/// Docker manager also returns `NotFound` when only the session has ended.
+pub const UNKNOWN_NODE: &str = "this cluster has no record of node";
+
+/// Status for a node that has a certificate from this cluster but no record in it.
+pub fn unknown_node_status(node_id: &str) -> Status {
+    Status::not_found(format!(
+        "node not registered: {UNKNOWN_NODE} {node_id}, possibly because it was restored from an \
+         older backup; run `docker swarm leave --force` on the node, then join it again"
+    ))
+}
+
 /// Status of a refused command.
 pub fn refusal_status(refusal: &Refusal) -> Status {
     let code = match refusal {

@@ -250,7 +250,10 @@ fn refusal(manager: Option<&Manager>, agent: Option<&AgentStatus>) -> Option<Str
     }
     match agent {
         // A node whose certificate has only expired can reclaim a new one.
-        Some(agent) if agent.renewal.reclaim_reason.is_some() => None,
+        Some(agent) if agent.renewal.reclaim_reason.is_some() => {
+            let error = agent.renewal.error.clone();
+            error.filter(|error| error.contains(waxseal_wire::UNKNOWN_NODE))
+        }
         Some(AgentStatus {
             session: SessionStatus::Refused { error },
             ..

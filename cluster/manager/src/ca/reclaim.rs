@@ -226,6 +226,12 @@ impl Ca {
                 presented,
                 reason,
             } => self.wait(&node_id, presented, &reason, addr).await,
+            ReclaimDecision::Refuse(ReclaimRefusal::Removed { node_id })
+                if self.may_be_newer_than_backup(&node_id) =>
+            {
+                self.core.unknown_nodes.log(&node_id, addr);
+                Err(Halt::Status(waxseal_wire::unknown_node_status(&node_id)))
+            }
             ReclaimDecision::Refuse(refusal) => {
                 tracing::info!(%addr, %refusal, "a node may not reclaim its identity");
                 if let ReclaimRefusal::PossibleClone { node_id, serial } = &refusal {
@@ -240,6 +246,15 @@ impl Ca {
                 Err(Halt::Status(reclaim_status(&refusal)))
             }
         }
+    }
+
+    /// Returns true if this cluster was restored, and nobody has removed the node since.
+    fn may_be_newer_than_backup(&self, node_id: &str) -> bool {
+        self.core.read(|state| {
+            let cluster = state.cluster();
+            cluster.is_some_and(|cluster| cluster.restoration.is_some())
+                && !state.is_banned(node_id)
+        })
     }
 
     async fn grant(&self, granted: Granted, csr: &Csr) -> Result<(), Halt> {

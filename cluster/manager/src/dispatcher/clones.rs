@@ -69,6 +69,17 @@ impl Dispatcher {
         clones::is_known(&self.core, asker.node_id, &asker.address.to_string())
     }
 
+    /// Logs a caller whose session was rejected because the cluster has no record of it.
+    pub(super) fn log_unknown<T>(&self, request: &Request<T>, rejection: &tonic::Status) {
+        if rejection.code() == tonic::Code::NotFound
+            && let Ok(peer) = Peer::of(request)
+            && let Some(identity) = &peer.identity
+        {
+            let addr = peer.address.ip().to_canonical().to_string();
+            self.core.unknown_nodes.log(&identity.node_id, &addr);
+        }
+    }
+
     /// Records a host that asks for a session with a replaced certificate. Our nodes and Docker
     /// Engines use their latest one; a disk copied before the renewal does not have it.
     pub(super) fn note_replaced<T>(&self, request: &Request<T>) {

@@ -186,6 +186,7 @@ impl dispatcher_server::Dispatcher for Dispatcher {
     ) -> Result<Response<Self::SessionStream>, Status> {
         // 1. Check that the caller is a member.
         let identity = authorize::member(&self.core, &request)
+            .inspect_err(|status| self.log_unknown(&request, status))
             .inspect_err(|_| self.note_replaced(&request))?;
         let caller = Caller::of(&request)?.address;
         let address = self.shown_address(&identity.node_id, caller);

@@ -120,6 +120,7 @@ impl Manager {
             clock: Arc::clone(&config.clock),
             timings: Arc::clone(&engine.monitor.timings),
             closed_ports: ClosedPorts::default(),
+            unknown_nodes: Default::default(),
         });
         let connection = LeaderConnection {
             core: Arc::clone(&core),
