@@ -18,6 +18,7 @@ mod machine_file;
 mod owner;
 mod pem;
 mod saved_keys;
+mod saved_text;
 mod scrub;
 mod segment;
 mod shares;
@@ -37,6 +38,7 @@ pub use local_node_state::{ImpossibleEvent, LocalNodeEvent, LocalNodeState};
 pub use machine_file::{MACHINE_FILE_FORMAT, MAX_MACHINE_FILE_BYTES, MachineFile, MachineOwner};
 pub use owner::Owner;
 pub use saved_keys::{MAX_SAVED_KEYS_BYTES, SavedKeys, SavedKeysError, saved_text};
+pub use saved_text::{Entry, EntryKind, SavedText, SavedTextError};
 pub use scrub::{scrub_registers, scrub_stack};
 pub use segment::{
     ChainLink, RECORD_ALIGN, RECORD_HEADER_LEN, RecordHeader, RecordKind, SEGMENT_FORMAT,

@@ -4,14 +4,12 @@
 
 use zeroize::Zeroizing;
 
-use crate::{ParseUnlockKeyError, UNLOCK_KEY_PREFIX, UnlockKey};
+use crate::{ParseUnlockKeyError, SavedText, SavedTextError, UNLOCK_KEY_PREFIX, UnlockKey};
 
 /// Most bytes of a text with saved keys.
 pub const MAX_SAVED_KEYS_BYTES: usize = 64 * 1024;
 /// Most different keys in one text. Each is tried, so more would only hide which one counts.
 const MAX_KEYS: usize = 8;
-/// The beginning of [`UNLOCK_KEY_PREFIX`], also of keys with another version.
-const WORD: &str = "SWMKEY-";
 
 /// Unlock keys from one text, in its order and without repetitions; at least one.
 #[derive(Debug)]
@@ -52,33 +50,25 @@ impl SavedKeys {
     /// # Errors
     /// [`SavedKeysError`]; none repeats the text.
     pub fn parse(bytes: &[u8]) -> Result<Self, SavedKeysError> {
-        if bytes.len() > MAX_SAVED_KEYS_BYTES {
-            return Err(SavedKeysError::TooLong);
-        }
-        let text = saved_text(bytes).ok_or(SavedKeysError::NotText)?;
-        if text.trim().is_empty() {
+        let text = SavedText::decode(bytes).map_err(|error| match error {
+            SavedTextError::TooLong => SavedKeysError::TooLong,
+            SavedTextError::NotText => SavedKeysError::NotText,
+        })?;
+        if text.lines().next().is_none() {
             return Err(SavedKeysError::Empty);
         }
         let mut keys: Vec<UnlockKey> = Vec::new();
         let mut malformed = None;
-        let mut is_bare = true;
-        let mut rest = text.as_str();
-        while let Some(start) = rest.find(WORD) {
-            is_bare &= rest[..start].trim().is_empty();
-            rest = &rest[start..];
-            let is_end = |character: char| {
-                !(character.is_ascii_alphanumeric() || matches!(character, '+' | '/' | '-'))
-            };
-            let (word, after) = rest.split_at(rest.find(is_end).unwrap_or(rest.len()));
-            rest = after;
-            match UnlockKey::parse(word) {
+        for entry in text.unlock_keys() {
+            match UnlockKey::parse(entry.text) {
                 Ok(key) if keys.contains(&key) => {}
                 Ok(_) if keys.len() == MAX_KEYS => return Err(SavedKeysError::TooMany),
                 Ok(key) => keys.push(key),
                 Err(error) => malformed = Some(error),
             }
         }
-        is_bare &= rest.trim().is_empty() && malformed.is_none();
+        let mut words = text.lines().flat_map(|line| line.text.split_whitespace());
+        let is_bare = words.all(|word| UnlockKey::parse(word).is_ok());
         match (keys.is_empty(), malformed) {
             (false, _) => Ok(Self { keys, is_bare }),
             (true, Some(error)) => Err(error.into()),

@@ -33,7 +33,7 @@ const SHARE_LEN: usize = 50;
 const CHECKED_LEN: usize = 46;
 const VALUE: std::ops::Range<usize> = 14..CHECKED_LEN;
 /// Characters for 50 bytes.
-const ENCODED_LEN: usize = 80;
+pub(crate) const ENCODED_LEN: usize = 80;
 const GROUP_LEN: usize = 8;
 /// Crockford's alphabet: without I, L, O and U.
 const ALPHABET: &[u8; 32] = b"0123456789ABCDEFGHJKMNPQRSTVWXYZ";

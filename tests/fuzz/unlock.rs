@@ -2,7 +2,10 @@
 
 use std::convert::Infallible;
 
-use waxseal_autolock::{MachineFile, MachineOwner, SavedKeys, Share, ShareOwner, UnlockKey, split};
+use waxseal_autolock::{
+    EntryKind, MachineFile, MachineOwner, SavedKeys, SavedText, Share, ShareOwner, UnlockKey,
+    backup, split,
+};
 
 use crate::Target;
 
@@ -10,6 +13,9 @@ const OWNER: MachineOwner<'static> = MachineOwner {
     cluster_id: "cluster",
     node_id: "node",
 };
+
+const AGE_KEYS: &str = "# keys\nage1zvkyg2lqzraa2lnjvqej32nkuu0ues2s82hzrye869xeexvn73equnujwj\n\
+    AGE-SECRET-KEY-1GFPYYSJZGFPYYSJZGFPYYSJZGFPYYSJZGFPYYSJZGFPYYSJZGFPQ4EGAEX\n";
 
 pub(crate) fn targets() -> Vec<Target> {
     vec![
@@ -19,6 +25,21 @@ pub(crate) fn targets() -> Vec<Target> {
             room: (16 << 10, 8),
             seeds: saved_texts,
             check: saved_keys,
+        },
+        Target {
+            name: "key-files",
+            words: &[
+                "AGE-SECRET-KEY-1",
+                "age1",
+                "WXSHARE-1-",
+                "SWMTKN-",
+                "# ",
+                "\r",
+                "\u{feff}",
+            ],
+            room: (16 << 10, 16),
+            seeds: || [saved_texts(), shares(), vec![AGE_KEYS.into()]].concat(),
+            check: key_files,
         },
         Target {
             name: "share",
@@ -65,6 +86,27 @@ fn saved_keys(input: &[u8]) -> String {
         }
         Err(error) => error.to_string(),
     }
+}
+
+/// A file that encrypts a backup with a passphrase also opens it.
+fn key_files(input: &[u8]) -> String {
+    if let Ok(text) = SavedText::decode(input) {
+        for kind in [EntryKind::Share, EntryKind::JoinToken] {
+            assert!(
+                text.entries(kind)
+                    .all(|entry| !entry.text.contains(['\n', '#']))
+            );
+        }
+    }
+    let passphrase = backup::read_new_passphrase(input, drop);
+    let tried = backup::read_passphrases(input, drop);
+    if let Ok(used) = &passphrase {
+        let first = tried.as_ref().ok().and_then(|tried| tried.first());
+        assert!(matches!(first, Some(backup::Identity::Passphrase(first)) if first == used));
+    }
+    let recipients = backup::read_recipients(input, drop).is_ok();
+    let identities = backup::read_identities(input, drop).is_ok();
+    format!("{} {recipients} {identities}", passphrase.is_ok())
 }
 
 fn shares() -> Vec<Vec<u8>> {

@@ -7,14 +7,14 @@ use std::{
     path::Path,
 };
 
-use waxseal_autolock::saved_text;
+use waxseal_autolock::{Entry, EntryKind, MAX_SAVED_KEYS_BYTES, MAX_SHARES, SavedText};
 use waxseal_ca::import::{self, MAX_FILE_BYTES, SigningPair, SigningPairError};
 use zeroize::Zeroizing;
 
-use crate::failure::Failure;
+use crate::{failure::Failure, output};
 
-/// Limit for an unlock key or join token in one line; neither is longer than 100 bytes.
-const MAX_LINE_BYTES: usize = 4096;
+/// Maximum number of different keys, shares, or tokens in one file. A full set of shares fits.
+const MAX_ENTRIES: usize = MAX_SHARES as usize;
 
 /// A payload of at most `max` bytes from a file, or from standard input for `-`.
 ///
@@ -92,36 +92,89 @@ pub(crate) fn nanoseconds(text: &str) -> Result<i64, String> {
     i64::try_from(span.as_nanos()).map_err(|_| "this is too long; write at most 290y".to_owned())
 }
 
-/// One line: from a hidden prompt on a terminal, else from standard input.
-pub(crate) fn hidden_line(prompt: &str) -> Result<Zeroizing<String>, Failure> {
-    if io::stdin().is_terminal() {
-        return ask(prompt);
-    }
-    line_of(io::stdin().lock())
+/// A file of keys, shares, tokens, or passphrases. [`SavedText`] interprets the contents.
+pub(crate) struct KeyFile {
+    /// The name to show in messages.
+    name: String,
+    pub(crate) bytes: Zeroizing<Vec<u8>>,
 }
 
-/// The first line of a file, or of standard input for `-`.
-pub(crate) fn line_of_file(path: &Path) -> Result<Zeroizing<String>, Failure> {
-    if path == Path::new("-") {
-        return hidden_line("join token (not shown): ");
+impl KeyFile {
+    /// Reads a file, or standard input for `-`. A terminal gets a hidden prompt for `what`.
+    pub(crate) fn read(path: &Path, what: &str) -> Result<KeyFile, Failure> {
+        if path == Path::new("-") {
+            return KeyFile::from_stdin(what);
+        }
+        let name = path.display().to_string();
+        let bytes = File::open(path)
+            .and_then(|file| read(file, MAX_SAVED_KEYS_BYTES))
+            .map_err(|error| Failure::usage(format!("{name} cannot be read: {error}")))?;
+        Ok(KeyFile { name, bytes })
     }
-    let file = File::open(path)
-        .map_err(|error| Failure::usage(format!("{} cannot be read: {error}", path.display())))?;
-    line_of(file)
+
+    /// Reads standard input. A terminal gets a hidden prompt for `what`.
+    pub(crate) fn from_stdin(what: &str) -> Result<KeyFile, Failure> {
+        let name = "standard input".to_owned();
+        let bytes = if io::stdin().is_terminal() {
+            Zeroizing::new(ask(&format!("{what} (not shown): "))?.as_bytes().to_vec())
+        } else {
+            read(io::stdin().lock(), MAX_SAVED_KEYS_BYTES)
+                .map_err(|error| Failure::usage(format!("{name} cannot be read: {error}")))?
+        };
+        Ok(KeyFile { name, bytes })
+    }
+
+    /// An error about the file's contents.
+    pub(crate) fn error(&self, problem: impl Display) -> Failure {
+        Failure::usage(format!("{}: {problem}", self.name))
+    }
+
+    /// Prints a warning about the file's contents.
+    pub(crate) fn warn(&self, problem: impl Display) {
+        output::note(format!("warning: {}: {problem}", self.name));
+    }
+
+    /// The different entries of one kind, in order.
+    ///
+    /// The result is never empty. If the file has no such entry, its first line is returned, so that
+    /// the daemon explains what is wrong with it.
+    pub(crate) fn entries(&self, kind: EntryKind) -> Result<Vec<Zeroizing<String>>, Failure> {
+        let text = SavedText::decode(&self.bytes).map_err(|error| self.error(error))?;
+        let found: Vec<Entry<'_>> = match kind {
+            EntryKind::UnlockKey => text.unlock_keys().collect(),
+            _ => text.entries(kind).collect(),
+        };
+        let mut entries: Vec<Zeroizing<String>> = Vec::new();
+        for entry in found {
+            if entries.iter().all(|known| known.as_str() != entry.text) {
+                entries.push(Zeroizing::new(entry.text.to_owned()));
+            }
+            if entries.len() > MAX_ENTRIES {
+                return Err(self.error(format!("it has more than {MAX_ENTRIES} entries")));
+            }
+        }
+        if entries.is_empty() {
+            let first = text.uncommented_lines().next().map_or("", |line| line.text);
+            entries.push(Zeroizing::new(first.to_owned()));
+        }
+        Ok(entries)
+    }
+
+    /// The file's only join token. The token decides the node's role, so this never guesses.
+    pub(crate) fn join_token(&self) -> Result<Zeroizing<String>, Failure> {
+        match <[_; 1]>::try_from(self.entries(EntryKind::JoinToken)?) {
+            Ok([token]) => Ok(token),
+            Err(tokens) => Err(self
+                .error(format!("it has {} different join tokens", tokens.len()))
+                .hint("keep only the token for this node's role, or start the other lines with #")),
+        }
+    }
 }
 
 fn ask(prompt: &str) -> Result<Zeroizing<String>, Failure> {
     rpassword::prompt_password(prompt)
         .map(|line| Zeroizing::new(line.trim().to_owned()))
         .map_err(|error| Failure::usage(format!("the terminal cannot be read: {error}")))
-}
-
-fn line_of(source: impl Read) -> Result<Zeroizing<String>, Failure> {
-    let data = read(source, MAX_LINE_BYTES)
-        .map_err(|error| Failure::usage(format!("the input cannot be read: {error}")))?;
-    let text = saved_text(&data).ok_or_else(|| Failure::usage("the input is not text"))?;
-    let line = text.lines().map(str::trim).find(|line| !line.is_empty());
-    Ok(Zeroizing::new(line.unwrap_or_default().to_owned()))
 }
 
 #[cfg(test)]
@@ -160,16 +213,27 @@ mod tests {
         assert!(!failure.hint.unwrap().contains("hunter2"));
     }
 
+    fn key_file(text: &str) -> KeyFile {
+        KeyFile {
+            name: "keys".to_owned(),
+            bytes: Zeroizing::new(text.as_bytes().to_vec()),
+        }
+    }
+
     #[test]
-    fn line_ends_are_removed() {
-        assert_eq!(&*line_of(&b" SWMKEY-1-x \nrest"[..]).unwrap(), "SWMKEY-1-x");
-        assert_eq!(&*line_of(&b""[..]).unwrap(), "");
-        assert!(line_of(&b"\xff"[..]).is_err());
-        // `waxseal swarm unlock-key -q >FILE` in a shell on Windows.
-        let units = "\u{feff}SWMKEY-1-x\r\n".encode_utf16();
-        let file: Vec<u8> = units.flat_map(u16::to_le_bytes).collect();
-        assert_eq!(&*line_of(&file[..]).unwrap(), "SWMKEY-1-x");
-        assert!(line_of(&file[..5]).is_err());
-        assert_eq!(&*line_of("\u{feff}\r\nx\r\n".as_bytes()).unwrap(), "x");
+    fn a_join_token_is_used_only_if_it_is_the_only_one() {
+        let saved = crate::swarm::keys::join_commands("SWMTKN-1-a-b", "10.0.0.1:2377");
+        assert_eq!(*key_file(&saved).join_token().unwrap(), "SWMTKN-1-a-b");
+        let both = key_file(&format!("SWMTKN-1-a-manager\n{saved}"));
+        let message = both.join_token().unwrap_err().message;
+        assert_eq!(message, "keys: it has 2 different join tokens");
+    }
+
+    #[test]
+    fn a_file_without_entries_gives_its_first_line() {
+        for (text, line) in [("# a note\r\n x \r\ny", "x"), ("", "")] {
+            let entries = key_file(text).entries(EntryKind::Share).unwrap();
+            assert_eq!(entries, [Zeroizing::new(line.to_owned())]);
+        }
     }
 }

@@ -4,8 +4,9 @@ use std::ffi::OsString;
 
 use serde::{Deserialize, Serialize};
 use serde_json::json;
+use waxseal_autolock::EntryKind;
 
-use crate::{client::Client, failure::Failure, info::SwarmInfo, input, output};
+use crate::{client::Client, failure::Failure, info::SwarmInfo, input::KeyFile, output};
 
 /// Unlock a locked manager with the cluster's unlock key
 ///
@@ -57,17 +58,35 @@ pub(crate) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
                 .hint("`waxseal status` shows its state"));
         }
     }
-    if args.share {
-        return add_share(client).await;
+    let (what, kind) = if args.share {
+        ("share of the unlock key", EntryKind::Share)
+    } else {
+        ("unlock key", EntryKind::UnlockKey)
+    };
+    let entries = KeyFile::from_stdin(what)?.entries(kind)?;
+    let mut rejection: Option<Failure> = None;
+    for entry in &entries {
+        let outcome = if args.share {
+            add_share(client, entry).await
+        } else {
+            with_key(client, entry).await.map(|()| true)
+        };
+        match outcome {
+            Ok(true) => return output::line("unlocked"),
+            Ok(false) => {}
+            Err(failure) => {
+                if let Some(earlier) = rejection.replace(failure) {
+                    output::note(format!("warning: {}", earlier.message));
+                }
+            }
+        }
     }
-    let key = input::hidden_line("unlock key (not shown): ")?;
-    with_key(client, &key).await?;
-    output::line("unlocked")
+    rejection.map_or(Ok(()), Err)
 }
 
-async fn add_share(client: &Client) -> Result<(), Failure> {
-    let share = input::hidden_line("share of the unlock key (not shown): ")?;
-    let body = json!({"share": &**share});
+/// Sends one share. Returns true if it unlocked the manager.
+async fn add_share(client: &Client, share: &str) -> Result<bool, Failure> {
+    let body = json!({"share": share});
     let progress: Progress = client.post("/waxseal/v1/unlock/share", &body).await?;
     let Progress {
         number,
@@ -76,7 +95,7 @@ async fn add_share(client: &Client) -> Result<(), Failure> {
         unlocked,
     } = progress;
     if unlocked {
-        return output::line("unlocked");
+        return Ok(true);
     }
     let missing = match threshold.saturating_sub(collected) {
         1 => "1 more is needed".to_owned(),
@@ -84,7 +103,8 @@ async fn add_share(client: &Client) -> Result<(), Failure> {
     };
     output::line(format!(
         "share {number} is kept in this manager's memory until it stops; {missing}"
-    ))
+    ))?;
+    Ok(false)
 }
 
 /// Sends a key.

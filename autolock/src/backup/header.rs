@@ -22,6 +22,10 @@ use super::recipient::{
 /// The most bytes of a header, enough for about 300 recipients.
 pub const MAX_HEADER_BYTES: usize = 64 * 1024;
 
+/// Maximum number of passphrases in one header. Each adds a slow key derivation to every attempt.
+/// The CLI writes only one, but API clients can request more.
+const MAX_PASSPHRASES: usize = 3;
+
 const INTRO: &str = "age-encryption.org/v1";
 const FILE_KEY_BYTES: usize = 16;
 const TAG_BYTES: usize = 16;
@@ -165,6 +169,37 @@ pub enum HeaderError {
     /// It asks for more memory or time than any release does.
     #[error("the backup asks for an unusual amount of memory to try a passphrase; it is damaged")]
     Cost,
+    /// Trying all of its passphrase entries would take too long.
+    #[error("the backup has {found} passphrases, but the maximum is {MAX_PASSPHRASES}")]
+    TooManyPassphrases {
+        /// Number of passphrase entries.
+        found: usize,
+    },
+}
+
+/// Checks that a backup for these recipients stays within the limits of [`Header::open`].
+///
+/// # Errors
+/// [`HeaderError::Cost`], [`HeaderError::TooManyPassphrases`].
+pub fn check_passphrase_cost(recipients: &[Recipient]) -> Result<(), HeaderError> {
+    passphrase_work(recipients.iter().map(Recipient::words)).map(drop)
+}
+
+/// The work needed to try one passphrase on the stanzas with these words.
+fn passphrase_work<'a>(stanzas: impl Iterator<Item = &'a [String]>) -> Result<u64, HeaderError> {
+    let (mut found, mut work) = (0, 0);
+    for words in stanzas.filter(|words| words[0] == PASSPHRASE_STANZA) {
+        let (_, cost) = passphrase_settings(words).ok_or(HeaderError::Cost)?;
+        found += 1;
+        work += cost.work();
+    }
+    if found > MAX_PASSPHRASES {
+        return Err(HeaderError::TooManyPassphrases { found });
+    }
+    if work > PassphraseCost::MAX_WORK {
+        return Err(HeaderError::Cost);
+    }
+    Ok(work)
 }
 
 impl Header {
@@ -262,11 +297,47 @@ impl Header {
         }
     }
 
+    /// Tries the identities in order, within one limit on the total key derivation work.
+    ///
+    /// # Errors
+    /// See [`Header::open`].
+    pub fn open_with_any(&self, identities: &[Identity]) -> Result<FileKey, HeaderError> {
+        let mut spent = 0;
+        let mut rejection = HeaderError::Unopened {
+            given: "an empty list of keys",
+            openers: self.openers(),
+        };
+        for identity in identities {
+            spent += self.work_for(identity)?;
+            if spent > PassphraseCost::MAX_WORK {
+                return Err(HeaderError::Cost);
+            }
+            match self.open(identity) {
+                Err(error @ (HeaderError::Wrong { .. } | HeaderError::Unopened { .. })) => {
+                    rejection = error;
+                }
+                outcome => return outcome,
+            }
+        }
+        Err(rejection)
+    }
+
+    fn work_for(&self, identity: &Identity) -> Result<u64, HeaderError> {
+        match identity {
+            Identity::Passphrase(_) => {
+                passphrase_work(self.stanzas.iter().map(|stanza| stanza.words.as_slice()))
+            }
+            Identity::Key(_) | Identity::UnlockKey(_) => Ok(0),
+        }
+    }
+
     /// The key of the content.
     ///
     /// # Errors
-    /// [`HeaderError::Unopened`], [`HeaderError::Changed`], [`HeaderError::Cost`].
+    /// [`HeaderError::Wrong`], [`HeaderError::Unopened`], [`HeaderError::Changed`], and the errors
+    /// of [`check_passphrase_cost`].
     pub fn open(&self, identity: &Identity) -> Result<FileKey, HeaderError> {
+        self.work_for(identity)?;
         let (kind, given) = match identity {
             Identity::Key(_) => (KEY_STANZA, "this secret key"),
             Identity::Passphrase(_) => (PASSPHRASE_STANZA, "this passphrase"),
@@ -302,7 +373,7 @@ impl Header {
 }
 
 fn passphrase_settings(words: &[String]) -> Option<(Vec<u8>, PassphraseCost)> {
-    let [_, salt, memory, passes, _] = words else {
+    let [_, salt, memory, passes, ..] = words else {
         return None;
     };
     let cost = PassphraseCost {
@@ -432,6 +503,25 @@ mod tests {
         let dear = b"age-encryption.org/v1\n-> waxseal/argon2id AQ 4000000000 1 AQ\nAA\n--- ";
         let dear = [dear.as_slice(), &[b'A'; 43], b"\n"].concat();
         assert_eq!(open(&dear, &passphrase("x")), Err(HeaderError::Cost));
+    }
+
+    #[test]
+    fn the_total_work_for_one_header_is_limited() {
+        let cheap = Recipient::of_passphrase("right", [1; 16], CHEAP);
+        let many = vec![cheap.clone(); MAX_PASSPHRASES + 1];
+        let too_many = HeaderError::TooManyPassphrases { found: many.len() };
+        assert_eq!(check_passphrase_cost(&many), Err(too_many.clone()));
+        assert_eq!(open(&sealed(&many), &passphrase("right")), Err(too_many));
+        assert_eq!(open(&sealed(&many[1..]), &passphrase("right")), Ok([7; 16]));
+        // Each entry is within the limit, but their sum isn't.
+        let mut costly = cheap.clone();
+        costly.words[2] = (1024 * 1024).to_string();
+        costly.words[3] = "16".to_owned();
+        assert_eq!(check_passphrase_cost(std::slice::from_ref(&costly)), Ok(()));
+        let header = sealed(&[cheap, costly, Recipient::of_unlock_key(&unlock_key(1))]);
+        assert_eq!(open(&header, &passphrase("right")), Err(HeaderError::Cost));
+        let key = Identity::UnlockKey(unlock_key(1));
+        assert_eq!(open(&header, &key), Ok([7; 16]));
     }
 
     #[test]

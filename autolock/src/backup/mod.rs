@@ -6,10 +6,17 @@
 //! a passphrase or an unlock key becomes a public key first.
 
 mod header;
+mod key_files;
 mod recipient;
 mod stream;
 
-pub use header::{FileKey, Header, HeaderError, MAX_HEADER_BYTES, seal_header};
+pub use header::{
+    FileKey, Header, HeaderError, MAX_HEADER_BYTES, check_passphrase_cost, seal_header,
+};
+pub use key_files::{
+    KeyFileError, KeyFileWarning, read_identities, read_new_passphrase, read_passphrases,
+    read_recipients,
+};
 pub use recipient::{Identity, ParseKeyError, PassphraseCost, Recipient, SALT_BYTES};
 pub use stream::{OpenReader, SealWriter, StreamError};
 

@@ -57,6 +57,14 @@ impl PassphraseCost {
         passes: 16,
     };
 
+    /// Limit on the total [`PassphraseCost::work`] that is spent on one file.
+    pub(super) const MAX_WORK: u64 = Self::MOST.work();
+
+    /// A measure that is proportional to the time of one attempt.
+    pub(super) const fn work(self) -> u64 {
+        self.memory_kib as u64 * self.passes as u64
+    }
+
     pub(super) fn is_bearable(self) -> bool {
         self.memory_kib <= Self::MOST.memory_kib && self.passes <= Self::MOST.passes
     }

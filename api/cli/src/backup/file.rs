@@ -43,22 +43,13 @@ pub(super) fn open(path: &Path, flags: &OpenFlags) -> Result<Opened, Failure> {
             return Err(refused(&HeaderError::Cut));
         }
     };
-    let mut problem = None;
-    for identity in flags.identities(&header.openers())? {
-        match header.open(&identity) {
-            Ok(key) => {
-                let rest = io::Cursor::new(begun.split_off(length));
-                return Ok(Opened {
-                    header,
-                    key,
-                    content: Box::new(rest.chain(source)),
-                });
-            }
-            Err(error) => problem = Some(error),
-        }
-    }
-    Err(problem.map_or_else(
-        || refused(&"nothing to open it with"),
-        |error| refused(&error),
-    ))
+    let identities = flags.identities(&header.openers())?;
+    let key = header.open_with_any(&identities);
+    let key = key.map_err(|error| refused(&error))?;
+    let rest = io::Cursor::new(begun.split_off(length));
+    Ok(Opened {
+        header,
+        key,
+        content: Box::new(rest.chain(source)),
+    })
 }

@@ -1,23 +1,20 @@
 //! Who can open a backup: flags, and the files that they name.
 
-use std::{
-    fs::File,
-    io::{IsTerminal, Read},
-    path::{Path, PathBuf},
-};
+use std::{io::IsTerminal, path::PathBuf};
 
 use serde_json::{Value, json};
 use waxseal_autolock::{
-    UNLOCK_KEY_PREFIX, UnlockKey,
-    backup::{Identity, PassphraseCost, Recipient, SALT_BYTES},
-    saved_text,
+    SavedKeys,
+    backup::{
+        Identity, PassphraseCost, Recipient, SALT_BYTES, read_identities, read_new_passphrase,
+        read_passphrases, read_recipients,
+    },
 };
-use zeroize::Zeroizing;
 
-use crate::{failure::Failure, input};
+use crate::{failure::Failure, input::KeyFile};
 
-/// Limit for a file of keys.
-const MAX_KEYS_BYTES: u64 = 64 * 1024;
+const KEYGEN_HINT: &str =
+    "`age-keygen -o key.txt` generates a key pair; keep key.txt off this host";
 
 /// Who can open a new backup.
 #[derive(Debug, clap::Args)]
@@ -28,7 +25,7 @@ pub(super) struct SealFlags {
     /// Seal it for the public keys in a file, one a line
     #[arg(long, value_name = "FILE")]
     recipients_file: Option<PathBuf>,
-    /// Seal it under the passphrase in the first line of a file
+    /// Encrypt it with the passphrase in a file; lines that start with `# ` are comments
     #[arg(long, value_name = "FILE")]
     passphrase_file: Option<PathBuf>,
     /// Seal it for the cluster's present unlock key too; alone this is the default with autolock
@@ -41,24 +38,17 @@ impl SealFlags {
     pub(super) fn body(&self) -> Result<Value, Failure> {
         let mut recipients = Vec::new();
         for text in &self.recipients {
-            recipients.push(recipient("--recipient", text)?);
+            recipients.push(recipient(text)?);
         }
         if let Some(path) = &self.recipients_file {
-            let lines = lines_of(path)?;
-            let found = lines.lines().map(str::trim).filter(|line| is_key(line));
-            let before = recipients.len();
-            for line in found {
-                recipients.push(recipient(&path.display().to_string(), line)?);
-            }
-            if recipients.len() == before {
-                return Err(Failure::usage(format!(
-                    "{} has no public key",
-                    path.display()
-                )));
-            }
+            let file = KeyFile::read(path, "public key")?;
+            let found = read_recipients(&file.bytes, |warning| file.warn(warning));
+            recipients.extend(found.map_err(|error| file.error(error).hint(KEYGEN_HINT))?);
         }
         if let Some(path) = &self.passphrase_file {
-            let passphrase = passphrase(path)?;
+            let file = KeyFile::read(path, "passphrase")?;
+            let passphrase = read_new_passphrase(&file.bytes, |warning| file.warn(warning))
+                .map_err(|error| file.error(error))?;
             let mut salt = [0; SALT_BYTES];
             getrandom::fill(&mut salt)
                 .map_err(|_| Failure::refused("the system gave no random bytes"))?;
@@ -74,11 +64,9 @@ impl SealFlags {
     }
 }
 
-fn recipient(place: &str, text: &str) -> Result<Recipient, Failure> {
-    Recipient::parse(text.trim()).map_err(|error| {
-        Failure::usage(format!("{place}: {error}"))
-            .hint("`age-keygen -o key.txt` makes a pair; keep key.txt off this host")
-    })
+fn recipient(text: &str) -> Result<Recipient, Failure> {
+    Recipient::parse(text.trim())
+        .map_err(|error| Failure::usage(format!("--recipient: {error}")).hint(KEYGEN_HINT))
 }
 
 pub(super) fn hex(bytes: &[u8]) -> String {
@@ -91,7 +79,7 @@ pub(super) struct OpenFlags {
     /// File with the secret key of a recipient, `AGE-SECRET-KEY-1…`
     #[arg(long, value_name = "FILE")]
     identity: Option<PathBuf>,
-    /// File with the passphrase in its first line
+    /// File with the passphrase
     #[arg(long, value_name = "FILE", conflicts_with = "identity")]
     passphrase_file: Option<PathBuf>,
     /// File with the unlock key that the cluster had when the backup was made
@@ -103,14 +91,15 @@ impl OpenFlags {
     /// The keys to try. Without a flag, one is asked for on the terminal.
     pub(super) fn identities(&self, openers: &str) -> Result<Vec<Identity>, Failure> {
         if let Some(path) = &self.identity {
-            return identities(path);
+            let file = KeyFile::read(path, "secret key")?;
+            return read_identities(&file.bytes, |warning| file.warn(warning))
+                .map_err(|error| file.error(error));
         }
         if let Some(path) = &self.passphrase_file {
-            return Ok(vec![Identity::Passphrase(passphrase(path)?)]);
+            return passphrases(&KeyFile::read(path, "passphrase")?);
         }
         if let Some(path) = &self.unlock_key_file {
-            let line = input::line_of_file(path)?;
-            return unlock_key(&line).map(|key| vec![key]);
+            return unlock_keys(&KeyFile::read(path, "unlock key")?);
         }
         if !std::io::stdin().is_terminal() {
             return Err(
@@ -120,55 +109,24 @@ impl OpenFlags {
                 )),
             );
         }
-        let line = input::hidden_line("passphrase or unlock key (not shown): ")?;
-        match line.starts_with(UNLOCK_KEY_PREFIX) {
-            true => unlock_key(&line).map(|key| vec![key]),
-            false => Ok(vec![Identity::Passphrase(line)]),
-        }
+        // A passphrase may look like a key, so the line is tried as both.
+        let typed = KeyFile::from_stdin("passphrase or key")?;
+        let mut identities = passphrases(&typed)?;
+        identities.extend(unlock_keys(&typed).unwrap_or_default());
+        identities.extend(read_identities(&typed.bytes, drop).unwrap_or_default());
+        Ok(identities)
     }
 }
 
-fn unlock_key(line: &str) -> Result<Identity, Failure> {
-    let key = UnlockKey::parse(line).map_err(|error| Failure::usage(error.to_string()))?;
-    Ok(Identity::UnlockKey(key))
+fn unlock_keys(file: &KeyFile) -> Result<Vec<Identity>, Failure> {
+    let keys = SavedKeys::parse(&file.bytes).map_err(|error| file.error(error))?;
+    Ok(keys
+        .into_keys()
+        .into_iter()
+        .map(Identity::UnlockKey)
+        .collect())
 }
 
-fn passphrase(path: &Path) -> Result<Zeroizing<String>, Failure> {
-    let line = input::line_of_file(path)?;
-    match line.is_empty() {
-        true => Err(Failure::usage(format!(
-            "{} has no passphrase",
-            path.display()
-        ))),
-        false => Ok(line),
-    }
-}
-
-fn identities(path: &Path) -> Result<Vec<Identity>, Failure> {
-    let lines = lines_of(path)?;
-    let found = lines.lines().map(str::trim).filter(|line| is_key(line));
-    let found: Result<Vec<_>, _> = found.map(Identity::parse).collect();
-    match found {
-        Ok(found) if !found.is_empty() => Ok(found),
-        Ok(_) => Err(Failure::usage(format!(
-            "{} has no secret key",
-            path.display()
-        ))),
-        Err(error) => Err(Failure::usage(format!("{}: {error}", path.display()))),
-    }
-}
-
-fn is_key(line: &str) -> bool {
-    !line.is_empty() && !line.starts_with('#')
-}
-
-fn lines_of(path: &Path) -> Result<Zeroizing<String>, Failure> {
-    let unreadable = |error: &dyn std::fmt::Display| {
-        Failure::usage(format!("{} cannot be read: {error}", path.display()))
-    };
-    let mut bytes = Zeroizing::new(Vec::with_capacity(MAX_KEYS_BYTES as usize));
-    let file = File::open(path).map_err(|error| unreadable(&error))?;
-    let read = file.take(MAX_KEYS_BYTES).read_to_end(&mut bytes);
-    read.map_err(|error| unreadable(&error))?;
-    saved_text(&bytes).ok_or_else(|| unreadable(&"it is no text"))
+fn passphrases(file: &KeyFile) -> Result<Vec<Identity>, Failure> {
+    read_passphrases(&file.bytes, |warning| file.warn(warning)).map_err(|error| file.error(error))
 }

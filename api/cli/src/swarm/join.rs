@@ -10,7 +10,7 @@ use crate::{
     client::Client,
     failure::Failure,
     info::SwarmInfo,
-    input,
+    input::KeyFile,
     output::{self, shown},
 };
 
@@ -57,7 +57,7 @@ pub(crate) async fn enter(client: &Client, join: &Join<'_>) -> Result<(), Failur
 pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
     let token = match (args.token, args.token_file) {
         (Some(token), _) => Zeroizing::new(token),
-        (None, Some(file)) => input::line_of_file(&file)?,
+        (None, Some(file)) => KeyFile::read(&file, "join token")?.join_token()?,
         (None, None) => Zeroizing::default(),
     };
     let join = Join {
