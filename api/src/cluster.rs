@@ -214,6 +214,8 @@ pub struct Restored {
     pub root: &'static str,
     /// True if there is a new unlock key.
     pub autolock: bool,
+    /// One message for each other difference from the backup.
+    pub changes: Vec<String>,
 }
 
 /// The log lines that a client asks for.

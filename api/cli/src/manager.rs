@@ -50,6 +50,7 @@ pub(crate) struct Group {
     managers: Vec<Manager>,
     warnings: Vec<String>,
     pub(crate) backup_at: Option<String>,
+    pub(crate) last_backup_at: Option<String>,
 }
 
 #[derive(Clone, Copy, Debug, Default, Deserialize)]

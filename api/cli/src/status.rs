@@ -107,6 +107,7 @@ fn print(status: &Status) -> Result<(), Failure> {
         .add_all("Leader", group.map(Group::leader_text))
         .add_all("Quorum", group.map(Group::quorum_text))
         .add_all("Autolock", group.map(Group::autolock_text))
+        .add_all("Last backup", group.and_then(last_backup))
         .add_all(
             "Restored",
             group
@@ -136,6 +137,13 @@ fn print(status: &Status) -> Result<(), Failure> {
     next(status)
         .iter()
         .try_for_each(|step| output::line(format!("  {}", shown(step))))
+}
+
+/// The age of the last backup. Returns `None` if the manager couldn't read the cluster's state.
+fn last_backup(group: &Group) -> Option<String> {
+    let at = group.last_backup_at.as_deref();
+    let age = at.map_or_else(|| "none recorded".to_owned(), ago);
+    group.managers_up.is_some().then_some(age)
 }
 
 /// The daemon's own hints, or the usual next steps for a healthy member.

@@ -6,16 +6,22 @@ use futures::{StreamExt, stream::BoxStream};
 use time::OffsetDateTime;
 use tokio_util::io::{StreamReader, SyncIoBridge};
 use waxseal_api::{ClusterError, RestoreRequest, Restored};
-use waxseal_autolock::backup::{FileKey, OpenReader};
+use waxseal_autolock::{
+    UnlockKey,
+    backup::{FileKey, OpenReader},
+};
 use waxseal_ca::{
     BundleDigest, JoinTokens, Role, RootAuthority, TOKEN_SECRET_BYTES,
-    rotation::{Change, CurrentCa, RequestedCa, decide_change},
+    rotation::{Change, ChangeRefusal, CurrentCa, RequestedCa, decide_change},
 };
 use waxseal_cluster::{
     FEATURE_LEVEL, FirstManager, RestoredRoot, State, awaits_approval,
-    backup::{BackupReader, inspect},
+    backup::{BackupReader, has_autolock, inspect, restore_changes},
     date_time, hostname, local_authority,
-    objects::{Availability, BackupHead, Cluster, JoinTokens as TokenTexts, NodeRole, RootCa},
+    objects::{
+        Availability, BackupHead, Cluster, JoinTokens as TokenTexts, NodeRole, RootCa,
+        UnlockKeyRecord,
+    },
     timestamp,
 };
 use waxseal_manager::{PageVault, Start};
@@ -49,16 +55,11 @@ pub(crate) async fn restore_cluster(
         return Err(refused("there is no cluster in the backup"));
     };
     // 1. The root, and the first manager below it.
-    let (authority, root) = root_of(&cluster, keeps_root, now).map_err(internal)?;
+    let (authority, root, root_note) = root_of(&cluster, keeps_root, now).map_err(internal)?;
     let tokens = new_tokens(&authority).map_err(internal)?;
-    let unlock_key = match cluster.unlock_key {
-        Some(_) => Some(new_unlock_key()?),
-        None => None,
-    };
+    let unlock_key = has_autolock(&cluster).then(new_unlock_key).transpose()?;
     let mut future = Cluster::clone(&cluster);
-    if let Some(record) = &mut future.unlock_key {
-        record.epoch += 1;
-    }
+    future.unlock_key = next_key_record(cluster.unlock_key.as_ref(), unlock_key.as_ref());
     let availability = Availability::Active;
     let first = first_node(
         shared,
@@ -78,16 +79,20 @@ pub(crate) async fn restore_cluster(
         RestoredRoot::Rotated(_) => "rotating",
         RestoredRoot::Replaced(_) => "replaced",
     };
+    let backup = state.clone();
     let restarted = state.restart_with(FirstManager {
         node: first.node.clone(),
         now: timestamp(now),
         backup_at: head.made_at,
         tokens,
-        unlock_key: unlock_key.as_ref().map(|key| key.expose_bytes().to_vec()),
+        unlock_key: future.unlock_key,
         root,
         approves_nodes: approves,
     });
     restarted.map_err(|error| refused(&chain_text(&error)))?;
+    let mut changes = restore_changes(&backup, &state);
+    changes.extend(root_note.map(str::to_owned));
+    drop(backup);
     let waiting = state.nodes().filter(|node| awaits_approval(node)).count();
     let incarnation = state.cluster().map_or(0, |cluster| cluster.incarnation);
     let restored = Restored {
@@ -98,6 +103,7 @@ pub(crate) async fn restore_cluster(
         waiting,
         root: root_name,
         autolock: unlock_key.is_some(),
+        changes,
     };
     // 3. The manager.
     let start = Start::Restore(Box::new(state));
@@ -107,7 +113,28 @@ pub(crate) async fn restore_cluster(
         waiting,
         "the cluster was restored from a backup; this manager is its only one"
     );
+    for change in &restored.changes {
+        tracing::info!(
+            change = change.as_str(),
+            "the restored cluster differs from its backup"
+        );
+    }
     Ok((member, restored))
+}
+
+/// The unlock key record for the restored cluster. The epoch never decreases, even if autolock is
+/// off.
+fn next_key_record(
+    old: Option<&UnlockKeyRecord>,
+    key: Option<&UnlockKey>,
+) -> Option<UnlockKeyRecord> {
+    if key.is_none() && old.is_none_or(|old| old.key.is_empty()) {
+        return old.cloned();
+    }
+    Some(UnlockKeyRecord {
+        key: key.map_or_else(Vec::new, |key| key.expose_bytes().to_vec()),
+        epoch: old.map_or(0, |old| old.epoch) + 1,
+    })
 }
 
 /// Reads the sealed content as it arrives. One piece of it is open at a time.
@@ -155,12 +182,21 @@ fn check(head: &BackupHead, state: &State, now: OffsetDateTime) -> Result<(), Cl
     Ok(())
 }
 
-/// The CA that signs for the new manager, and the root of the restored cluster.
+const KEPT_ON_REQUEST: &str = "the root certificate was kept, so the former managers still have its \
+    signing key; replace it with `waxseal ca rotate` if they may be compromised";
+const KEPT_INTERMEDIATE: &str = "your root certificate and intermediate CA were kept, because the \
+    root's key isn't in the backup. The former managers still have the intermediate's key; replace it \
+    with `waxseal ca rotate --cert CHAIN --key KEY`";
+const KEPT_PATH_LENGTH: &str = "your root certificate was kept, because its path length constraint \
+    doesn't allow it to sign a new root. The former managers still have its signing key";
+
+/// The CA that signs for the new manager, the root of the restored cluster, and a message for the
+/// operator if the root is kept.
 fn root_of(
     cluster: &Cluster,
     keeps_root: bool,
     now: OffsetDateTime,
-) -> Result<(RootAuthority, RestoredRoot), AnyError> {
+) -> Result<(RootAuthority, RestoredRoot, Option<&'static str>), AnyError> {
     let root = cluster
         .root_ca
         .as_ref()
@@ -182,10 +218,13 @@ fn root_of(
             last_forced_rotation: root.last_forced_rotation,
             ..RootCa::default()
         }));
-        return Ok((authority, replaced));
+        return Ok((authority, replaced, None));
     };
-    if keeps_root || !chain.is_empty() {
-        return Ok((authority, RestoredRoot::Kept));
+    if !chain.is_empty() {
+        return Ok((authority, RestoredRoot::Kept, Some(KEPT_INTERMEDIATE)));
+    }
+    if keeps_root {
+        return Ok((authority, RestoredRoot::Kept, Some(KEPT_ON_REQUEST)));
     }
     let present = CurrentCa {
         cert_pem: &root.ca_cert,
@@ -194,12 +233,15 @@ fn root_of(
         target_pem: None,
         forced: root.last_forced_rotation,
     };
-    let wanted = RequestedCa::read(&[], &[], root.last_forced_rotation + 1)?;
-    let next = match decide_change(&present, &wanted, now)? {
-        Change::Rotate(new) => RestoredRoot::Rotated(new),
-        _ => RestoredRoot::Kept,
-    };
-    Ok((authority, next))
+    let wanted = RequestedCa::read(&[], &[], root.last_forced_rotation.wrapping_add(1))?;
+    match decide_change(&present, &wanted, now) {
+        Ok(Change::Rotate(new)) => Ok((authority, RestoredRoot::Rotated(new), None)),
+        Ok(_) => Err("the root certificate can't be replaced; restore with --keep-root".into()),
+        Err(ChangeRefusal::PathLength) => {
+            Ok((authority, RestoredRoot::Kept, Some(KEPT_PATH_LENGTH)))
+        }
+        Err(error) => Err(format!("{error}; restore with --keep-root").into()),
+    }
 }
 
 fn new_tokens(authority: &RootAuthority) -> Result<TokenTexts, AnyError> {
@@ -213,4 +255,29 @@ fn new_tokens(authority: &RootAuthority) -> Result<TokenTexts, AnyError> {
         worker: text(Role::Worker),
         manager: text(Role::Manager),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_key_record_stays_empty_while_autolock_is_off() {
+        let record = |key: &[u8], epoch| UnlockKeyRecord {
+            key: key.to_vec(),
+            epoch,
+        };
+        assert_eq!(next_key_record(None, None), None);
+        let off = record(&[], 2);
+        assert_eq!(next_key_record(Some(&off), None), Some(off.clone()));
+        let (on, key) = (
+            record(&[1; 32], 3),
+            UnlockKey::from_slice(&[2; 32]).unwrap(),
+        );
+        assert_eq!(
+            next_key_record(Some(&on), Some(&key)),
+            Some(record(&[2; 32], 4))
+        );
+        assert_eq!(next_key_record(Some(&on), None), Some(record(&[], 4)));
+    }
 }

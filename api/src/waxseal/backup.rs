@@ -17,14 +17,14 @@ use tokio::sync::mpsc::{self, error::TrySendError};
 use tokio_stream::wrappers::ReceiverStream;
 use waxseal_autolock::{
     UnlockKey,
-    backup::{FileKey, Recipient, SealWriter, seal_header},
+    backup::{FileKey, Recipient, SealWriter, check_passphrase_cost, seal_header},
     scrub_stack,
 };
 use waxseal_cluster::{
     FEATURE_LEVEL, FrozenState,
     backup::{BACKUP_FORMAT, write_backup},
     hostname,
-    objects::BackupHead,
+    objects::{BackupHead, RecordBackup, command::Op},
     timestamp,
 };
 use zeroize::Zeroizing;
@@ -33,7 +33,7 @@ use crate::{
     cluster::{Cluster, RestoreRequest},
     http::{
         error::ApiError,
-        extract::Json,
+        extract::{Caller, Json},
         respond,
         routes::{Routes, doc},
         shared::Shared,
@@ -64,6 +64,11 @@ pub(crate) fn routes<C: Cluster>() -> Routes<C> {
             "/waxseal/v1/backup",
             doc("Back up the whole cluster, sealed for the recipients").accepts(),
             create,
+        )
+        .post(
+            "/waxseal/v1/backup/stored",
+            doc("Record that a backup was stored completely").empty(),
+            record,
         )
         .post(
             "/waxseal/v1/restore",
@@ -107,6 +112,7 @@ async fn create<C: Cluster>(
     }
     let recipients: Result<Vec<_>, _> = body.recipients.into_iter().map(recipient).collect();
     let mut recipients = recipients?;
+    check_passphrase_cost(&recipients).map_err(|error| ApiError::bad_request(error.to_string()))?;
     let (now, node_id) = (api.cluster.now(), api.cluster.local().node_id);
     let source = api
         .read(move |state| {
@@ -175,6 +181,16 @@ async fn create<C: Cluster>(
     let kind = HeaderValue::from_static("application/octet-stream");
     response.headers_mut().insert(CONTENT_TYPE, kind);
     Ok(response)
+}
+
+/// Only the client knows whether the backup reached its disk, so it reports that separately.
+async fn record<C: Cluster>(
+    State(api): State<Shared<C>>,
+    Caller(actor): Caller,
+) -> Result<Response, Problem> {
+    api.propose(actor, Op::RecordBackup(RecordBackup {}))
+        .await?;
+    Ok(respond::empty(StatusCode::OK))
 }
 
 /// Writes an answer from a thread that may block. One that ends early ends with an error, so that the
@@ -261,6 +277,7 @@ struct Answer {
     waiting: usize,
     root: &'static str,
     autolock: bool,
+    changes: Vec<String>,
 }
 
 async fn restore<C: Cluster>(
@@ -313,6 +330,25 @@ async fn restore<C: Cluster>(
         waiting: restored.waiting,
         root: restored.root,
         autolock: restored.autolock,
+        changes: restored.changes,
     };
     Ok(respond::json(StatusCode::OK, &answer)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use crate::testing::{Client, FakeCluster};
+
+    #[tokio::test]
+    async fn a_backup_that_could_never_be_opened_is_rejected() {
+        let client = Client::of(&FakeCluster::manager().await);
+        let words = ["waxseal/argon2id", "AQEBAQEBAQEBAQEBAQEBAQ", "65536", "3"];
+        let recipient = json!({"words": words, "key": "09".repeat(32)});
+        let body = json!({"recipients": vec![recipient; 20]});
+        let answer = client.post("/waxseal/v1/backup", &body).await;
+        assert_eq!(answer.status, 400);
+        assert!(answer.text.contains("20 passphrases"), "{}", answer.text);
+    }
 }

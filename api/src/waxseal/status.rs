@@ -93,6 +93,9 @@ struct Group {
     /// When the backup was made that the cluster was restored from, if it was.
     #[serde(skip_serializing_if = "Option::is_none")]
     backup_at: Option<Time>,
+    /// When the last complete backup was stored, if one is recorded.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    last_backup_at: Option<Time>,
 }
 
 #[derive(Serialize)]
@@ -135,6 +138,7 @@ async fn status<C: Cluster>(State(api): State<Shared<C>>) -> Result<Response, Pr
         managers_up: health.as_ref().map(|health| health.managers_up),
         autolock: health.as_ref().map(|health| health.autolock),
         backup_at: health.as_ref().and_then(|health| health.backup_at),
+        last_backup_at: health.as_ref().and_then(|health| health.last_backup_at),
     });
     let steps = next_steps(&local, group.as_ref()).into_iter();
     let steps = warned_steps(&local).into_iter().chain(steps);

@@ -55,6 +55,7 @@ impl State {
         new.network_keys.clone_from(&old.network_keys);
         new.network_mtu = old.network_mtu;
         new.restoration = old.restoration;
+        new.last_backup_at = old.last_backup_at;
         new.unlock_shares = old.unlock_shares;
         new.peer_unlock.clone_from(&old.peer_unlock);
         new.meta = stamp.updated(old.meta.as_ref());

@@ -5,6 +5,7 @@
 //! Commands with many independent parts (task changes, task reports, node observations) are never
 //! refused for one of them: an outdated part is skipped and counted.
 
+mod backup;
 mod certificate;
 mod cluster;
 mod config;
@@ -27,6 +28,7 @@ mod unlock;
 
 pub use cluster::MAX_PAST_ROOTS;
 pub use records::{MAX_LIVE_CERTIFICATES, UNASKED_RENEWAL_SECS};
+pub(crate) use restored::is_manager;
 pub use restored::{FirstManager, RestoredRoot, awaits_approval};
 pub use task::bound_task_status;
 
@@ -159,6 +161,7 @@ impl State {
             Op::OfferGate(op) => self.offer_gate(op),
             Op::TakeEngine(op) => self.take_engine(&op, stamp),
             Op::ApproveRestored(op) => self.approve_restored(&op, stamp),
+            Op::RecordBackup(_) => self.record_backup(stamp),
             Op::ChangeContents(op) => self.change_contents(op, stamp),
             Op::FollowContents(op) => Ok(self.follow_contents(op, stamp)),
             Op::NoteUnlockShares(op) => self.note_unlock_shares(&op, stamp),

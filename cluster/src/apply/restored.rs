@@ -12,8 +12,8 @@ use waxseal_ca::rotation::NewRoot;
 use super::Effect;
 use crate::{
     objects::{
-        ApproveRestored, Cluster, JoinTokens, Node, NodeState, NodeStatus, Restoration,
-        RestoredNode, RootCa, UnlockKeyRecord, names::hostname,
+        ApproveRestored, Availability, Cluster, JoinTokens, Node, NodeRole, NodeState, NodeStatus,
+        Restoration, RestoredNode, RootCa, UnlockKeyRecord, names::hostname,
     },
     plan::is_uncertified,
     state::{State, change::Refusal, meta::Stamp},
@@ -44,8 +44,8 @@ pub struct FirstManager {
     pub backup_at: Option<Timestamp>,
     /// Join tokens for the root that is trusted now.
     pub tokens: JoinTokens,
-    /// The unlock key, if managers lock when they restart.
-    pub unlock_key: Option<Vec<u8>>,
+    /// The new unlock key. If autolock was turned off, the record has an epoch but no key.
+    pub unlock_key: Option<UnlockKeyRecord>,
     /// The root.
     pub root: RestoredRoot,
     /// Lets all workers back in at once.
@@ -55,7 +55,8 @@ pub struct FirstManager {
 impl State {
     /// Makes the state of a backup that of a cluster with one new manager.
     ///
-    /// The manager takes the labels of the former manager with its host name, or of the only one.
+    /// [`restore_changes`](crate::backup::restore_changes) must report every setting that this
+    /// changes.
     ///
     /// # Errors
     /// [`Refusal`] if the state has no cluster, or knows the manager's id.
@@ -72,8 +73,7 @@ impl State {
         // 1. Nodes: only workers stay, and only if they trust what comes.
         let follows = !matches!(first.root, RestoredRoot::Replaced(_));
         for known in self.nodes.values().cloned().collect::<Vec<_>>() {
-            let was_manager = known.ever_manager || known.manager_status.is_some();
-            if was_manager || !follows || is_uncertified(&known) {
+            if is_manager(&known) || !follows || is_uncertified(&known) {
                 self.delete_node(&known, Some(stamp.time));
                 self.orphan_tasks(&known.id, &stamp);
             } else {
@@ -81,7 +81,10 @@ impl State {
                     at: Some(stamp.time),
                     approved_at: None,
                 });
-                let restored = restored_node(&known, waits, &stamp);
+                let mut restored = restored_node(&known, waits, &stamp);
+                if restored.spec != known.spec {
+                    restored.spec_changed = self.version_of_spec(&stamp);
+                }
                 self.set_node(&known.id, Some(restored));
             }
         }
@@ -95,17 +98,12 @@ impl State {
             at: Some(stamp.time),
             backup_at: first.backup_at,
         });
-        let epoch = old.unlock_key.as_ref().map_or(0, |key| key.epoch);
-        cluster.unlock_key = first.unlock_key.map(|key| UnlockKeyRecord {
-            key,
-            epoch: epoch + 1,
-        });
-        match first.root {
-            RestoredRoot::Kept => {}
-            RestoredRoot::Rotated(new) => {
-                start_rotation(&mut cluster, &new, RotationOptions::default(), stamp.time);
-            }
-            RestoredRoot::Replaced(root) => replace_root(&mut cluster, *root),
+        cluster.last_backup_at = None;
+        cluster.unlock_key = first.unlock_key;
+        cluster.unlock_shares = None;
+        restore_root(&mut cluster, first.root, stamp.time);
+        if cluster.spec != old.spec {
+            cluster.spec_changed = self.version_of_spec(&stamp);
         }
         let root = cluster.root_ca.get_or_insert_default();
         root.join_tokens = Some(first.tokens);
@@ -121,20 +119,31 @@ impl State {
         Ok(())
     }
 
-    /// Gives a new manager the labels of the one in whose place it comes.
+    /// Gives the new manager the labels and availability of the manager that it replaces: the
+    /// manager with the same hostname, or else all managers, wherever they agree.
     fn inherit(&self, node: &mut Node) {
-        let managers = || self.nodes.values().filter(|node| node.ever_manager);
+        let managers = || self.nodes.values().filter(|node| is_manager(node));
         let name = hostname(node).to_owned();
-        let alike = managers().find(|former| !name.is_empty() && hostname(former) == name);
-        let former = match (alike, managers().count()) {
-            (Some(alike), _) => Some(alike),
-            (None, 1) => managers().next(),
-            (None, _) => None,
+        let namesake = managers().find(|former| !name.is_empty() && hostname(former) == name);
+        let replaced = namesake.map_or_else(|| managers().collect(), |former| vec![former]);
+        let mut specs = replaced.iter().filter_map(|former| former.spec.as_ref());
+        let (Some(mut common), Some(own)) = (specs.next().cloned(), &mut node.spec) else {
+            return;
         };
-        let annotations = former.and_then(|former| former.spec.as_ref()?.annotations.clone());
-        if let (Some(annotations), Some(spec)) = (annotations, &mut node.spec) {
-            spec.annotations = Some(annotations);
+        let mut annotations = common.annotations.take().unwrap_or_default();
+        for spec in specs {
+            let other = spec.annotations.clone().unwrap_or_default();
+            if annotations.name != other.name {
+                annotations.name.clear();
+            }
+            let labels = &mut annotations.labels;
+            labels.retain(|key, value| other.labels.get(key) == Some(&*value));
+            if common.availability != spec.availability {
+                common.set_availability(Availability::Active);
+            }
         }
+        own.annotations = Some(annotations);
+        own.availability = common.availability;
     }
 
     /// Lets nodes back in whose records are from a backup.
@@ -166,6 +175,11 @@ pub fn awaits_approval(node: &Node) -> bool {
     restored.is_some_and(|restored| restored.approved_at.is_none())
 }
 
+/// Returns true for a current manager. A node that was demoted is an ordinary worker.
+pub(crate) fn is_manager(node: &Node) -> bool {
+    node.role() == NodeRole::Manager || node.manager_status.is_some()
+}
+
 fn restored_node(known: &Arc<Node>, waits: Option<RestoredNode>, stamp: &Stamp) -> Node {
     let mut node = Node::clone(known);
     let addr = node
@@ -186,6 +200,10 @@ fn restored_node(known: &Arc<Node>, waits: Option<RestoredNode>, stamp: &Stamp) 
     node.meta = stamp.updated(known.meta.as_ref());
     node.engine_move = None;
     node.takes_engine.clear();
+    // A pending promotion would give the node every key before an operator has looked at it.
+    if let Some(spec) = &mut node.spec {
+        spec.set_desired_role(NodeRole::Worker);
+    }
     node
 }
 
@@ -193,6 +211,23 @@ fn restored_node(known: &Arc<Node>, waits: Option<RestoredNode>, stamp: &Stamp) 
 fn next_incarnation(old: &Cluster, now: &Timestamp) -> u64 {
     let seconds = u64::try_from(now.seconds).unwrap_or_default();
     seconds.max(old.incarnation + 1)
+}
+
+fn restore_root(cluster: &mut Cluster, root: RestoredRoot, now: Timestamp) {
+    let current = cluster.root_ca.as_mut();
+    let mut options = RotationOptions::default();
+    if let Some(running) = current.and_then(|root| root.root_rotation.as_mut()) {
+        // The deadline has probably passed, and would quarantine workers that can't renew yet.
+        running.deadline = None;
+        options.laggards = running.laggards();
+        options.pace = running.pace;
+        options.compromised = running.compromised;
+    }
+    match root {
+        RestoredRoot::Kept => {}
+        RestoredRoot::Rotated(new) => start_rotation(cluster, &new, options, now),
+        RestoredRoot::Replaced(root) => replace_root(cluster, *root),
+    }
 }
 
 /// Takes a root that has nothing to do with the former one.
@@ -216,7 +251,7 @@ fn replace_root(cluster: &mut Cluster, root: RootCa) {
 mod tests {
     use super::*;
     use crate::{
-        objects::{NodeRole, TaskState, command::Op},
+        objects::{TaskState, command::Op},
         observed_state,
         testing::{at, bootstrapped, create_worker, node, run, with_running_service},
     };

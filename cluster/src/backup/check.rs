@@ -60,11 +60,19 @@ pub fn inspect(state: &State, now: OffsetDateTime) -> Contents {
             ("configs", state.configs().count()),
             ("networks", state.networks().count()),
         ],
-        autolock: cluster.is_some_and(|cluster| cluster.unlock_key.is_some()),
+        autolock: cluster.is_some_and(|cluster| has_autolock(cluster)),
         has_root_key: root.is_some_and(|root| !root.ca_key.is_empty()),
         root_expires_at: trust.map(|trust| trust.not_after()),
         problems,
     }
+}
+
+/// Returns true if the autolock setting is on. The unlock key's record can't tell you that, because
+/// it remains after autolock is turned off.
+pub fn has_autolock(cluster: &Cluster) -> bool {
+    let spec = cluster.spec.as_ref();
+    spec.and_then(|spec| spec.encryption_config.as_ref())
+        .is_some_and(|encryption| encryption.auto_lock_managers)
 }
 
 /// References to objects that are not there.

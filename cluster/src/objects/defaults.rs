@@ -60,6 +60,7 @@ pub fn new_cluster(new: NewCluster) -> Cluster {
         network_keys: None,
         network_mtu: 0,
         restoration: None,
+        last_backup_at: None,
         spec_changed: 0,
         specs_recorded: 0,
         unlock_shares: None,

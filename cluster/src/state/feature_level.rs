@@ -72,6 +72,9 @@ pub(crate) const NETWORKS_BESIDE_LEVEL: u32 = 9;
 /// The level from which the state records how managers are unlocked without a human.
 pub const UNLOCK_LEVEL: u32 = 9;
 
+/// The level from which the state records the time of the last backup.
+pub(crate) const LAST_BACKUP_LEVEL: u32 = 10;
+
 /// The level of Waxseal nodes that do not report one.
 const DEFAULT_LEVEL: u32 = 1;
 /// Prefix of the plugin name that reports a node's feature level.

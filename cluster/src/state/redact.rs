@@ -91,6 +91,7 @@ impl Op {
             Op::OfferGate(_) => "offer_gate",
             Op::TakeEngine(_) => "take_engine",
             Op::ApproveRestored(_) => "approve_restored",
+            Op::RecordBackup(_) => "record_backup",
             Op::ChangeContents(_) => "change_contents",
             Op::FollowContents(_) => "follow_contents",
             Op::NoteUnlockShares(_) => "note_unlock_shares",

@@ -104,6 +104,11 @@ fn all_managers_are_lost_and_nobody_comes_back_unseen() -> Result<()> {
         let sealed = fs::read(&backup)?;
         let marker = b"marker-of-the-secret";
         ensure!(!sealed.windows(marker.len()).any(|part| part == marker));
+        let status = first.cli.ok(&["status"])?;
+        let is_age = |line: &str| line.starts_with("Last backup") && line.ends_with(" ago");
+        ensure!(status.lines().any(is_age), "{status}");
+        let newer = Waxseal::start(scene, "newer", &quiet)?;
+        newer.join(&token, &remote)?;
         first.docker.ok(&["secret", "rm", "old"])?;
         first.docker.ok(&["node", "rm", "--force", &ids[1]])?;
         for manager in &mut managers.nodes {
@@ -115,7 +120,7 @@ fn all_managers_are_lost_and_nobody_comes_back_unseen() -> Result<()> {
             said.contains("2 workers wait") && said.contains("SWMKEY-1-"),
             "{said}"
         );
-        for worker in [&kept, &removed] {
+        for worker in [&kept, &removed, &newer] {
             worker.cli.ok(&["manager", "peer", &new.remote()])?;
         }
         holds_for("no worker has access", Duration::from_secs(8), || {
@@ -123,6 +128,14 @@ fn all_managers_are_lost_and_nobody_comes_back_unseen() -> Result<()> {
                 let state = state(&new, id)?;
                 ensure!(state == "unknown", "{id}: {state}");
             }
+            Ok(())
+        })?;
+        eventually("a node that is newer than the backup is told", SOON, || {
+            let status = newer.cli.ok(&["status"])?;
+            ensure!(
+                status.contains("no record of node") && status.contains("leave --force, here"),
+                "{status}"
+            );
             Ok(())
         })?;
         let late = Waxseal::start(scene, "late", &quiet)?;
@@ -197,6 +210,12 @@ fn a_backup_proves_itself_and_is_refused_where_it_must_not_run() -> Result<()> {
         let missing = format!("{folder}/missing/x");
         let said = create(&[&sealed[..], &[&missing]].concat())?;
         ensure!(said.contains("cannot be written"), "{said}");
+        let status = manager.cli.ok(&["status"])?;
+        ensure!(status.contains("none recorded"), "{status}");
+        // The restore at the end must not turn autolock back on.
+        for setting in ["--autolock=true", "--autolock=false"] {
+            manager.docker.ok(&["swarm", "update", setting])?;
+        }
         // 2. A folder of backups, as a timer makes it, also for a key that is elsewhere.
         let key = path(scene, "key.txt");
         run(Command::new("age-keygen").args(["-o", &key]), SOON)?;
@@ -267,7 +286,8 @@ fn a_backup_proves_itself_and_is_refused_where_it_must_not_run() -> Result<()> {
         let said = past.cli.fails(&[&restore[..], &there].concat())?;
         ensure!(said.contains("set the clock"), "{said}");
         clock.set(time::Duration::ZERO)?;
-        past.cli.ok(&[&restore[..], &there].concat())?;
+        let said = past.cli.ok(&[&restore[..], &there].concat())?;
+        ensure!(!said.contains("SWMKEY-"), "autolock was turned on");
         Ok(())
     })
 }

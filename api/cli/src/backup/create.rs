@@ -1,27 +1,22 @@
 //! `waxseal backup create`.
 
 use std::{
-    fs,
+    fs::File,
     io::{self, IsTerminal, Write},
+    os::fd::AsFd,
     path::{Path, PathBuf},
     time::Duration,
 };
 
 use serde_json::json;
-use time::macros::format_description;
 
-use super::{
-    new_file::{NewFile, UNFINISHED, remove, remove_abandoned},
-    openers::SealFlags,
-};
+use super::{folder, new_file::NewFile, openers::SealFlags};
 use crate::{
     client::{Client, next_part},
     failure::Failure,
     output::{self, Format, now},
 };
 
-const PREFIX: &str = "waxseal-";
-const SUFFIX: &str = ".backup";
 /// Interval between attempts to get a name.
 const SAME_NAME_DELAY: Duration = Duration::from_millis(200);
 
@@ -38,7 +33,7 @@ In a folder the file is named by the time. Check it with `waxseal backup verify`
 pub(crate) struct Args {
     #[command(flatten)]
     seal: SealFlags,
-    /// Remove older backups in the folder beyond this number
+    /// Keep this many automatically named backups in the folder, and remove older ones
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     keep: Option<u32>,
     #[arg(long, value_enum, default_value_t)]
@@ -82,6 +77,8 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
         while let Some(part) = next_part(&mut answer, "the backup").await? {
             output::raw(&part)?;
         }
+        sync_stdout().map_err(failed)?;
+        record(client).await;
         return Ok(());
     };
     let mut bytes = 0;
@@ -90,8 +87,9 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
         bytes += part.len();
     }
     new.finish().map_err(failed)?;
+    record(client).await;
     let removed = match args.keep {
-        Some(keep) => prune(&args.file, keep)?,
+        Some(keep) => remove_old(&args.file, &path, keep)?,
         None => Vec::new(),
     };
     match args.format {
@@ -110,11 +108,13 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
 
 /// Begins a file named by the time. Managers that share a folder take turns, so the newest name is the newest file.
 async fn begin_in(
-    folder: &Path,
+    dir: &Path,
     failed: impl Fn(io::Error) -> Failure,
 ) -> Result<(PathBuf, NewFile), Failure> {
     loop {
-        let path = folder.join(name()?);
+        let name = folder::name(now());
+        let name = name.ok_or_else(|| Failure::refused("this host's clock has an invalid time"))?;
+        let path = dir.join(name);
         if let Some(new) = NewFile::begin(&path).map_err(&failed)? {
             return Ok((path, new));
         }
@@ -122,69 +122,39 @@ async fn begin_in(
     }
 }
 
-fn name() -> Result<String, Failure> {
-    let form = format_description!("[year][month][day]T[hour][minute][second]Z");
-    let time = now().format(form);
-    let time = time.map_err(|_| Failure::refused("the clock of this host has no valid time"))?;
-    Ok(format!("{PREFIX}{time}{SUFFIX}"))
-}
-
-/// Removes all backups in a folder but the newest, by their names, and what killed processes left.
-fn prune(folder: &Path, keep: u32) -> Result<Vec<PathBuf>, Failure> {
-    let failed = |error: io::Error| {
+/// Applies `--keep`, and returns the removed files.
+fn remove_old(dir: &Path, written: &Path, keep: u32) -> Result<Vec<PathBuf>, Failure> {
+    let keep = usize::try_from(keep).unwrap_or(usize::MAX);
+    let pruned = folder::prune(dir, written, keep, now()).map_err(|error| {
         Failure::refused(format!(
             "the backup is written, but older ones in {} could not be removed: {error}",
-            folder.display()
+            dir.display()
         ))
-    };
-    let mut names = Vec::new();
-    for entry in fs::read_dir(folder).map_err(failed)? {
-        let name = entry.map_err(failed)?.file_name();
-        let text = name.to_string_lossy();
-        if !text.starts_with(PREFIX) {
-            continue;
-        }
-        if text.ends_with(SUFFIX) {
-            names.push(name);
-        } else if text.ends_with(UNFINISHED) {
-            remove_abandoned(&folder.join(&name)).map_err(failed)?;
-        }
+    })?;
+    for path in &pruned.postdated {
+        output::note(format!(
+            "warning: --keep ignores {} because it is dated in the future; check this host's clock",
+            path.display()
+        ));
     }
-    names.sort_unstable();
-    let surplus = names
-        .len()
-        .saturating_sub(usize::try_from(keep).unwrap_or(usize::MAX));
-    let mut removed = Vec::new();
-    for name in names.drain(..surplus) {
-        let path = folder.join(name);
-        remove(&path).map_err(failed)?;
-        removed.push(path);
-    }
-    Ok(removed)
+    Ok(pruned.removed)
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_older_backups_are_removed() {
-        let dir = tempfile::tempdir().unwrap();
-        let names = [
-            "waxseal-1.backup",
-            "waxseal-2.backup",
-            "waxseal-3.backup",
-            "notes.txt",
-            "waxseal-2.backup.unfinished",
-        ];
-        for name in names {
-            fs::write(dir.path().join(name), "").unwrap();
-        }
-        let removed = prune(dir.path(), 2).unwrap();
-        assert_eq!(removed, [dir.path().join("waxseal-1.backup")]);
-        assert!(dir.path().join("notes.txt").exists());
-        assert!(!dir.path().join("waxseal-2.backup.unfinished").exists());
-        assert!(prune(dir.path(), 2).unwrap().is_empty());
-        assert!(name().unwrap().ends_with("Z.backup"));
+/// Tells the cluster that the backup is stored. The backup is valid even if this fails.
+async fn record(client: &Client) {
+    if let Err(failure) = client.post_empty("/waxseal/v1/backup/stored").await {
+        output::note(format!(
+            "warning: the backup is complete, but `waxseal status` may not show it: {}",
+            failure.message
+        ));
     }
+}
+
+/// Waits until standard output is on disk, if it was redirected to a file.
+fn sync_stdout() -> io::Result<()> {
+    let file = File::from(io::stdout().as_fd().try_clone_to_owned()?);
+    if file.metadata()?.is_file() {
+        file.sync_all()?;
+    }
+    Ok(())
 }

@@ -2,6 +2,7 @@
 
 mod create;
 mod file;
+mod folder;
 mod new_file;
 mod openers;
 mod restore;

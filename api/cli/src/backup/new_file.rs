@@ -19,8 +19,10 @@ pub(super) struct NewFile {
 }
 
 impl NewFile {
-    /// Begins a file, in place of what a process that was killed left of it. `None` if there is a file of this
-    /// name, or another process writes one now.
+    /// Starts a file. Returns `None` if the name is taken, or if another process is writing it.
+    ///
+    /// An abandoned unfinished file is removed instead of reused, because it may have another owner,
+    /// wider permissions, hard links, or open readers.
     pub(super) fn begin(path: &Path) -> io::Result<Option<NewFile>> {
         let mut unfinished = path.as_os_str().to_owned();
         unfinished.push(UNFINISHED);
@@ -28,27 +30,21 @@ impl NewFile {
         loop {
             let mut options = OpenOptions::new();
             let new = options.write(true).create_new(true).mode(0o600);
-            let (file, is_new) = match new.open(&unfinished) {
-                Ok(file) => (file, true),
+            let file = match new.open(&unfinished) {
+                Ok(file) => file,
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
-                    // A symbolic link, which no backup leaves, would never be the file that it leads to.
-                    let mut options = OpenOptions::new();
-                    let old = options.write(true).custom_flags(libc::O_NOFOLLOW);
-                    match old.open(&unfinished) {
-                        Ok(file) => (file, false),
-                        Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
-                        Err(error) => return Err(error),
+                    if remove_abandoned(&unfinished)? {
+                        continue;
                     }
+                    return Ok(None);
                 }
                 Err(error) => return Err(error),
             };
-            match file.try_lock() {
-                Ok(()) => {}
-                // Some network file systems have no locks. There, only who made the file may write it.
-                Err(TryLockError::Error(_)) if is_new => {}
-                Err(_) => return Ok(None),
+            // Other errors are ignored, because some network file systems don't support locks.
+            if let Err(TryLockError::WouldBlock) = file.try_lock() {
+                return Ok(None);
             }
-            // Who had the lock until now may have renamed or removed the file.
+            // Another process may have removed the file before it was locked.
             if !is_at(&file, &unfinished)? {
                 if path.try_exists()? {
                     return Ok(None);
@@ -63,7 +59,6 @@ impl NewFile {
             if path.try_exists()? {
                 return Ok(None);
             }
-            new.file.set_len(0)?;
             return Ok(Some(new));
         }
     }
@@ -92,14 +87,32 @@ impl Drop for NewFile {
     }
 }
 
-/// Removes an unfinished file if it is certain that nobody writes it any more.
-pub(super) fn remove_abandoned(unfinished: &Path) -> io::Result<()> {
-    match OpenOptions::new().write(true).open(unfinished) {
-        Ok(file) if file.try_lock().is_ok() => remove(unfinished),
-        Ok(_) => Ok(()),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        Err(error) => Err(error),
+/// Removes an unfinished file, unless a process may still be writing it. Returns true if the file is
+/// gone.
+pub(super) fn remove_abandoned(unfinished: &Path) -> io::Result<bool> {
+    let in_the_way = |error: &dyn std::fmt::Display| {
+        let path = unfinished.display();
+        io::Error::other(format!("{path} can't be replaced: {error}"))
+    };
+    let mut options = OpenOptions::new();
+    // NFS grants an exclusive lock only on a file that is open for writing.
+    let flags = libc::O_NOFOLLOW | libc::O_NONBLOCK;
+    let file = match options.write(true).custom_flags(flags).open(unfinished) {
+        Ok(file) => file,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(true),
+        Err(error) => return Err(in_the_way(&error)),
+    };
+    if !file.metadata()?.is_file() {
+        return Err(in_the_way(&"it is not a regular file"));
     }
+    if file.try_lock().is_err() {
+        return Ok(false);
+    }
+    // Before this process got the lock, the name may have passed to a new file.
+    if is_at(&file, unfinished)? {
+        remove(unfinished).map_err(|error| in_the_way(&error))?;
+    }
+    Ok(true)
 }
 
 /// Removes a file, which another process may have done.
@@ -121,7 +134,7 @@ fn is_at(file: &File, path: &Path) -> io::Result<bool> {
 
 #[cfg(test)]
 mod tests {
-    use std::io::Write as _;
+    use std::{io::Write as _, os::unix::fs::PermissionsExt};
 
     use super::*;
 
@@ -135,9 +148,25 @@ mod tests {
                 fs::write(&target, content).unwrap();
             }
             let refused = NewFile::begin(&dir.path().join("one")).unwrap_err();
-            assert_eq!(refused.raw_os_error(), Some(libc::ELOOP));
+            assert!(
+                refused
+                    .to_string()
+                    .contains("one.unfinished can't be replaced")
+            );
         }
         assert_eq!(fs::read(&target).unwrap(), b"kept");
+    }
+
+    #[test]
+    fn an_abandoned_file_is_not_reused() {
+        let dir = tempfile::tempdir().unwrap();
+        let (path, other) = (dir.path().join("one"), dir.path().join("other"));
+        fs::write(&other, "kept").unwrap();
+        fs::set_permissions(&other, fs::Permissions::from_mode(0o666)).unwrap();
+        fs::hard_link(&other, dir.path().join("one.unfinished")).unwrap();
+        NewFile::begin(&path).unwrap().unwrap().finish().unwrap();
+        assert_eq!(fs::metadata(&path).unwrap().mode() & 0o777, 0o600);
+        assert_eq!(fs::read(&other).unwrap(), b"kept");
     }
 
     #[test]

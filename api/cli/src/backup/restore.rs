@@ -66,6 +66,7 @@ struct Restored {
     waiting: usize,
     root: String,
     autolock: bool,
+    changes: Vec<String>,
 }
 
 pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
@@ -139,13 +140,23 @@ async fn tell(client: &Client, restored: &Restored) -> Result<(), Failure> {
     }
     match (restored.workers, restored.waiting) {
         (0, _) => {}
-        (workers, 0) => output::line(format!("\n{workers} workers may come back by themselves"))?,
+        (1, 0) => output::line("\n1 worker can reconnect automatically")?,
+        (workers, 0) => output::line(format!("\n{workers} workers can reconnect automatically"))?,
         (_, waiting) => output::line(format!(
-            "\n{waiting} workers wait for your approval and keep their tasks meanwhile. Remove those that \
-             should not come back with `waxseal node rm --force`, then let the others in:\n\n    waxseal \
-             node approve --restored\n\nif the managers had other addresses, tell each of them where this \
-             one is: waxseal manager peer ADDRESS"
+            "\n{waiting} {} for your approval, and running tasks continue. Remove any worker that \
+             shouldn't return with `waxseal node rm --force`, then approve the others:\n\n    waxseal \
+             node approve --restored",
+            if waiting == 1 {
+                "worker waits"
+            } else {
+                "workers wait"
+            }
         ))?,
+    }
+    if restored.workers > 0 {
+        output::line(
+            "\nif the managers had other addresses, run this on each worker: waxseal manager peer ADDRESS",
+        )?;
     }
     match restored.root.as_str() {
         "replaced" => output::line(
@@ -154,9 +165,13 @@ async fn tell(client: &Client, restored: &Restored) -> Result<(), Failure> {
         )?,
         "rotating" => output::line(
             "\nthe root certificate is being replaced; this ends once all nodes are back or removed: \
-             `waxseal ca status`",
+             `waxseal ca status`. If the cluster used your own root, return to it with `waxseal ca \
+             rotate --cert CERT --key KEY`",
         )?,
         _ => {}
+    }
+    for change in &restored.changes {
+        output::line(format!("\n{}", shown(change)))?;
     }
     if restored.autolock {
         output::line("\nthe unlock key is new; keep it, but not on this host's disk:\n")?;

@@ -257,6 +257,11 @@ fn objects(page: &mut Page, manager: &Manager, now: OffsetDateTime) {
         "days",
         objects.unused_contents,
     );
+    let help = "When the last complete backup was stored, or 0 if none is recorded";
+    let last_backup = manager
+        .read(State::last_backup_at)
+        .map_or(0, |at| at.seconds);
+    page.gauge("waxseal_last_backup_timestamp_seconds", help, last_backup);
     let help = "Managers, by what the leader says of them";
     page.gauges("waxseal_managers", help, "reachability", objects.managers);
 }

@@ -14,6 +14,8 @@ pub(super) struct Health {
     pub(super) autolock: bool,
     /// When the backup was made that the cluster was restored from.
     pub(super) backup_at: Option<Time>,
+    /// When the last complete backup was stored.
+    pub(super) last_backup_at: Option<Time>,
     /// Next steps, the most urgent first.
     pub(super) steps: Vec<String>,
 }
@@ -67,6 +69,7 @@ impl Health {
             backup_at: cluster
                 .and_then(|cluster| cluster.restoration.as_ref())
                 .map(|restoration| Time::of(restoration.backup_at.as_ref())),
+            last_backup_at: state.last_backup_at().map(|at| Time::of(Some(&at))),
             steps: absent::steps(state, now, two_swarms)
                 .into_iter()
                 .chain(steps.into_iter().flatten())

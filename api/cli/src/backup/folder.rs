@@ -1,0 +1,144 @@
+//! A folder of backups that are named by their time, and the cleanup for `--keep`.
+
+use std::{
+    fs, io,
+    path::{Path, PathBuf},
+};
+
+use time::{
+    Duration, OffsetDateTime, PrimitiveDateTime, format_description::BorrowedFormatItem,
+    macros::format_description,
+};
+
+use super::new_file::{UNFINISHED, remove, remove_abandoned};
+
+const NAME: &[BorrowedFormatItem<'_>] =
+    format_description!("waxseal-[year][month][day]T[hour][minute][second]Z.backup");
+/// How far the clocks of managers that share a folder may differ.
+const CLOCK_TOLERANCE: Duration = Duration::minutes(5);
+
+/// The result of a cleanup.
+#[derive(Debug, Default)]
+pub(super) struct Pruned {
+    pub(super) removed: Vec<PathBuf>,
+    /// Backups whose names are dated in the future.
+    pub(super) postdated: Vec<PathBuf>,
+}
+
+/// The name for a backup that is created at `time`, which must be in UTC.
+pub(super) fn name(time: OffsetDateTime) -> Option<String> {
+    time.format(NAME).ok()
+}
+
+/// The time in a name, if [`name`] generates exactly that name.
+fn time_in(text: &str) -> Option<OffsetDateTime> {
+    let time = PrimitiveDateTime::parse(text, NAME).ok()?.assume_utc();
+    (time.year() >= 0 && name(time)? == text).then_some(time)
+}
+
+/// Removes the oldest generated backups until `keep` remain, along with abandoned unfinished files.
+///
+/// The backup that was just `written` always remains. So does the newest one, or else two managers
+/// could remove each other's backups. Files that are dated in the future are neither removed nor
+/// counted: one of the clocks was wrong, so their real age is unknown.
+pub(super) fn prune(
+    folder: &Path,
+    written: &Path,
+    keep: usize,
+    now: OffsetDateTime,
+) -> io::Result<Pruned> {
+    let mut pruned = Pruned::default();
+    let mut backups = Vec::new();
+    for entry in fs::read_dir(folder)? {
+        let entry = entry?;
+        let (name, path) = (entry.file_name(), entry.path());
+        let name = name.to_string_lossy();
+        let unfinished = name.strip_suffix(UNFINISHED);
+        let Some(time) = time_in(unfinished.unwrap_or(&name)) else {
+            continue;
+        };
+        if !entry.file_type().is_ok_and(|kind| kind.is_file()) {
+            continue;
+        }
+        if unfinished.is_some() {
+            remove_abandoned(&path)?;
+        } else if time - now > CLOCK_TOLERANCE && path != written {
+            pruned.postdated.push(path);
+        } else {
+            backups.push(path);
+        }
+    }
+    backups.sort_unstable();
+    let surplus = backups.len().saturating_sub(keep);
+    backups.pop();
+    backups.retain(|path| path != written);
+    for path in backups.into_iter().take(surplus) {
+        remove(&path)?;
+        pruned.removed.push(path);
+    }
+    Ok(pruned)
+}
+
+#[cfg(test)]
+mod tests {
+    use time::macros::datetime;
+
+    use super::*;
+
+    const NOW: OffsetDateTime = datetime!(2026-03-01 02:00 UTC);
+
+    fn backup(folder: &Path, age: Duration) -> PathBuf {
+        let path = folder.join(name(NOW - age).unwrap());
+        fs::write(&path, "").unwrap();
+        path
+    }
+
+    #[test]
+    fn only_generated_names_are_removed() {
+        let dir = tempfile::tempdir().unwrap();
+        let folder = dir.path();
+        let foreign = [
+            "waxseal-2025-archive.backup",
+            "waxseal-before-upgrade.backup",
+            "waxseal-before-upgrade.backup.unfinished",
+            "waxseal-20250101T000000Z-copy.backup",
+            "waxseal-20251301T000000Z.backup",
+            "waxseal-+20250101T000000Z.backup",
+        ];
+        for name in foreign {
+            fs::write(folder.join(name), "").unwrap();
+        }
+        fs::create_dir(folder.join("waxseal-20240101T000000Z.backup")).unwrap();
+        let link = folder.join("waxseal-20240102T000000Z.backup");
+        std::os::unix::fs::symlink(foreign[0], link).unwrap();
+        fs::write(
+            folder.join("waxseal-20240103T000000Z.backup.unfinished"),
+            "",
+        )
+        .unwrap();
+        let [oldest, _, written] = [2, 1, 0].map(|days| backup(folder, Duration::days(days)));
+        assert!(written.ends_with("waxseal-20260301T020000Z.backup"));
+        assert_eq!(prune(folder, &written, 2, NOW).unwrap().removed, [oldest]);
+        assert_eq!(fs::read_dir(folder).unwrap().count(), foreign.len() + 4);
+    }
+
+    #[test]
+    fn a_wrong_clock_does_not_cost_recent_backups() {
+        let dir = tempfile::tempdir().unwrap();
+        let [oldest, _, written, ..] =
+            [2, 1, 0, -400, -401].map(|days| backup(dir.path(), Duration::days(days)));
+        let pruned = prune(dir.path(), &written, 2, NOW).unwrap();
+        assert_eq!((pruned.removed, pruned.postdated.len()), (vec![oldest], 2));
+    }
+
+    #[test]
+    fn the_newest_backup_and_the_one_just_written_both_remain() {
+        let dir = tempfile::tempdir().unwrap();
+        let [written, other, _newest] =
+            [2, 1, 0].map(|age| backup(dir.path(), Duration::seconds(age)));
+        assert_eq!(
+            prune(dir.path(), &written, 1, NOW).unwrap().removed,
+            [other]
+        );
+    }
+}
