@@ -186,9 +186,10 @@ async fn peers(client: &Client, args: PeersArgs) -> Result<(), Failure> {
     let managers = policy.managers.iter().map(|machine| {
         let last = machine.unlocks.last();
         let last = last.map_or_else(String::new, |unlock| {
-            let (count, at) = (machine.unlocks.len(), ago(&unlock.at));
+            let times = waxseal_cluster::counted(machine.unlocks.len(), "time");
+            let at = ago(&unlock.at);
             format!(
-                ", unlocked {count} times since yesterday, last {at} at {}",
+                ", unlocked {times} since yesterday, last {at} at {}",
                 unlock.addr
             )
         });

@@ -1,7 +1,7 @@
 //! Problems of a running cluster that an operator should solve.
 
 use time::OffsetDateTime;
-use waxseal_cluster::{State, awaits_approval, objects::Reachability};
+use waxseal_cluster::{State, awaits_approval, counted, objects::Reachability};
 
 use super::absent;
 use crate::{json::common::Time, waxseal::root_ca::rotation_waits};
@@ -24,8 +24,9 @@ pub(super) struct Health {
 fn restored_nodes(state: &State) -> Option<String> {
     let waiting = state.nodes().filter(|node| awaits_approval(node)).count();
     (waiting > 0).then(|| {
+        let nodes = counted(waiting, "node");
         format!(
-            "waxseal node approve --restored, to let {waiting} nodes back in; remove those that should \
+            "waxseal node approve --restored, to let {nodes} back in; remove those that should \
              stay out before, with waxseal node rm --force"
         )
     })
