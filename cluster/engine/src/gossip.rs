@@ -1,15 +1,19 @@
 //! Introduces this host's engine to the others: it looks for them at the address of the gate.
+//!
+//! Gossip has no TLS, so the engine can't show its certificate here. Instead, the gate accepts only
+//! connections from root, and a connection that sends nothing doesn't delay the others.
 
 use std::{net::IpAddr, sync::Arc, time::Duration};
 
 use tokio::{
     net::{TcpListener, TcpStream},
-    time::{Instant, sleep},
+    task::JoinSet,
+    time::{Instant, sleep, timeout_at},
 };
 use tonic::Status;
 use waxseal_wire::{GOSSIP_PORT, connect_engine, introduce, waxseal::OtherEnginesRequest};
 
-use crate::shared::Shared;
+use crate::{local_peer, shared::Shared};
 
 /// Interval between attempts to listen while another process has the port.
 const BUSY_INTERVAL: Duration = Duration::from_secs(2);
@@ -17,6 +21,10 @@ const BUSY_INTERVAL: Duration = Duration::from_secs(2);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Time after which an engine gives an exchange up, less some for the exchange itself.
 const ENGINE_PATIENCE: Duration = Duration::from_secs(7);
+/// Maximum number of concurrent connections. The engine needs only one.
+const MAX_CONNECTIONS: usize = 16;
+/// The user that a Docker Engine in a swarm runs as.
+const ROOT: u32 = 0;
 
 /// Listens for the engine's first exchange. Never returns.
 pub(crate) async fn introduce_engine(shared: Arc<Shared>) {
@@ -34,17 +42,31 @@ pub(crate) async fn introduce_engine(shared: Arc<Shared>) {
             }
         }
     };
+    let mut exchanges = JoinSet::new();
     loop {
         let Ok((engine, _)) = listener.accept().await else {
             // Too many open files: it may pass.
             sleep(BUSY_INTERVAL).await;
             continue;
         };
-        // One engine, one exchange at a time.
-        if let Err(error) = exchange(&shared, engine).await {
-            tracing::debug!(%error, "the Docker Engine was not introduced to another");
+        while exchanges.try_join_next().is_some() {}
+        if exchanges.len() >= MAX_CONNECTIONS || !is_from_root(&engine).await {
+            continue;
         }
+        let shared = Arc::clone(&shared);
+        exchanges.spawn(async move {
+            if let Err(error) = exchange(&shared, engine).await {
+                tracing::debug!(%error, "the Docker Engine was not introduced to another");
+            }
+        });
     }
+}
+
+async fn is_from_root(connection: &TcpStream) -> bool {
+    let uid = local_peer::uid(connection).await.inspect_err(|error| {
+        tracing::warn!(%error, "can't check who connected to the gossip port, so overlay networks may not reach other hosts");
+    });
+    matches!(uid, Ok(Some(ROOT)))
 }
 
 async fn exchange(
@@ -53,6 +75,10 @@ async fn exchange(
 ) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
     // The engine would ask again after a minute only, and the other one may be starting too.
     let end = Instant::now() + ENGINE_PATIENCE;
+    // The engine speaks first.
+    if timeout_at(end, engine.peek(&mut [0])).await?? == 0 {
+        return Err("the client sent nothing".into());
+    }
     loop {
         if let Some(other) = connect_engine(others(shared).await?).await {
             return Ok(introduce(engine, other).await?);

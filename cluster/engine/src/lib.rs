@@ -15,6 +15,7 @@ mod certificates;
 mod docker;
 mod gossip;
 mod keys;
+mod local_peer;
 mod logs;
 mod membership;
 mod messages;
