@@ -459,6 +459,13 @@ pub trait Cluster: Send + Sync + 'static {
         &self,
         read: impl FnOnce(&State) -> R + Send + 'static,
     ) -> impl Future<Output = Result<R, ClusterError>> + Send;
+    /// Reads this manager's own copy of the state without contacting the leader.
+    ///
+    /// # Errors
+    /// Returns `read` unused if that copy hasn't reached `version`.
+    fn read_applied<R, F: FnOnce(&State) -> R>(&self, _version: u64, read: F) -> Result<R, F> {
+        Err(read)
+    }
     /// Makes a command durable on a quorum and applies it.
     fn propose(
         &self,
@@ -472,7 +479,7 @@ pub trait Cluster: Send + Sync + 'static {
         actor: Actor,
         cluster: ClusterObject,
         expected_version: u64,
-    ) -> impl Future<Output = Result<(), ClusterError>> + Send;
+    ) -> impl Future<Output = Result<Applied, ClusterError>> + Send;
     /// All changes from now on. A receiver that falls behind gets an error that says so.
     fn changes(&self) -> broadcast::Receiver<ChangeRecord>;
     /// Log lines; the stream ends when all tasks have answered, or never with `follow`.

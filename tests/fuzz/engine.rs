@@ -315,12 +315,12 @@ impl Cluster for InMemory {
         actor: Actor,
         cluster: objects::Cluster,
         expected_version: u64,
-    ) -> Result<(), ClusterError> {
+    ) -> Result<Applied, ClusterError> {
         let op = Op::UpdateCluster(UpdateCluster {
             cluster: Some(cluster),
             expected_version,
         });
-        self.apply(actor, op).map(drop)
+        self.apply(actor, op)
     }
 
     fn changes(&self) -> broadcast::Receiver<ChangeRecord> {

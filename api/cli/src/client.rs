@@ -1,6 +1,14 @@
 //! A small client of the Engine API: one connection per request.
 
-use std::{future::Future, io, time::Duration};
+use std::{
+    future::Future,
+    io,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
 
 use bytes::Bytes;
 use http::{HeaderValue, Method, Request, StatusCode, header};
@@ -57,6 +65,8 @@ impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
 #[derive(Clone, Debug)]
 pub(crate) struct Client {
     socket: Socket,
+    /// True once the daemon has acknowledged a change.
+    has_changed: Arc<AtomicBool>,
 }
 
 /// `{"message": …}` of the Engine API, or a problem document of `/waxseal/v1`.
@@ -70,7 +80,10 @@ struct ErrorBody {
 
 impl Client {
     pub(crate) fn new(socket: Socket) -> Client {
-        Client { socket }
+        Client {
+            socket,
+            has_changed: Arc::default(),
+        }
     }
 
     /// Returns true if the daemon is on this host.
@@ -192,19 +205,31 @@ impl Client {
         body: Option<Bytes>,
         credentials: Option<HeaderValue>,
     ) -> Result<Bytes, Failure> {
+        let is_read = method.is_safe();
         let answered = timeout(RESPONSE_TIMEOUT, async {
             let response = self.send(method, path, body, credentials).await?;
             let status = response.status();
             Ok((status, self.whole(response.into_body()).await?))
         });
-        let (status, answer) = match answered.await {
-            Ok(answered) => answered?,
-            Err(_) => return Err(self.silent(RESPONSE_TIMEOUT)),
+        let mut failure = match answered.await {
+            Ok(Ok((status, answer))) if status.is_success() => {
+                self.has_changed.fetch_or(!is_read, Ordering::Relaxed);
+                return Ok(answer);
+            }
+            Ok(Ok((status, answer))) if status.is_client_error() => {
+                return Err(self.rejection(path, status, &answer));
+            }
+            Ok(Ok((status, answer))) => self.rejection(path, status, &answer),
+            Ok(Err(failure)) => failure,
+            Err(_) => self.silent(RESPONSE_TIMEOUT),
         };
-        if status.is_success() {
-            return Ok(answer);
+        // Many commands read the result of a change, which must not look as if it was rejected.
+        if is_read && self.has_changed.load(Ordering::Relaxed) {
+            failure
+                .message
+                .push_str(" (the changes made before this error took effect)");
         }
-        Err(self.rejection(path, status, &answer))
+        Err(failure)
     }
 
     fn rejection(&self, path: &str, status: StatusCode, answer: &[u8]) -> Failure {
@@ -406,6 +431,31 @@ pub(crate) fn filters(filters: &[(&str, &[&str])]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn a_failed_read_says_that_an_earlier_change_took_effect() {
+        use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("sock");
+        let listener = tokio::net::UnixListener::bind(&path).unwrap();
+        let daemon = async {
+            for status in [503, 200, 503] {
+                let (mut stream, _) = listener.accept().await.unwrap();
+                assert_ne!(stream.read(&mut [0; 1024]).await.unwrap(), 0);
+                let response = format!("HTTP/1.1 {status} X\r\nContent-Length: 0\r\n\r\n");
+                stream.write_all(response.as_bytes()).await.unwrap();
+            }
+        };
+        let client = Client::new(Socket::at(&path));
+        let read = async || client.get::<()>("/swarm").await.unwrap_err().message;
+        let command = async {
+            assert!(!read().await.contains("took effect"));
+            client.post_empty("/swarm/update").await.unwrap();
+            assert!(read().await.contains("took effect"));
+        };
+        tokio::join!(daemon, command);
+    }
 
     #[test]
     fn names_are_escaped_in_paths() {

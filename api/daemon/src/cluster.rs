@@ -193,6 +193,13 @@ impl Cluster for DaemonCluster {
         Ok(manager.read(read))
     }
 
+    fn read_applied<R, F: FnOnce(&State) -> R>(&self, version: u64, read: F) -> Result<R, F> {
+        match self.0.manager() {
+            Ok(manager) if manager.read(State::version) >= version => Ok(manager.read(read)),
+            _ => Err(read),
+        }
+    }
+
     fn propose(
         &self,
         actor: Actor,
@@ -207,13 +214,14 @@ impl Cluster for DaemonCluster {
         actor: Actor,
         cluster: ClusterObject,
         expected_version: u64,
-    ) -> Result<(), ClusterError> {
+    ) -> Result<Applied, ClusterError> {
         let update = UpdateCluster {
             cluster: Some(cluster),
             expected_version,
         };
-        self.propose(actor, Op::UpdateCluster(update)).await?;
-        detached(&self.0, async move |daemon| daemon.follow_key().await).await
+        let applied = self.propose(actor, Op::UpdateCluster(update)).await?;
+        detached(&self.0, async move |daemon| daemon.follow_key().await).await?;
+        Ok(applied)
     }
 
     fn changes(&self) -> broadcast::Receiver<ChangeRecord> {
@@ -270,7 +278,12 @@ fn cluster_error(error: ProposeError) -> ClusterError {
     match error {
         ProposeError::Refused(refusal) => ClusterError::Refused(refusal),
         ProposeError::Malformed(error) => ClusterError::InvalidArgument(error.to_string()),
-        ProposeError::NoLeader | ProposeError::Stopped => ClusterError::NoLeader,
+        ProposeError::NoLeader => ClusterError::NoLeader,
+        // The other managers may already have the entry.
+        ProposeError::Stopped => ClusterError::Unavailable(format!(
+            "{error}, so this may or may not have taken effect; check on another manager whether \
+             it did before you try again"
+        )),
         ProposeError::Unknown | ProposeError::Undecided { .. } => {
             ClusterError::Unavailable(error.to_string())
         }
@@ -328,5 +341,18 @@ fn log_line(message: LogMessage) -> LogLine {
         stderr,
         data: message.data.into(),
         attributes: attributes.map(|attr| (attr.key, attr.value)).collect(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_proposal_that_may_have_been_replicated_is_not_reported_as_rejected() {
+        for error in [ProposeError::Stopped, ProposeError::Unknown] {
+            let text = cluster_error(error).to_string();
+            assert!(text.contains("may or may not have taken effect"), "{text}");
+        }
     }
 }

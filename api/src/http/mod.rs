@@ -2,6 +2,7 @@
 //! description.
 
 pub(crate) mod bounded_stream;
+pub(crate) mod commit;
 pub(crate) mod connection;
 pub(crate) mod error;
 pub(crate) mod extract;

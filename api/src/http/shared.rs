@@ -1,17 +1,18 @@
 //! State shared by all handlers: the cluster, the event hub, and limits.
 
-use std::{future::Future, sync::Arc, time::Duration};
+use std::{future::Future, sync::Arc};
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit, watch};
 use waxseal_cluster::{
     Applied, Lookup, Refusal, State,
-    objects::{Actor, command::Op},
+    objects::{Actor, Cluster as ClusterObject, command::Op},
 };
 
 use crate::{
     cluster::{Cluster, ClusterError},
     docker::events,
     http::{
+        commit,
         error::{ApiError, Code, found},
         extract::MAX_BODY_BYTES,
     },
@@ -25,6 +26,10 @@ const BODY_BUDGET_KIB: usize = 64 << 10;
 const REPLACE_ATTEMPTS: usize = 10;
 /// Most clients that read events or logs at once.
 const MAX_READERS: usize = 256;
+/// Docker's error text for a call that timed out.
+const READ_TIMED_OUT: &str = "context deadline exceeded";
+/// A proposal that timed out may still be committed.
+const PROPOSAL_TIMED_OUT: &str = "context deadline exceeded, so this may or may not have taken effect; check whether it did before you try again";
 
 /// The state shared by all handlers.
 pub(crate) type Shared<C> = Arc<Api<C>>;
@@ -83,12 +88,21 @@ impl<C: Cluster> Api<C> {
         })
     }
 
-    /// Reads the state, within the timeout of control calls.
+    /// Reads the state, within the timeout of control calls. After the request has committed a
+    /// change, this doesn't need a leader (see [`commit`]).
     pub(crate) async fn read<R: Send + 'static>(
         &self,
         read: impl FnOnce(&State) -> R + Send + 'static,
     ) -> Result<R, ApiError> {
-        with_timeout(self.cluster.deadline(), self.cluster.read(read)).await
+        let read = match commit::version() {
+            Some(version) => match self.cluster.read_applied(version, read) {
+                Ok(value) => return Ok(value),
+                Err(read) => read,
+            },
+            None => read,
+        };
+        let reading = self.with_timeout(self.cluster.read(read), READ_TIMED_OUT);
+        reading.await.map_err(commit::read_error)
     }
 
     /// Looks up an object of this kind by the name or id that a client gave.
@@ -107,12 +121,22 @@ impl<C: Cluster> Api<C> {
     }
 
     /// Makes a command durable, within the timeout of control calls.
-    pub(crate) fn propose(
+    pub(crate) async fn propose(&self, actor: Actor, op: Op) -> Result<Applied, ApiError> {
+        let proposing = self.cluster.propose(actor, op);
+        commit::record(self.with_timeout(proposing, PROPOSAL_TIMED_OUT).await)
+    }
+
+    /// Replaces the cluster object, as [`Cluster::update_cluster`] does.
+    pub(crate) async fn update_cluster(
         &self,
         actor: Actor,
-        op: Op,
-    ) -> impl Future<Output = Result<Applied, ApiError>> + Send {
-        with_timeout(self.cluster.deadline(), self.cluster.propose(actor, op))
+        cluster: ClusterObject,
+        expected_version: u64,
+    ) -> Result<(), ApiError> {
+        let updating = self
+            .cluster
+            .update_cluster(actor, cluster, expected_version);
+        commit::record(updating.await.map_err(ApiError::from)).map(drop)
     }
 
     /// Replaces the spec of an object that the client read at version `read`, unless the spec
@@ -134,14 +158,14 @@ impl<C: Cluster> Api<C> {
                 match self.cluster.propose(actor.clone(), op(version)).await {
                     // Something else of it changed in between.
                     Err(ClusterError::Refused(Refusal::Stale)) => {}
-                    outcome => return outcome.map(drop),
+                    outcome => return outcome,
                 }
             }
             // For commands, 0 stands for any version.
             let read = if read == 0 { u64::MAX } else { read };
-            self.cluster.propose(actor, op(read)).await.map(drop)
+            self.cluster.propose(actor, op(read)).await
         };
-        with_timeout(self.cluster.deadline(), replacing).await
+        commit::record(self.with_timeout(replacing, PROPOSAL_TIMED_OUT).await).map(drop)
     }
 
     /// Completes when the server is told to stop; for responses that never end by themselves.
@@ -152,18 +176,15 @@ impl<C: Cluster> Api<C> {
             let _ = stop.wait_for(|stop| *stop).await;
         }
     }
-}
 
-/// Limits the time of a call. A call that times out may still take effect.
-async fn with_timeout<R>(
-    deadline: Duration,
-    call: impl Future<Output = Result<R, ClusterError>>,
-) -> Result<R, ApiError> {
-    match tokio::time::timeout(deadline, call).await {
-        Ok(outcome) => outcome.map_err(ApiError::from),
-        Err(_) => Err(ApiError::rpc(
-            Code::DeadlineExceeded,
-            "context deadline exceeded",
-        )),
+    async fn with_timeout<R>(
+        &self,
+        call: impl Future<Output = Result<R, ClusterError>>,
+        timed_out: &str,
+    ) -> Result<R, ApiError> {
+        match tokio::time::timeout(self.cluster.deadline(), call).await {
+            Ok(outcome) => outcome.map_err(ApiError::from),
+            Err(_) => Err(ApiError::rpc(Code::DeadlineExceeded, timed_out)),
+        }
     }
 }

@@ -12,6 +12,7 @@ use http::{HeaderMap, HeaderValue, Method, Request, StatusCode, header};
 use tower::Service;
 
 use crate::http::{
+    commit,
     error::{ApiError, PageNotFound},
     extract::{Peer, RequestInfo},
     fallback,
@@ -56,7 +57,7 @@ impl SwarmApi {
             if let Some(wait) = wait {
                 wait.await;
             }
-            let mut response = match routed.await {
+            let mut response = match commit::track(routed).await {
                 Ok(response) => response,
                 Err(never) => match never {},
             };

@@ -230,7 +230,7 @@ async fn create<C: Cluster>(
     let op = Op::CreateService(CreateService {
         service: Some(service),
     });
-    api.cluster.propose(actor, op).await?;
+    api.propose(actor, op).await?;
     warnings.extend(unpinned);
     let warnings = Warnings::of(warnings);
     let is_shown = version.is_modern() || warnings.warnings.is_some();
@@ -443,6 +443,6 @@ async fn remove<C: Cluster>(
     let op = Op::RemoveService(RemoveService {
         service_id: service.id.clone(),
     });
-    api.cluster.propose(actor, op).await?;
+    api.propose(actor, op).await?;
     Ok(respond::empty(StatusCode::OK))
 }

@@ -46,6 +46,10 @@ struct Inner {
     ids: u8,
     actors: Vec<Actor>,
     refuse: Option<fn() -> ClusterError>,
+    /// True if the leader is lost right after the next commit.
+    loses_leader: bool,
+    /// True if this manager's own state doesn't show committed changes yet.
+    is_lagging: bool,
     group: Option<ManagerGroup>,
     is_settled: bool,
     has_session: bool,
@@ -82,6 +86,8 @@ impl FakeCluster {
                 ids: 0,
                 actors: Vec::new(),
                 refuse: None,
+                loses_leader: false,
+                is_lagging: false,
                 group: None,
                 is_settled: true,
                 has_session: true,
@@ -123,6 +129,16 @@ impl FakeCluster {
     /// Makes all reads and writes fail.
     pub(crate) fn refuse(&self, why: fn() -> ClusterError) {
         self.lock().refuse = Some(why);
+    }
+
+    /// Loses the leader right after the next commit.
+    pub(crate) fn lose_leader_after_commit(&self) {
+        self.lock().loses_leader = true;
+    }
+
+    /// Makes this manager's own state lag behind the commits.
+    pub(crate) fn lag(&self) {
+        self.lock().is_lagging = true;
     }
 
     /// Makes reads and writes succeed again.
@@ -225,6 +241,9 @@ impl FakeCluster {
             time: Some(timestamp(time)),
             op: Some(op),
         })?;
+        if std::mem::take(&mut inner.loses_leader) {
+            inner.refuse = Some(|| ClusterError::NoLeader);
+        }
         // There may be no subscribers.
         let _ = self.changes.send(ChangeRecord {
             time,
@@ -570,6 +589,14 @@ impl Cluster for FakeCluster {
         Ok(self.look(read))
     }
 
+    fn read_applied<R, F: FnOnce(&State) -> R>(&self, version: u64, read: F) -> Result<R, F> {
+        let inner = self.lock();
+        if inner.is_lagging || inner.state.version() < version {
+            return Err(read);
+        }
+        Ok(read(&inner.state))
+    }
+
     async fn propose(&self, actor: Actor, op: Op) -> Result<Applied, ClusterError> {
         self.check_manager()?;
         self.apply(actor, op)
@@ -580,13 +607,13 @@ impl Cluster for FakeCluster {
         actor: Actor,
         cluster: objects::Cluster,
         expected_version: u64,
-    ) -> Result<(), ClusterError> {
+    ) -> Result<Applied, ClusterError> {
         self.check_manager()?;
         let op = Op::UpdateCluster(UpdateCluster {
             cluster: Some(cluster),
             expected_version,
         });
-        self.apply(actor, op).map(|_| ())
+        self.apply(actor, op)
     }
 
     fn changes(&self) -> broadcast::Receiver<ChangeRecord> {

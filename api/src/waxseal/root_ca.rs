@@ -607,13 +607,9 @@ async fn change<C: Cluster>(api: &Shared<C>, actor: Actor, edit: &Edit) -> Resul
         let mut new = ClusterObject::clone(&old);
         make(api, &mut new, edit).await?;
         let version = version_of(old.meta.as_ref());
-        match api
-            .cluster
-            .update_cluster(actor.clone(), new, version)
-            .await
-        {
-            Err(ClusterError::Refused(Refusal::Stale)) => {}
-            other => return Ok(other?),
+        match api.update_cluster(actor.clone(), new, version).await {
+            Err(error) if error == ApiError::from(Refusal::Stale) => {}
+            outcome => return outcome,
         }
     }
     Err(Refusal::Stale.into())

@@ -152,9 +152,11 @@ pub(super) async fn prune<C: Cluster>(
         let op = Op::RemoveNetwork(RemoveNetwork {
             network_id: network.id.clone(),
         });
-        // Somebody may use it by now.
-        if api.propose(actor.clone(), op).await.is_ok() {
-            removed.push(network);
+        match api.propose(actor.clone(), op).await {
+            Ok(_) => removed.push(network),
+            // The network is in use by now, or someone else removed it.
+            Err(error) if error.status.is_client_error() => {}
+            Err(error) => return Err(error),
         }
     }
     respond::ok(&pruned(&removed))

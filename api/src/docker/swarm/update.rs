@@ -109,9 +109,7 @@ pub(super) async fn update<C: Cluster>(
     }
     rotate_tokens(&mut new, rotate)?;
     change_unlock_key(&mut new, auto_lock, rotate.unlock_key)?;
-    api.cluster
-        .update_cluster(actor, new, expected_version)
-        .await?;
+    api.update_cluster(actor, new, expected_version).await?;
     Ok(respond::empty(StatusCode::OK))
 }
 

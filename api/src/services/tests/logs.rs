@@ -112,7 +112,7 @@ impl Cluster for LoggingCluster {
         actor: Actor,
         cluster: objects::Cluster,
         expected_version: u64,
-    ) -> Result<(), ClusterError> {
+    ) -> Result<Applied, ClusterError> {
         self.inner
             .update_cluster(actor, cluster, expected_version)
             .await

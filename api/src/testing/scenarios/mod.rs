@@ -1,5 +1,6 @@
 //! What clients rely on, by recorded exchanges and by hand.
 
+mod commits;
 mod events;
 mod nodes;
 mod objects;

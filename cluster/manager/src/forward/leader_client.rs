@@ -207,8 +207,11 @@ impl LeaderClient {
             _ => self.proposer.propose(command).await,
         };
         match proposed {
-            // An entry that went to a removed file is not acknowledged.
-            Ok(applied) => self.check_log().map(|()| applied).map_err(Rejected::Failed),
+            // An entry that went to a removed file is not acknowledged, but it was applied.
+            Ok(applied) => self.check_log().map(|()| applied).map_err(|error| {
+                let reason = format!("this change took effect but may not be durable: {error}");
+                Rejected::Failed(ProposeError::NoSpace { reason })
+            }),
             Err(Rejected::NoRoom { reason, .. }) if self.managers().len() < 2 => {
                 Err(Rejected::Failed(ProposeError::NoSpace { reason }))
             }

@@ -1,0 +1,184 @@
+//! A change that took effect is never reported as rejected.
+
+use std::sync::Arc;
+
+use serde_json::{Value, json};
+use waxseal_cluster::{
+    State,
+    objects::{
+        Actor, Certificate, IssuanceState, IssuanceStatus, RequestCertificate, RestoredNode,
+        StoreCertificate, command::Op,
+    },
+    timestamp,
+};
+
+use super::super::{Client, FakeCluster};
+use crate::{Cluster, http::server::routes};
+
+/// Routes other than GET and HEAD that don't commit to an existing cluster's state.
+const WITHOUT_COMMIT: &[&str] = &[
+    "POST /auth",
+    "POST /swarm/init",
+    "POST /swarm/join",
+    "POST /swarm/leave",
+    "POST /swarm/unlock",
+    "POST /waxseal/v1/backup",
+    "POST /waxseal/v1/managers/peer",
+    "POST /waxseal/v1/restore",
+    "POST /waxseal/v1/unlock/share",
+];
+
+fn service(name: &str) -> Value {
+    json!({"Name": name, "TaskTemplate": {"ContainerSpec": {"Image": "bb:1"}}})
+}
+
+/// A valid request for every other route, in an order that works: route, object, and body.
+#[rustfmt::skip]
+fn requests() -> Vec<(&'static str, &'static str, Value)> {
+    let payload = json!({"Name": "a", "Data": "eA=="});
+    let labeled = json!({"Name": "a", "Labels": {"k": "v"}});
+    let versions = json!({"changes": [{"name": "a", "data": "eQ=="}]});
+    let autolock = json!({"EncryptionConfig": {"AutoLockManagers": true}});
+    let overlay = |name: &str| json!({"Name": name, "Driver": "overlay"});
+    let none = || json!({});
+    vec![
+        ("POST /secrets/create", "", payload.clone()),
+        ("POST /secrets/{id}/update", "a", labeled.clone()),
+        ("POST /waxseal/v1/secrets/versions", "", versions.clone()),
+        ("DELETE /secrets/{id}", "a", none()),
+        ("POST /configs/create", "", payload),
+        ("POST /configs/{id}/update", "a", labeled),
+        ("POST /waxseal/v1/configs/versions", "", versions),
+        ("DELETE /configs/{id}", "a", none()),
+        ("POST /services/create", "", service("a")),
+        ("POST /services/{id}/update", "a", service("a")),
+        ("DELETE /services/{id}", "a", none()),
+        ("POST /networks/create", "", overlay("a")),
+        ("POST /networks/create", "", overlay("b")),
+        ("DELETE /networks/{id}", "a", none()),
+        ("POST /networks/prune", "", none()),
+        ("POST /waxseal/v1/networks/mtu", "", json!({"mtu": 1400})),
+        ("POST /waxseal/v1/networks/keys/rotate", "", none()),
+        ("POST /swarm/update", "", autolock),
+        ("POST /waxseal/v1/unlock-key/split", "", json!({"shares": 3, "threshold": 2})),
+        ("POST /waxseal/v1/unlock-key/peers", "", json!({"enabled": false})),
+        ("POST /waxseal/v1/join-tokens", "", json!({"role": "worker", "ttl_secs": 600, "uses": 1})),
+        ("DELETE /waxseal/v1/join-tokens/{id}", "", none()),
+        ("POST /waxseal/v1/returns/window", "", json!({"secs": 60})),
+        ("POST /waxseal/v1/nodes/{id}/approve", "first", none()),
+        ("POST /waxseal/v1/returns/approve-restored", "", none()),
+        ("POST /waxseal/v1/nodes/{id}/adopt", "engine", none()),
+        ("POST /waxseal/v1/nodes/{id}/renew", "certified", none()),
+        ("POST /waxseal/v1/certificates/revoke", "", json!({"node": "certified"})),
+        ("POST /nodes/{id}/update", "first", json!({"Role": "worker", "Availability": "drain"})),
+        ("DELETE /nodes/{id}", "first", none()),
+        ("POST /waxseal/v1/ca/rotate", "", none()),
+        ("POST /waxseal/v1/ca/abort", "", none()),
+    ]
+}
+
+/// A cluster with the nodes that [`requests`] names.
+async fn cluster() -> Arc<FakeCluster> {
+    let cluster = FakeCluster::manager().await;
+    cluster.add_worker("engine", false);
+    let restored = ["first", "second"].map(|name| cluster.add_worker(name, true));
+    let node_id = cluster.add_worker("certified", true);
+    let certificate = |state: IssuanceState| Certificate {
+        csr: vec![1],
+        serial: vec![1; 20],
+        certificate: vec![1],
+        not_after: Some(timestamp(cluster.now() + time::Duration::DAY)),
+        status: Some(IssuanceStatus {
+            state: state.into(),
+            err: String::new(),
+        }),
+        ..Certificate::default()
+    };
+    let requested = Op::RequestCertificate(RequestCertificate {
+        node_id: node_id.clone(),
+        certificate: Some(certificate(IssuanceState::Pending)),
+    });
+    let stored = Op::StoreCertificate(StoreCertificate {
+        node_id,
+        certificate: Some(certificate(IssuanceState::Issued)),
+    });
+    for op in [requested, stored] {
+        cluster.propose(Actor::default(), op).await.unwrap();
+    }
+    cluster.edit(|snapshot| {
+        for node in &mut snapshot.nodes {
+            node.network_keys_seen = u64::MAX;
+            if restored.contains(&node.id) {
+                node.restored = Some(RestoredNode::default());
+            }
+        }
+    });
+    cluster
+}
+
+#[test]
+fn every_route_that_commits_is_tested() {
+    let requests = requests();
+    for operation in routes::<FakeCluster>().into_parts().1 {
+        let route = format!("{} {}", operation.method, operation.path);
+        let is_tested = requests.iter().any(|(tested, ..)| *tested == route);
+        assert!(
+            operation.method.is_safe() || is_tested || WITHOUT_COMMIT.contains(&route.as_str()),
+            "add {route} to `requests`"
+        );
+    }
+}
+
+#[tokio::test]
+async fn a_change_succeeds_if_the_leader_is_lost_right_after_the_commit() {
+    let cluster = cluster().await;
+    let client = Client::of(&cluster);
+    for (route, object, body) in requests() {
+        let (method, path) = route.split_once(' ').unwrap();
+        let token = cluster.look(|state| state.join_tokens().next().map(|token| token.id.clone()));
+        let token = token.filter(|_| object.is_empty());
+        let mut path = path.replace("{id}", token.as_deref().unwrap_or(object));
+        if let Some(object) = path.strip_suffix("/update") {
+            let version = client.get(object).await.json()["Version"]["Index"].take();
+            path = format!("{path}?version={version}");
+        } else if route == "DELETE /nodes/{id}" {
+            path.push_str("?force=1");
+        }
+        let before = cluster.look(State::version);
+        cluster.lose_leader_after_commit();
+        let answer = client.send(method, &path, body.to_string()).await;
+        assert!(answer.status.is_success(), "{route}: {}", answer.text);
+        assert!(cluster.look(State::version) > before, "{route}");
+        cluster.accept();
+    }
+}
+
+#[tokio::test]
+async fn an_error_after_the_commit_says_that_the_change_took_effect() {
+    let cluster = cluster().await;
+    let client = Client::of(&cluster);
+    for name in ["a", "b"] {
+        let network = json!({"Name": name, "Driver": "overlay"});
+        assert_eq!(client.post("/networks/create", &network).await.status, 201);
+    }
+    cluster.lag();
+    let revocation = json!({"node": "certified"});
+    for (path, start) in [
+        ("/waxseal/v1/certificates/revoke", "the change took effect"),
+        ("/networks/prune", "part of the change took effect"),
+    ] {
+        cluster.lose_leader_after_commit();
+        let answer = client.post(path, &revocation).await;
+        assert!(answer.status.is_server_error(), "{path}: {}", answer.text);
+        assert!(
+            answer.text.contains(&format!("\"{start}")),
+            "{}",
+            answer.text
+        );
+        // The next request has committed nothing.
+        let answer = client.post(path, &revocation).await;
+        assert!(answer.status.is_server_error(), "{path}: {}", answer.text);
+        assert!(!answer.text.contains("took effect"), "{}", answer.text);
+        cluster.accept();
+    }
+}
