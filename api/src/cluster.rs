@@ -105,6 +105,21 @@ pub struct HostEngine {
     pub connected: bool,
     /// Why it runs no containers of this node.
     pub problem: Option<String>,
+    /// Names of its authorization plugins.
+    pub authorization_plugins: Vec<String>,
+}
+
+/// Warns that an engine's authorization plugins don't protect the cluster. Returns `None` if there
+/// are no plugins.
+pub fn authorization_warning(plugins: &[String]) -> Option<String> {
+    (!plugins.is_empty()).then(|| {
+        format!(
+            "the Docker Engine's authorization plugins ({}) don't see cluster requests, so anyone \
+             who can use the Waxseal API can manage services, secrets, and nodes regardless of \
+             their policy; give API access only to administrators",
+            plugins.join(", ")
+        )
+    })
 }
 
 /// The daemon's own facts for `/info` and `/version`.

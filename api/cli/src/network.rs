@@ -144,6 +144,15 @@ impl Network {
         subnets.join(", ")
     }
 
+    /// One line per subnet. Only managers and recent engines report the free addresses.
+    fn subnet_lines(&self) -> Vec<String> {
+        let line = |IpamConfig { subnet }: &IpamConfig| match self.status.ipam.subnets.get(subnet) {
+            Some(usage) => format!("{subnet}: {} free", counted(usage.free, "address")),
+            None => subnet.clone(),
+        };
+        self.ipam.config.iter().map(line).collect()
+    }
+
     /// What sets the network apart from a plain one.
     fn traits(&self) -> String {
         let is_encrypted = self.options.0.contains_key("encrypted");
@@ -205,9 +214,6 @@ async fn inspect(client: &Client, args: InspectArgs) -> Result<(), Failure> {
 
 fn print(raw: Value) -> Result<(), Failure> {
     let network: Network = typed(raw)?;
-    let subnets = network.status.ipam.subnets.iter();
-    let free =
-        subnets.map(|(subnet, usage)| format!("{subnet}: {} free", counted(usage.free, "address")));
     let services = network.services.iter();
     let services = services.map(|(name, service)| format!("{name}: {}", service.text()));
     let mut pairs = Pairs::default();
@@ -216,7 +222,7 @@ fn print(raw: Value) -> Result<(), Failure> {
         .add("Name", network.name.as_str())
         .add("Driver", network.driver.as_str())
         .add("Kind", network.traits())
-        .add_all("Subnets", free)
+        .add_all("Subnets", network.subnet_lines())
         .add("Options", output::labels(&network.options.0))
         .add("Labels", output::labels(&network.labels.0))
         .add("Created", network.created.as_str())
@@ -251,11 +257,16 @@ mod tests {
         let network: Network = typed(json!({
             "Name": "front", "Ingress": false, "Attachable": true, "Options": {"encrypted": ""},
             "Labels": null, "IPAM": {"Config": [{"Subnet": "10.0.1.0/24"}, {"Subnet": "10.0.2.0/24"}]},
+            "Status": {"IPAM": {"Subnets": {"10.0.1.0/24": {"DynamicIPsAvailable": 7}}}},
             "Services": {"web": {"VIP": "10.0.1.2", "Tasks": [{}, {}]}, "db": {"VIP": "", "Tasks": [{}]}},
         }))
         .unwrap();
         assert_eq!(network.traits(), "attachable, encrypted");
         assert_eq!(network.subnets(), "10.0.1.0/24, 10.0.2.0/24");
+        assert_eq!(
+            network.subnet_lines(),
+            ["10.0.1.0/24: 7 addresses free", "10.0.2.0/24"]
+        );
         assert_eq!(network.services["web"].text(), "10.0.1.2, 2 tasks");
         assert_eq!(network.services["db"].text(), "1 task");
     }

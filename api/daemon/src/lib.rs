@@ -35,6 +35,8 @@ pub use sockets::{
     tls::{TlsError, TlsFiles},
 };
 pub use unlock::{CommandLine, KeyPlace, NotACommandLine, UnlockSettings};
+/// The warning about an engine's authorization plugins, for commands that inspect the engine.
+pub use waxseal_api::authorization_warning;
 /// Seals payloads in memory, also for who reads a backup.
 pub use waxseal_manager::PageVault;
 /// The disk for a daemon's files, and its implementation by the system.

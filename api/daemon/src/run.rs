@@ -26,6 +26,9 @@ use crate::{
     status::host::daemon_info,
 };
 
+/// File in the data root with the API version that the Docker Engine reported last.
+const ENGINE_VERSION_FILE: &str = "engine-api-version";
+
 /// Reasons why a daemon does not run.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
@@ -138,13 +141,14 @@ pub async fn run(
         .flat_map(|(addresses, _)| addresses.clone());
     let tcp: Vec<_> = tcp.collect();
     let engine = config.engine.clone();
+    let version_file = root.path().join(ENGINE_VERSION_FILE);
     let stopped = CancellationToken::new();
     let executor: Arc<dyn Executor> = Arc::new(native);
     let shared = Daemon::shared_parts(config, root, clock, executor, gate, facts, info);
     let daemon = Daemon::new(shared, stopped.clone());
     let mut server = Server::new(Arc::new(DaemonCluster(Arc::clone(&daemon))));
     if let Some(socket) = engine {
-        server = server.with_engine(socket);
+        server = server.with_engine(socket, version_file);
     }
     let _metrics = metrics::serve(&daemon).await?;
     // 4. The node, which starts while the API already answers what does not depend on it.

@@ -31,7 +31,7 @@ const CONNECT_INTERVAL: Duration = Duration::from_millis(50);
 const SMALL_BODY_BYTES: u64 = 64 << 10;
 
 /// The reason why the engine did not answer a request.
-#[derive(Debug, thiserror::Error)]
+#[derive(Clone, Debug, thiserror::Error)]
 #[error(
     "the Docker Engine of this host does not answer on unix://{}: {cause}; see \"systemctl status docker\"",
     socket.display()
@@ -165,9 +165,14 @@ impl EngineClient {
     }
 
     async fn connect(&self, if_down: IfDown) -> Result<StdUnixStream, NoAnswer> {
-        if let Some(socket) = self.idle.take() {
-            return Ok(socket);
+        match self.idle.take() {
+            Some(socket) => Ok(socket),
+            None => self.open(if_down).await,
         }
+    }
+
+    /// Opens a connection that hasn't carried a request yet.
+    pub(super) async fn open(&self, if_down: IfDown) -> Result<StdUnixStream, NoAnswer> {
         let end = Instant::now() + START_TIMEOUT;
         loop {
             let error = match unix::connect(&self.socket) {

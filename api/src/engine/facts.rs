@@ -1,9 +1,12 @@
 //! What is remembered of the engine, so that a ping does not wait for it.
 
-use std::time::Duration;
+use std::{
+    sync::atomic::{AtomicBool, Ordering},
+    time::Duration,
+};
 
 use axum::{body::Body, response::Response};
-use http::{HeaderMap, HeaderName, Request, header};
+use http::{HeaderMap, HeaderName, HeaderValue, Request, header};
 use parking_lot::Mutex;
 use tokio::{
     sync::{Notify, watch},
@@ -12,21 +15,24 @@ use tokio::{
 use tracing::debug;
 
 use super::{
-    client::{EngineClient, IfDown},
+    bodies::Connection,
+    client::{EngineClient, IfDown, NoAnswer},
     json::JsonAnswer,
+    negotiation::Negotiation,
 };
-use crate::http::version::{ApiVersion, ServedVersions, VersionRange};
+use crate::http::version::{self, ApiVersion, VersionRange};
 
+const API_VERSION: HeaderName = HeaderName::from_static("api-version");
 /// The headers of the engine's ping that are passed on. `Swarm` is the cluster's.
 const PING_HEADERS: [HeaderName; 5] = [
-    HeaderName::from_static("api-version"),
+    API_VERSION,
     HeaderName::from_static("builder-version"),
     HeaderName::from_static("docker-experimental"),
     HeaderName::from_static("ostype"),
     header::SERVER,
 ];
 /// The headers that every answer of an engine has, and that an upgrade of the engine changes.
-const VERSION_HEADERS: [HeaderName; 2] = [HeaderName::from_static("api-version"), header::SERVER];
+const VERSION_HEADERS: [HeaderName; 2] = [API_VERSION, header::SERVER];
 /// Time after the start in which pings wait for the engine's first answer.
 const FIRST_ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time that the first ping after a restart of the engine waits for its versions.
@@ -37,7 +43,9 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// The engine's headers and versions, once it has answered.
 pub(super) struct Facts {
     headers: watch::Sender<HeaderMap>,
-    versions: ServedVersions,
+    pub(super) versions: Negotiation,
+    /// True while `versions` describes the engine that is running.
+    is_current: AtomicBool,
     is_outdated: Notify,
     /// True from the end of an engine until the next one was asked, which may have another version.
     has_ended: watch::Sender<bool>,
@@ -47,17 +55,18 @@ pub(super) struct Facts {
 
 impl Facts {
     /// Nothing is known yet. The `versions` become the engine's once it has answered.
-    pub(super) fn new(versions: ServedVersions) -> Facts {
+    pub(super) fn new(versions: Negotiation) -> Facts {
         Facts {
             headers: watch::Sender::default(),
             versions,
+            is_current: AtomicBool::new(false),
             is_outdated: Notify::new(),
             has_ended: watch::Sender::default(),
             first_answer_until: Mutex::new(None),
         }
     }
 
-    /// The headers for a ping; empty if the engine has not answered since the start.
+    /// The headers for a ping. Until the engine has responded, only the API version is known.
     pub(super) async fn ping_headers(&self) -> HeaderMap {
         if *self.has_ended.borrow() {
             self.is_outdated.notify_one();
@@ -76,12 +85,55 @@ impl Facts {
             // Without an answer in time there are no headers, as with an engine that is off.
             let _ = timeout_at(until, headers.wait_for(|headers| !headers.is_empty())).await;
         }
-        let known = headers.borrow();
-        known.clone()
+        let mut known = headers.borrow().clone();
+        let newest = self.versions.announce().newest;
+        if let Ok(newest) = HeaderValue::try_from(newest.to_string()) {
+            known.insert(API_VERSION, newest);
+        }
+        known
+    }
+
+    /// Changes the request's API version to one that the running engine supports, if necessary.
+    ///
+    /// # Errors
+    /// [`NoAnswer`] if the engine's versions are unknown and it can't be reached.
+    pub(super) async fn adapt(
+        &self,
+        engine: &EngineClient,
+        request: &mut Request<Body>,
+        if_down: IfDown,
+    ) -> Result<(), NoAnswer> {
+        let has_version = version::split(request.uri().path()).is_some();
+        if has_version && !self.is_current.load(Ordering::Relaxed) {
+            // Rarely needed, and large as a future.
+            Box::pin(self.ask(engine, if_down)).await?;
+            // Makes `follow` watch this engine.
+            self.is_outdated.notify_one();
+        }
+        if let Some(uri) = self.versions.translate(request.uri()) {
+            *request.uri_mut() = uri;
+        }
+        Ok(())
+    }
+
+    /// Sends a client's request to the engine, whose response also shows whether it has changed.
+    ///
+    /// # Errors
+    /// [`NoAnswer`] if the engine can't be reached or closes the connection.
+    pub(super) async fn send(
+        &self,
+        engine: &EngineClient,
+        mut request: Request<Body>,
+        if_down: IfDown,
+    ) -> Result<(Response, Connection), NoAnswer> {
+        self.adapt(engine, &mut request, if_down).await?;
+        let answer = engine.send(request, if_down).await?;
+        self.compare(answer.0.headers());
+        Ok(answer)
     }
 
     /// Compares an answer with what is remembered: the engine may have been upgraded.
-    pub(super) fn compare(&self, answer: &HeaderMap) {
+    fn compare(&self, answer: &HeaderMap) {
         let known = self.headers.borrow();
         let differs = |name| answer.contains_key(name) && answer.get(name) != known.get(name);
         if VERSION_HEADERS.iter().any(differs) {
@@ -92,7 +144,10 @@ impl Facts {
     /// Asks the engine now and whenever it has changed, for as long as it is polled.
     pub(super) async fn follow(&self, engine: &EngineClient) {
         loop {
-            let has_answered = self.ask(engine).await;
+            let asked = self.ask(engine, IfDown::Fail).await;
+            let asked = asked.inspect_err(|error| debug!(%error, "the engine was not asked"));
+            let has_answered = asked.unwrap_or(false);
+            self.is_current.store(has_answered, Ordering::Relaxed);
             self.has_ended.send_replace(false);
             if !has_answered {
                 tokio::time::sleep(RETRY_INTERVAL).await;
@@ -102,6 +157,7 @@ impl Facts {
                 () = self.is_outdated.notified() => {}
                 () = engine.ended() => {
                     // It is not asked before a client comes: systemd would start it again for that.
+                    self.is_current.store(false, Ordering::Relaxed);
                     self.has_ended.send_replace(true);
                     self.is_outdated.notified().await;
                 }
@@ -109,35 +165,31 @@ impl Facts {
         }
     }
 
-    /// Returns false if the engine does not answer.
-    async fn ask(&self, engine: &EngineClient) -> bool {
-        let get = async |path: &str| {
-            let request = Request::get(path).body(Body::empty()).ok()?;
-            match engine.send(request, IfDown::Fail).await {
-                Ok((answer, _)) => Some(answer),
-                Err(error) => {
-                    debug!(%error, "the engine was not asked");
-                    None
-                }
-            }
+    /// Reads the engine's headers and versions. Returns false if its responses don't have them.
+    async fn ask(&self, engine: &EngineClient, if_down: IfDown) -> Result<bool, NoAnswer> {
+        let get = |path: &'static str| {
+            let mut request = Request::new(Body::empty());
+            *request.uri_mut() = http::Uri::from_static(path);
+            engine.send(request, if_down)
         };
-        let Some(ping) = get("/_ping")
-            .await
-            .filter(|ping| ping.status().is_success())
-        else {
-            return false;
+        let ping = get("/_ping").await?.0.into_parts().0;
+        // An authorization plugin may deny this request, but every response has the newest version.
+        let in_header = ping.headers.get(API_VERSION).and_then(|newest| {
+            Some(VersionRange {
+                oldest: ApiVersion::MIN,
+                newest: ApiVersion::parse(newest.to_str().ok()?),
+            })
+        });
+        let (versions, _connection) = get("/version").await?;
+        let Some(versions) = versions_of(versions).await.or(in_header) else {
+            return Ok(false);
         };
-        let Some(versions) = get("/version").await else {
-            return false;
-        };
-        let Some(versions) = versions_of(versions).await else {
-            return false;
-        };
-        self.versions.set(versions);
-        let named = |name: HeaderName| Some((name.clone(), ping.headers().get(name)?.clone()));
+        self.versions.set_engine(versions).await;
+        let named = |name: HeaderName| Some((name.clone(), ping.headers.get(name)?.clone()));
         let headers = PING_HEADERS.into_iter().filter_map(named).collect();
         self.headers.send_replace(headers);
-        true
+        self.is_current.store(true, Ordering::Relaxed);
+        Ok(true)
     }
 }
 

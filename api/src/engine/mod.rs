@@ -8,9 +8,11 @@ mod bodies;
 mod client;
 mod events;
 mod facts;
+mod grpc;
 mod idle;
 mod json;
 mod lines;
+mod negotiation;
 mod networks;
 mod pass;
 mod question;
@@ -36,8 +38,8 @@ use http::Method;
 use tower::Service;
 use waxseal_cluster::plan::is_host_image;
 
-use self::{client::EngineClient, facts::Facts, question::Sent};
-use crate::http::{raw_answer::RawAnswer, swarm_api::SwarmApi, version};
+use self::{client::EngineClient, facts::Facts, negotiation::Negotiation, question::Sent};
+use crate::http::{raw_answer::RawAnswer, swarm_api::SwarmApi, version::unversioned};
 
 /// First segments of the paths that belong to the swarm.
 const SWARM_PATHS: [&str; 7] = [
@@ -51,7 +53,7 @@ const SHARED_PATHS: [&str; 5] = ["distribution", "events", "info", "networks", "
 pub(crate) struct WholeApi {
     swarm: SwarmApi,
     engine: EngineClient,
-    facts: Facts,
+    facts: Arc<Facts>,
     /// True if the engine did not answer the last question of both sides in time.
     is_hung: Arc<AtomicBool>,
 }
@@ -64,10 +66,11 @@ pub(crate) struct WholeRouter {
 }
 
 impl WholeApi {
-    /// `socket` is the engine's.
-    pub(crate) fn new(swarm: SwarmApi, socket: PathBuf) -> WholeApi {
+    /// `socket` is the engine's, and `version_file` stores its API version.
+    pub(crate) fn new(swarm: SwarmApi, socket: PathBuf, version_file: PathBuf) -> WholeApi {
+        let versions = Negotiation::new(swarm.versions.clone(), version_file);
         WholeApi {
-            facts: Facts::new(swarm.versions.clone()),
+            facts: Arc::new(Facts::new(versions)),
             engine: EngineClient::new(socket),
             is_hung: Arc::default(),
             swarm,
@@ -104,6 +107,10 @@ impl WholeApi {
 
     /// The engine alone answers.
     async fn leave_to_engine(&self, mut request: Request) -> Response {
+        if grpc::is_grpc(&request) {
+            // Boxed, so that the futures of other requests stay small.
+            return Box::pin(self.pass_grpc(request)).await.into_response();
+        }
         let raw = raw::traffic(&request)
             .and_then(|traffic| Some((request.extensions_mut().remove::<RawAnswer>()?, traffic)));
         let answer = match raw {
@@ -133,11 +140,6 @@ impl WholeRouter {
             async move { api.leave_to_engine(request).await }.boxed()
         }
     }
-}
-
-/// A path without its API version.
-fn unversioned(path: &str) -> &str {
-    version::split(path).map_or(path, |(_, rest)| rest)
 }
 
 async fn engine(State(api): State<Arc<WholeApi>>, request: Request) -> Response {

@@ -1,6 +1,8 @@
 //! Networks of the cluster and of the engine, under the same paths.
 //!
 //! A network of the cluster that is in use on this host is in the engine as well, with the same id.
+//! The engine keeps its copy until the last container has stopped, which can be after the network
+//! was removed. These leftover copies are hidden, so that the name can be reused immediately.
 
 mod find;
 
@@ -16,10 +18,15 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
-use self::find::{Network, find};
-use super::{WholeApi, client::IfDown, json::JsonAnswer, question::Question};
+use self::find::{Network, Purpose, find};
+use super::{
+    WholeApi,
+    client::{IfDown, NoAnswer},
+    json::JsonAnswer,
+    question::Question,
+};
 use crate::{
-    docker::networks::taken,
+    docker::networks::{CompleteList, taken},
     http::{
         error::ApiError,
         extract::{MAX_BODY_BYTES, Params},
@@ -42,54 +49,76 @@ const CLUSTER_TIMEOUT: Duration = Duration::from_secs(2);
 /// A part of an engine's refusal of a network whose driver, a plugin's, spans hosts.
 const MULTI_HOST: &str = "multi-host network";
 
+/// Length of the IDs that `docker network ls` prints. Shorter input could just as well be a name.
+const SHORT_ID_LENGTH: usize = 12;
+
+/// The networks of the cluster and of the engine.
+struct Networks {
+    /// `None` on a worker, and on a manager that can't read the cluster's state.
+    cluster: Option<Vec<Network>>,
+    engine: Result<Vec<Network>, NoAnswer>,
+}
+
 /// A network that a client named.
 struct Named {
     id: String,
     is_in_cluster: bool,
     is_in_engine: bool,
+    /// False if the input could also be the name of a network that wasn't listed.
+    is_certain: bool,
 }
 
 impl WholeApi {
-    /// The cluster's networks, as the question asks for them.
-    async fn cluster_networks(&self, question: &Question) -> Result<Vec<Value>, Response> {
+    /// The cluster's networks, as the question asks for them; `None` if they are unavailable.
+    async fn cluster_networks(&self, question: &Question) -> Result<Option<Vec<Value>>, Response> {
         let answer = timeout(CLUSTER_TIMEOUT, self.swarm.answer(question.request()));
         let Ok(answer) = answer.await else {
-            return Ok(Vec::new());
+            return Ok(None);
         };
+        let is_complete = answer.extensions().get::<CompleteList>().is_some();
         let mut networks = list_of(JsonAnswer::read(answer).await?.value);
         // The others stand for an engine's own, which is here.
         networks.retain(|network| network["Scope"] == SWARM);
-        Ok(networks)
+        Ok(is_complete.then_some(networks))
     }
 
-    async fn find_network(
-        &self,
-        question: &Question,
-        input: &str,
-        scope: &str,
-    ) -> Result<Named, Response> {
+    async fn all_networks(&self, question: &Question) -> Result<Networks, Response> {
         let (of_cluster, of_engine) = (question.get(OF_CLUSTER), question.get("/networks"));
         let (cluster, engine) = tokio::join!(
             self.cluster_networks(&of_cluster),
             self.ask_engine(&of_engine)
         );
-        let cluster = identified(cluster?);
-        let (engine, no_answer) = match engine {
-            Ok(answer) => (list_of(JsonAnswer::read(answer).await?.value), None),
-            Err(error) => (Vec::new(), Some(error)),
+        Ok(Networks {
+            cluster: cluster?.map(identified),
+            engine: match engine {
+                Ok(answer) => Ok(identified(list_of(JsonAnswer::read(answer).await?.value))),
+                Err(error) => Err(error),
+            },
+        })
+    }
+}
+
+impl Networks {
+    fn find(&self, input: &str, purpose: Purpose<'_>) -> Result<Named, ApiError> {
+        let cluster = self.cluster.as_deref().unwrap_or_default();
+        let has = |networks: &[Network], id: &str| networks.iter().any(|other| other.id == id);
+        let is_leftover = |network: &Network| {
+            self.cluster.is_some() && network.scope == SWARM && !has(cluster, &network.id)
         };
-        let engine = identified(engine);
-        let found = find(&engine, &cluster, input, scope).map_err(|error| match no_answer {
+        let engine = self.engine.iter().flatten();
+        // Containers refer to a leftover copy by its full ID.
+        let engine = engine.filter(|network| network.id == input || !is_leftover(network));
+        let engine: Vec<Network> = engine.cloned().collect();
+        let found = find(&engine, cluster, input, purpose).map_err(|error| match &self.engine {
             // It may be one of the engine's.
-            Some(no_answer) if error.status == StatusCode::NOT_FOUND => no_answer.into(),
+            Err(no_answer) if error.status == StatusCode::NOT_FOUND => no_answer.clone().into(),
             _ => error,
-        });
-        let id = found.map_err(ApiError::into_response)?.id.clone();
-        let is_in = |networks: &[Network]| networks.iter().any(|network| network.id == id);
+        })?;
         Ok(Named {
-            is_in_cluster: is_in(&cluster),
-            is_in_engine: is_in(&engine),
-            id,
+            id: found.id.clone(),
+            is_in_cluster: has(cluster, &found.id),
+            is_in_engine: has(&engine, &found.id),
+            is_certain: found.name == input || input.len() >= SHORT_ID_LENGTH,
         })
     }
 }
@@ -111,15 +140,23 @@ pub(super) async fn list(
     State(api): State<Arc<WholeApi>>,
     question: Question,
 ) -> Result<Response, Response> {
-    let mut networks = api.cluster_networks(&question).await?;
+    let mut networks = api.cluster_networks(&question).await?.unwrap_or_default();
     let Ok(engine) = api.ask_engine(&question).await else {
         return Ok(respond::list(networks).into_response());
     };
     let mut answer = JsonAnswer::read(engine).await?;
     let id = |network: &Value| network["Id"].as_str().unwrap_or_default().to_owned();
     let known: HashSet<String> = networks.iter().map(id).collect();
-    let of_engine = list_of(answer.value.take()).into_iter();
-    networks.extend(of_engine.filter(|network| !known.contains(&id(network))));
+    let mut of_engine = list_of(answer.value.take());
+    of_engine.retain(|network| !known.contains(&id(network)));
+    // A filter can match differently on the two sides, so leftovers are found without it.
+    if of_engine.iter().any(|network| network["Scope"] == SWARM)
+        && let Some(all) = api.cluster_networks(&question.get(OF_CLUSTER)).await?
+    {
+        let existing: HashSet<String> = all.iter().map(id).collect();
+        of_engine.retain(|network| network["Scope"] != SWARM || existing.contains(&id(network)));
+    }
+    networks.append(&mut of_engine);
     answer.value = networks.into();
     Ok(answer.into_response())
 }
@@ -140,28 +177,61 @@ pub(super) async fn inspect(
             return Ok(answer);
         }
     }
-    let named = api.find_network(&question, &input, scope).await?;
-    let request = question
-        .with_path(&format!("/networks/{}", named.id))
-        .request();
-    match named.is_in_engine {
-        true => Ok(api.pass(request).await.into_response()),
-        false => Ok(api.swarm.answer(request).await),
+    let networks = api.all_networks(&question).await?;
+    let named = networks.find(&input, Purpose::Inspect { scope });
+    let named = named.map_err(ApiError::into_response)?;
+    let question = question.with_path(&format!("/networks/{}", named.id));
+    if !named.is_in_engine {
+        return Ok(api.swarm.answer(question.request()).await);
     }
+    let answer = api.pass(question.request()).await.into_response();
+    if !named.is_in_cluster {
+        return Ok(answer);
+    }
+    // Only the managers know how many addresses are in use.
+    let mut answer = JsonAnswer::read(answer).await?;
+    if let Ok(swarm) = timeout(CLUSTER_TIMEOUT, api.swarm.answer(question.request())).await
+        && let Ok(mut swarm) = JsonAnswer::read(swarm).await
+        && let Some(status) = swarm.value.get_mut("Status")
+        && let Value::Object(fields) = &mut answer.value
+    {
+        fields.insert("Status".to_owned(), status.take());
+    }
+    Ok(answer.into_response())
 }
 
+/// A short ID prefix is used only if neither side can have a network with that name.
 pub(super) async fn remove(
     State(api): State<Arc<WholeApi>>,
     question: Question,
     Path(input): Path<String>,
 ) -> Result<Response, Response> {
-    let named = api.find_network(&question, &input, "").await?;
+    let networks = api.all_networks(&question).await?;
+    let named = networks.find(&input, Purpose::Remove);
+    if let (Ok(named), Err(no_answer)) = (&named, &networks.engine)
+        && !named.is_certain
+    {
+        return Err(ApiError::from(no_answer.clone()).into_response());
+    }
+    if networks.cluster.is_none() && !named.as_ref().is_ok_and(|named| named.is_certain) {
+        // A worker responds with 404. A manager reports why it can't tell, or was only slow.
+        let probe = question.get(&format!("{}?scope={SWARM}", question.path()));
+        match JsonAnswer::read(api.swarm.answer(probe.request()).await).await {
+            Ok(found) if found.value["Name"] == input || found.value["Id"] == input => {
+                return Ok(api.swarm.answer(question.request()).await);
+            }
+            Err(error) if error.status().is_server_error() => return Err(error),
+            _ => {}
+        }
+    }
+    let named = named.map_err(ApiError::into_response)?;
     let request = question
         .with_path(&format!("/networks/{}", named.id))
         .request();
-    match named.is_in_cluster {
-        true => Ok(api.swarm.answer(request).await),
-        false => Ok(api.pass(request).await.into_response()),
+    if named.is_in_cluster {
+        Ok(api.swarm.answer(request).await)
+    } else {
+        Ok(api.pass(request).await.into_response())
     }
 }
 
@@ -198,10 +268,8 @@ pub(super) async fn create(
         }
         return Ok(api.swarm.answer(question.with_body(body)).await);
     }
-    if is_taken(
-        api.cluster_networks(&question.get(OF_CLUSTER)).await?,
-        SWARM,
-    ) {
+    let of_cluster = api.cluster_networks(&question.get(OF_CLUSTER)).await?;
+    if is_taken(of_cluster.unwrap_or_default(), SWARM) {
         return Err(taken(&wanted.name).into_response());
     }
     let answer = api.pass(question.with_body(body.clone())).await;
@@ -225,20 +293,24 @@ pub(super) async fn prune(
 ) -> Result<Response, Response> {
     const REMOVED: &str = "NetworksDeleted";
     let mut swarm = JsonAnswer::read(api.swarm.answer(question.request()).await).await?;
-    // Without a timeout, which would cancel it: an engine needs long to remove many networks.
-    let mut engine = match api.send(question.request(), IfDown::Fail).await {
-        Ok((answer, _)) => JsonAnswer::read(answer).await?,
-        Err(_) => return Ok(swarm.into_response()),
+    let take_removed = |answer: &mut JsonAnswer| {
+        let removed = answer.value.get_mut(REMOVED).map(Value::take);
+        removed.map_or_else(Vec::new, list_of)
     };
-    let mut removed = Vec::new();
-    for answer in [&mut swarm.value, &mut engine.value] {
-        removed.extend(
-            answer
-                .get_mut(REMOVED)
-                .map(Value::take)
-                .map_or_else(Vec::new, list_of),
-        );
-    }
+    // Without a timeout, which would cancel it: an engine needs long to remove many networks.
+    let pruning = api
+        .facts
+        .send(&api.engine, question.request(), IfDown::Fail);
+    let Ok((engine, _connection)) = pruning.await else {
+        return Ok(swarm.into_response());
+    };
+    let mut removed = take_removed(&mut swarm);
+    let mut engine = match JsonAnswer::read(engine).await {
+        Ok(engine) => engine,
+        Err(error) if removed.is_empty() => return Err(error),
+        Err(error) => return Err(partly_pruned(&removed, error).await.into_response()),
+    };
+    removed.extend(take_removed(&mut engine));
     let removed = if removed.is_empty() {
         Value::Null
     } else {
@@ -246,4 +318,18 @@ pub(super) async fn prune(
     };
     engine.value = json!({ REMOVED: removed });
     Ok(engine.into_response())
+}
+
+/// The engine's error for a prune that has already removed networks from the cluster.
+async fn partly_pruned(removed: &[Value], error: Response) -> ApiError {
+    let status = error.status();
+    let body = to_bytes(error.into_body(), MAX_BODY_BYTES).await;
+    let body: Value = serde_json::from_slice(&body.unwrap_or_default()).unwrap_or_default();
+    let names: Vec<_> = removed.iter().filter_map(Value::as_str).collect();
+    let text = format!(
+        "the cluster's unused networks were removed ({}), but the Docker Engine didn't prune its own: {}",
+        names.join(", "),
+        body["message"].as_str().unwrap_or(status.as_str())
+    );
+    ApiError::new(status, text)
 }

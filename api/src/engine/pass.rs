@@ -6,25 +6,10 @@ use hyper::{body::Body as _, upgrade::OnUpgrade};
 use hyper_util::rt::TokioIo;
 use tracing::debug;
 
-use super::{
-    WholeApi,
-    bodies::Connection,
-    client::{IfDown, NoAnswer},
-};
+use super::{WholeApi, bodies::Connection, client::IfDown};
 use crate::http::{error::ApiError, respond::Streamed, tunnel::tunnel, upgrade::AfterUpgrade};
 
 impl WholeApi {
-    /// Sends a request to the engine, whose answer also shows whether it has changed.
-    pub(super) async fn send(
-        &self,
-        request: Request<Body>,
-        if_down: IfDown,
-    ) -> Result<(Response, Connection), NoAnswer> {
-        let answer = self.engine.send(request, if_down).await?;
-        self.facts.compare(answer.0.headers());
-        Ok(answer)
-    }
-
     /// Passes a request on, and its answer back, while they are still being sent.
     pub(super) async fn pass(&self, mut request: Request<Body>) -> Result<Response, ApiError> {
         let after_upgrade = request.extensions_mut().remove::<AfterUpgrade>();
@@ -36,7 +21,7 @@ impl WholeApi {
                 None
             }
         };
-        let (mut answer, connection) = self.send(request, IfDown::Wait).await?;
+        let (mut answer, connection) = self.facts.send(&self.engine, request, IfDown::Wait).await?;
         if answer.status() == StatusCode::SWITCHING_PROTOCOLS {
             if let (Some(client), Some(after_upgrade)) = (client, after_upgrade) {
                 let engine = hyper::upgrade::on(&mut answer);

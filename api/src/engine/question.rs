@@ -31,7 +31,7 @@ impl Sent {
             extensions: request.extensions().clone(),
         };
         if let Some((_, rest)) = version::split(sent.uri.path())
-            && let Some(uri) = version::without_prefix(&sent.uri, rest)
+            && let Some(uri) = version::with_path(&sent.uri, rest)
         {
             *request.uri_mut() = uri;
         }
@@ -82,6 +82,11 @@ impl Question {
     /// The request, which had no body.
     pub(super) fn request(&self) -> Request {
         self.with_body(Body::empty())
+    }
+
+    /// The path without its version.
+    pub(super) fn path(&self) -> &str {
+        version::unversioned(self.parts.uri.path())
     }
 
     /// `GET` of `target`, a path with its query, in the same version.

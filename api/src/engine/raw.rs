@@ -6,10 +6,11 @@ use bytes::{BufMut, BytesMut};
 use http::{HeaderValue, Method, header, request::Parts};
 use hyper::body::Body;
 
-use super::{WholeApi, unversioned};
+use super::{WholeApi, client::IfDown};
 use crate::http::{
     error::ApiError,
     raw_answer::{RawAnswer, Traffic},
+    version::unversioned,
 };
 
 /// Largest body of such a request. Only `exec` has one, with a few options.
@@ -37,10 +38,13 @@ impl WholeApi {
     /// Lets the engine answer on the client's connection, which then ends.
     pub(super) async fn pass_raw(
         &self,
-        request: Request,
+        mut request: Request,
         answer: RawAnswer,
         traffic: Traffic,
     ) -> Result<Response, ApiError> {
+        self.facts
+            .adapt(&self.engine, &mut request, IfDown::Wait)
+            .await?;
         let (mut head, body) = request.into_parts();
         let body = to_bytes(body, MAX_BODY_BYTES).await;
         let body = body.map_err(|error| ApiError::bad_request(error.to_string()))?;

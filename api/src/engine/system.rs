@@ -9,6 +9,7 @@ use axum::{
     extract::{Request, State},
     response::{IntoResponse, Response},
 };
+use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
@@ -18,6 +19,7 @@ use super::{
     json::JsonAnswer,
     question::Question,
 };
+use crate::{cluster::authorization_warning, http::version::ApiVersion};
 
 /// Time for the engine's part of an answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -43,13 +45,12 @@ impl WholeApi {
             false => ANSWER_TIMEOUT,
         };
         let (engine, request) = (self.engine.clone(), question.request());
-        let mut asking = Box::pin(async move { engine.send(request, IfDown::Fail).await });
+        let facts = Arc::clone(&self.facts);
+        let mut asking = Box::pin(async move { facts.send(&engine, request, IfDown::Fail).await });
         let answer = timeout(limit, &mut asking).await;
         self.is_hung.store(answer.is_err(), Ordering::Relaxed);
         if let Ok(answer) = answer {
-            let (answer, _) = answer?;
-            self.facts.compare(answer.headers());
-            return Ok(answer);
+            return Ok(answer?.0);
         }
         // An engine that is only busy would never meet the short timeout, so a late answer counts too.
         let is_hung = Arc::clone(&self.is_hung);
@@ -85,8 +86,17 @@ pub(super) async fn version(
 ) -> Result<Response, Response> {
     let (mut swarm, engine) = api.ask_both(&question).await?;
     let Ok(mut engine) = engine else {
+        let newest = api.facts.versions.announce().newest.to_string();
+        for place in ["/ApiVersion", "/Components/0/Details/ApiVersion"] {
+            if let Some(version) = swarm.value.pointer_mut(place) {
+                *version = json!(newest);
+            }
+        }
         return Ok(swarm.into_response());
     };
+    if let Some(newest) = engine.value["ApiVersion"].as_str() {
+        api.facts.versions.promise(ApiVersion::parse(newest));
+    }
     let own = swarm.value.pointer_mut("/Components/0").map(Value::take);
     if let (Some(Value::Object(mut own)), Some(Value::Array(components))) =
         (own, engine.value.get_mut("Components"))
@@ -112,6 +122,11 @@ pub(super) async fn info(
         }
     };
     let mut all = take_warnings(&mut answer.value);
+    // The cluster's warnings have this one too, but only after the daemon has checked the engine.
+    let plugins = Vec::<String>::deserialize(&answer.value["Plugins"]["Authorization"]);
+    let bypassed = authorization_warning(&plugins.unwrap_or_default());
+    let bypassed = bypassed.map(|text| json!(format!("WARNING: {text}")));
+    all.extend(bypassed.filter(|warning| !warnings.contains(warning)));
     all.append(&mut warnings);
     if let Value::Object(fields) = &mut answer.value {
         fields.extend(swarm.map(|swarm| ("Swarm".to_owned(), swarm)));

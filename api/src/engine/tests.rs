@@ -1,6 +1,9 @@
 //! The server before a small engine on a unix socket.
 
 mod fake;
+mod http2;
+mod lookups;
+mod versions;
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
@@ -38,7 +41,11 @@ const SOON: Duration = Duration::from_secs(5);
 
 /// The server of a manager before this engine.
 async fn before(engine: &FakeEngine) -> Running {
-    let server = Server::new(FakeCluster::manager().await).with_engine(engine.socket());
+    serve(FakeCluster::manager().await, engine)
+}
+
+fn serve(cluster: Arc<FakeCluster>, engine: &FakeEngine) -> Running {
+    let server = Server::new(cluster).with_engine(engine.socket(), engine.version_file());
     Running::serve(&format!("before-{}", engine.name), server)
 }
 
@@ -144,7 +151,12 @@ async fn versions_and_facts_are_the_engines_with_the_state_of_the_swarm() {
     assert_eq!(info["Swarm"]["ControlAvailable"], true);
     assert_eq!(info["ID"], "the engine");
     assert_eq!(info["Warnings"][0], "WARNING: from the engine");
-    assert!(info["Warnings"][1].as_str().unwrap().contains("API socket"));
+    let warning = info["Warnings"][1].as_str().unwrap();
+    assert!(
+        warning.contains("authorization plugins (policy)"),
+        "{warning}"
+    );
+    assert!(info["Warnings"][2].as_str().unwrap().contains("API socket"));
     assert!(
         info.get("KernelMemory").is_none(),
         "absent fields stay absent"
@@ -532,6 +544,10 @@ async fn networks_of_both_are_under_one_path() {
     networks.lock().push(in_use);
     assert_eq!(names().await, ["web", "bridge", "own"]);
     let (_, network) = got(&server, "/networks/web?verbose=true").await;
+    assert_eq!(network["Containers"], json!({}));
+    let subnets = network["Status"]["IPAM"]["Subnets"].as_object();
+    assert_eq!(subnets.map(serde_json::Map::len), Some(1), "{network}");
+    let (_, network) = got(&server, "/v1.41/networks/web?verbose=true").await;
     assert_eq!(network, json!({"Id": id, "Containers": {}}));
     let (_, host) = got(&server, "/networks/host?scope=swarm").await;
     assert_eq!(host["Scope"], "swarm");

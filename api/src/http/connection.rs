@@ -21,6 +21,7 @@ use crate::{
     http::{
         extract::Peer,
         hangup::{self, AnswerKind, CurrentAnswer},
+        http2,
         listen::VerifiedConnection,
         raw_answer::{self, RawAnswers, Traffic},
         repoll::repoll,
@@ -114,7 +115,21 @@ impl<C: Cluster> ConnectionServer<C> {
         R: AsyncRead + Send + Unpin + 'static,
         W: AsyncWrite + Send + Unpin + 'static,
     {
+        let mut gone = pin!(gone);
+        let detected = tokio::select! {
+            biased;
+            detected = timeout(HEAD_TIMEOUT, http2::detect(reader)) => detected,
+            () = self.api.stopped() => return,
+        };
+        let Ok((is_http2, reader)) = detected else {
+            return;
+        };
         let service = self.service.for_peer(peer);
+        if is_http2 {
+            // Boxed, because most connections don't need the space.
+            let served = http2::serve(join(reader, writer), service, self.api.stopped());
+            return Box::pin(served).await;
+        }
         let after_upgrade = AfterUpgrade::default();
         let escaped = EscapedFlag::default();
         let stream = join(EscapedLine::new(reader, escaped.clone()), writer);
@@ -142,7 +157,6 @@ impl<C: Cluster> ConnectionServer<C> {
             .half_close(true)
             .serve_connection(TokioIo::new(stream), service_fn(answer))
             .with_upgrades();
-        let mut gone = pin!(gone);
         let raw = tokio::select! {
             // Requests that came before the client disconnected are answered if that takes no time.
             biased;

@@ -11,7 +11,7 @@ use std::{
 };
 
 use axum::{body::Body, response::Response};
-use futures::future::Either;
+use futures::future::{Either, ready};
 use http::Request;
 use tokio::{sync::Semaphore, task::JoinSet};
 use tower::Service;
@@ -27,7 +27,7 @@ use crate::{
         fallback,
         listen::{Accepted, Listener},
         node_start::NodeStart,
-        openapi,
+        openapi, path,
         routes::Routes,
         shared::{Api, Shared},
         swarm_api::SwarmApi,
@@ -70,10 +70,11 @@ impl<C: Cluster> Server<C> {
     }
 
     /// Serves the whole API: the Docker Engine on this socket answers what is not the swarm's.
+    /// The engine's API version is saved in `version_file`, so that it's known at the next start.
     #[must_use]
-    pub fn with_engine(mut self, socket: PathBuf) -> Server<C> {
+    pub fn with_engine(mut self, socket: PathBuf, version_file: PathBuf) -> Server<C> {
         if let Answers::Swarm(swarm) = self.service.answers {
-            let whole = Arc::new(WholeApi::new(swarm, socket));
+            let whole = Arc::new(WholeApi::new(swarm, socket, version_file));
             self.service = EngineService::new(Answers::Whole(whole.router()));
             self.whole = Some(whole);
         }
@@ -249,10 +250,13 @@ impl EngineService {
         if let Some(peer) = self.peer {
             request.extensions_mut().insert(peer);
         }
-        match &self.answers {
+        if let Some(response) = path::normalize(&mut request) {
+            return Either::Left(ready(response));
+        }
+        Either::Right(match &self.answers {
             Answers::Swarm(swarm) => Either::Left(swarm.answer(request)),
             Answers::Whole(whole) => Either::Right(whole.answer(request)),
-        }
+        })
     }
 }
 

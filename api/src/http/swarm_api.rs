@@ -18,7 +18,7 @@ use crate::http::{
     fallback,
     node_start::NodeStart,
     respond,
-    version::{ApiVersion, Prefix, ServedVersions, VersionRange, prefix, without_prefix},
+    version::{ApiVersion, Prefix, ServedVersions, VersionRange, Versions, prefix, with_path},
 };
 
 /// The routes of the swarm; cheap to clone.
@@ -62,7 +62,7 @@ impl SwarmApi {
                 Err(never) => match never {},
             };
             if response.extensions().get::<PageNotFound>().is_none() {
-                describe(response.headers_mut(), versions.newest);
+                describe(response.headers_mut(), versions.announced.newest);
             }
             response
         }
@@ -71,16 +71,17 @@ impl SwarmApi {
 
 /// Removes the version prefix from the path, and adds version and caller to the request. Returns the
 /// response to requests that do not reach a route.
-fn read_prefix(request: &mut Request<Body>, versions: VersionRange) -> Option<Response> {
+fn read_prefix(request: &mut Request<Body>, versions: Versions) -> Option<Response> {
     if request.method() == Method::OPTIONS {
         return Some(respond::empty(StatusCode::OK));
     }
     let path = request.uri().path();
-    let (version, rest) = match prefix(path, versions) {
-        Prefix::None => (versions.newest, None),
+    let VersionRange { oldest, newest } = versions.announced;
+    let (version, rest) = match prefix(path, versions.accepted) {
+        Prefix::None => (newest, None),
         Prefix::Served(version, rest) => (version, Some(rest)),
-        Prefix::TooNew(text) => return Some(too_new(text, versions.newest)),
-        Prefix::TooOld(text) => return Some(too_old(text, versions.oldest)),
+        Prefix::TooNew(text) => return Some(too_new(text, newest)),
+        Prefix::TooOld(text) => return Some(too_old(text, oldest)),
     };
     let names_version = rest.is_some();
     // The one list that engines also serve with a slash at its end.
@@ -93,11 +94,11 @@ fn read_prefix(request: &mut Request<Body>, versions: VersionRange) -> Option<Re
         let path = rest.unwrap_or(path);
         path != "/_ping" && !fallback::allows_head(path)
     };
-    if is_headless || has_encoded_slash(path) {
+    if is_headless {
         return Some(ApiError::page_not_found().into_response());
     }
     if let Some(rest) = rest {
-        match without_prefix(request.uri(), rest) {
+        match with_path(request.uri(), rest) {
             Some(uri) => *request.uri_mut() = uri,
             None => return Some(ApiError::page_not_found().into_response()),
         }
@@ -109,12 +110,6 @@ fn read_prefix(request: &mut Request<Body>, versions: VersionRange) -> Option<Re
         peer,
     });
     None
-}
-
-fn has_encoded_slash(path: &str) -> bool {
-    path.as_bytes()
-        .windows(3)
-        .any(|escape| escape.eq_ignore_ascii_case(b"%2f"))
 }
 
 fn too_new(text: &str, newest: ApiVersion) -> Response {

@@ -47,7 +47,7 @@ impl fmt::Display for ApiVersion {
     }
 }
 
-/// The versions that requests may name. A path without a version means the newest.
+/// A range of versions, including both ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct VersionRange {
     pub(crate) oldest: ApiVersion,
@@ -63,17 +63,40 @@ impl Default for VersionRange {
     }
 }
 
-/// The versions that are served now: with an engine beside the swarm they are the engine's. Newer
-/// ones than [`ApiVersion::MAX`] get the swarm's answers of that version.
+impl VersionRange {
+    /// The smallest range that contains this one and `other`.
+    pub(crate) fn join(self, other: VersionRange) -> VersionRange {
+        VersionRange {
+            oldest: self.oldest.min(other.oldest),
+            newest: self.newest.max(other.newest),
+        }
+    }
+
+    pub(crate) fn contains(self, version: ApiVersion) -> bool {
+        (self.oldest..=self.newest).contains(&version)
+    }
+}
+
+/// The versions that are served at one time.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Versions {
+    /// The range that clients are told, which is the engine's if there is one. Versions newer than
+    /// [`ApiVersion::MAX`] get the cluster's responses for that version.
+    pub(crate) announced: VersionRange,
+    /// The range that requests may use. It includes versions that clients negotiated earlier.
+    pub(crate) accepted: VersionRange,
+}
+
+/// The current [`Versions`]; clones share them.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct ServedVersions(Arc<RwLock<VersionRange>>);
+pub(crate) struct ServedVersions(Arc<RwLock<Versions>>);
 
 impl ServedVersions {
-    pub(crate) fn get(&self) -> VersionRange {
+    pub(crate) fn get(&self) -> Versions {
         *self.0.read()
     }
 
-    pub(crate) fn set(&self, versions: VersionRange) {
+    pub(crate) fn set(&self, versions: Versions) {
         *self.0.write() = versions;
     }
 }
@@ -111,8 +134,13 @@ pub(crate) fn split(path: &str) -> Option<(&str, &str)> {
     is_version.then_some((text, rest))
 }
 
+/// A path without its API version.
+pub(crate) fn unversioned(path: &str) -> &str {
+    split(path).map_or(path, |(_, rest)| rest)
+}
+
 /// `uri` with `rest` as its path.
-pub(crate) fn without_prefix(uri: &Uri, rest: &str) -> Option<Uri> {
+pub(crate) fn with_path(uri: &Uri, rest: &str) -> Option<Uri> {
     let whole = uri.path_and_query()?.as_str();
     let query = whole.get(uri.path().len()..)?;
     let rest = PathAndQuery::try_from([rest, query].concat()).ok()?;

@@ -104,6 +104,7 @@ struct Engine<'a> {
     version: Option<&'a str>,
     connected: bool,
     problem: Option<&'a str>,
+    authorization_plugins: &'a [String],
 }
 
 #[derive(Serialize)]
@@ -166,6 +167,7 @@ async fn status<C: Cluster>(State(api): State<Shared<C>>) -> Result<Response, Pr
             version: engine.version.as_deref(),
             connected: engine.connected,
             problem: engine.problem.as_deref(),
+            authorization_plugins: &engine.authorization_plugins,
         }),
         unlock_ways: local
             .unlock_ways

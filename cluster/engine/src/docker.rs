@@ -50,6 +50,13 @@ pub(crate) struct Info {
     pub(crate) docker_root_dir: String,
     pub(crate) server_version: String,
     pub(crate) swarm: SwarmInfo,
+    pub(crate) plugins: Plugins,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub(crate) struct Plugins {
+    pub(crate) authorization: Option<Vec<String>>,
 }
 
 #[derive(Debug, Default, Deserialize)]

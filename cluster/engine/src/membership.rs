@@ -94,8 +94,21 @@ pub(crate) async fn keep(shared: Arc<Shared>, docker: DockerSocket) {
         };
         tokio::select! {
             () = sleep(pause) => {}
+            // A restarted engine may have other settings.
+            () = reconnected(&shared), if pause == INTERVAL => {}
             changed = wanted.changed() => if changed.is_err() { return },
         }
+    }
+}
+
+/// Completes when the engine has disconnected and then connected again.
+async fn reconnected(shared: &Shared) {
+    let mut status = shared.status.subscribe();
+    for connected in [false, true] {
+        // The gate keeps the sender.
+        let _ = status
+            .wait_for(|status| status.connected == connected)
+            .await;
     }
 }
 
@@ -111,6 +124,7 @@ async fn step(shared: &Shared, docker: &DockerSocket) -> Result<Place, String> {
         Err(_) if shared.is_starting() => return Ok(Place::OnItsWay),
         Err(error) => return Err(unreachable(&error)),
     };
+    shared.set_authorization_plugins(info.plugins.authorization.clone().unwrap_or_default());
     let known_id = shared.node_id();
     let next = match shared.former_roots().is_empty() {
         true => next_step(&info.swarm, &wanted, &shared.manager_address(), &known_id),

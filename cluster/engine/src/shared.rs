@@ -94,6 +94,8 @@ pub struct EngineStatus {
     pub connected: bool,
     /// Why it does not run this node's containers, or not all, and what to do about it.
     pub problem: Option<String>,
+    /// Names of its authorization plugins, as of the last check.
+    pub authorization_plugins: Vec<String>,
 }
 
 impl Shared {
@@ -234,6 +236,14 @@ impl Shared {
         self.status.send_modify(|status| {
             status.connected = false;
             status.description = None;
+        });
+    }
+
+    pub(crate) fn set_authorization_plugins(&self, plugins: Vec<String>) {
+        self.status.send_if_modified(|status| {
+            let is_new = status.authorization_plugins != plugins;
+            status.authorization_plugins = plugins;
+            is_new
         });
     }
 

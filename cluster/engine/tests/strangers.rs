@@ -12,7 +12,8 @@ use std::{
 use serde_json::Value;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
-    net::{UnixListener, UnixStream},
+    net::{TcpStream, UnixListener, UnixStream},
+    process::Command,
     sync::mpsc,
     time::timeout,
 };
@@ -20,7 +21,7 @@ use tonic::Code;
 use waxseal_ca::{Clock, JoinToken, LiveTls, NodeCredentials, NodeKey, SystemClock, TrustBundle};
 use waxseal_engine::{Gate, GateConfig, GateStore, Membership};
 use waxseal_wire::{
-    Credentials, ManagerChannel,
+    Credentials, GOSSIP_PORT, ManagerChannel,
     swarmkit::{
         AssignmentsRequest, AttachNetworkRequest, GetRootCaCertificateRequest, HeartbeatRequest,
         IssueNodeCertificateRequest, ListenSubscriptionsRequest, NodeCertificateStatusRequest,
@@ -29,7 +30,9 @@ use waxseal_wire::{
 };
 
 const SOON: Duration = Duration::from_secs(10);
-const INFO: &str = "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n{}";
+const INFO: &str =
+    "HTTP/1.1 200 OK\r\nContent-Length: 40\r\n\r\n{\"Plugins\":{\"Authorization\":[\"policy\"]}}";
+const NOBODY: u32 = 65534;
 
 #[derive(Default)]
 struct Kept(Mutex<Option<Vec<u8>>>);
@@ -122,6 +125,7 @@ async fn only_the_engine_of_this_host_is_served() {
     // 1. The engine is told a token, and gets a certificate for it.
     let (join, _open) = timeout(SOON, joins.recv()).await.unwrap().unwrap();
     assert_eq!(join["DataPathAddr"], "eth1");
+    assert_eq!(gate.status().borrow().authorization_plugins, ["policy"]);
     let address = join["RemoteAddrs"][0].as_str().unwrap();
     let token = join["JoinToken"].as_str().unwrap();
     let stranger = ManagerChannel::dial(address, Credentials::FetchRoot);
@@ -165,4 +169,14 @@ async fn only_the_engine_of_this_host_is_served() {
         session_id: first.session_id,
     };
     dispatcher.heartbeat(heartbeat).await.unwrap();
+    // 4. On the gossip port, another user is disconnected while root's connection stays open.
+    let (host, _) = address.split_once(':').unwrap();
+    let of_root = TcpStream::connect((host, GOSSIP_PORT)).await.unwrap();
+    let read_to_end = format!("cat </dev/tcp/{host}/{GOSSIP_PORT}");
+    let mut user = Command::new("bash");
+    user.args(["-c", &read_to_end]).current_dir("/").uid(NOBODY);
+    assert!(user.status().await.unwrap().success());
+    let mut of_root = of_root.into_std().unwrap();
+    let still_open = io::Read::read(&mut of_root, &mut [0]).unwrap_err();
+    assert_eq!(still_open.kind(), io::ErrorKind::WouldBlock);
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use serde::Deserialize;
 use serde_json::Value;
 use tokio::time::{sleep, timeout};
-use waxseal_daemon::ENGINE_SOCKET_BEHIND;
+use waxseal_daemon::{ENGINE_SOCKET_BEHIND, authorization_warning};
 
 use super::{
     host::{Host, SocketId},
@@ -45,6 +45,7 @@ struct Status {
 pub(super) async fn attach(client: &Client, args: &Args) -> Result<(), Failure> {
     let host = this_host(client)?;
     host.check_engine().await?;
+    warn_of_authorization_plugins(&host).await;
     let before = status(client).await;
     let had_engine = has_engine(&host, before.as_ref());
     let steps = plan::attach(&host);
@@ -134,6 +135,24 @@ fn has_engine(host: &Host, status: Option<&Status>) -> bool {
     match status {
         Some(status) => status.engine.is_some(),
         None => host.unit(units::OWN_SERVICE).exists(),
+    }
+}
+
+async fn warn_of_authorization_plugins(host: &Host) {
+    let engine = Client::new(Socket::at(host.engine()));
+    let warning = match engine.get::<Value>("/info").await {
+        Ok(info) => {
+            let plugins = Vec::<String>::deserialize(&info["Plugins"]["Authorization"]);
+            authorization_warning(&plugins.unwrap_or_default())
+        }
+        Err(failure) => Some(format!(
+            "can't check whether the Docker Engine has authorization plugins, which don't see \
+             cluster requests: {}",
+            failure.message
+        )),
+    };
+    if let Some(warning) = warning {
+        output::note(format!("warning: {}", shown(&warning)));
     }
 }
 

@@ -5,6 +5,7 @@ use std::{path::Path, time::Duration};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::time::timeout;
+use waxseal_daemon::authorization_warning;
 
 use super::{
     host::{Host, SocketId},
@@ -36,6 +37,7 @@ pub(crate) struct Engine {
     version: Option<String>,
     connected: bool,
     problem: Option<String>,
+    authorization_plugins: Vec<String>,
 }
 
 impl Engine {
@@ -82,6 +84,10 @@ pub(super) async fn run(client: &Client, args: &Args) -> Result<(), Failure> {
         pairs.add_all("Restart for the socket", to_restart);
     }
     pairs.add_all("Problem", &engine.problem);
+    pairs.add_all(
+        "Warning",
+        authorization_warning(&engine.authorization_plugins),
+    );
     match args.format {
         Format::Json => output::json(&raw),
         Format::Table => pairs.print(),

@@ -120,7 +120,7 @@ impl TlsFiles {
             .with_client_cert_verifier(Arc::new(anchors))
             .with_single_cert(chain, key)
             .map_err(|error| config(error.into()))?;
-        server.alpn_protocols = vec![b"http/1.1".to_vec()];
+        server.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
         server.session_storage = Arc::new(NoServerSessionStorage {});
         server.send_tls13_tickets = 0;
         Ok(Arc::new(server))

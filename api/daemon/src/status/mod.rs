@@ -71,6 +71,10 @@ impl Daemon {
         let engine = self.shared.gate.as_ref().map(|gate| gate.status());
         let engine = engine.map(|status| status.borrow().clone());
         warnings.extend(engine.as_ref().and_then(|engine| engine.problem.clone()));
+        let plugins = engine
+            .as_ref()
+            .map(|engine| &engine.authorization_plugins[..]);
+        warnings.extend(plugins.and_then(waxseal_api::authorization_warning));
         if let Some(trouble) = view
             .local_manager
             .as_ref()
@@ -239,6 +243,7 @@ impl Daemon {
             version: dockerd.map(|dockerd| dockerd.engine_version.clone()),
             connected: status.connected,
             problem: status.problem,
+            authorization_plugins: status.authorization_plugins,
         }
     }
 }

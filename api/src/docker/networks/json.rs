@@ -24,7 +24,7 @@ pub(super) const LABEL_PREDEFINED: &str = "com.docker.swarm.predefined";
 /// The first version in which networks report whether they have IPv4.
 const IPV4_SINCE: ApiVersion = ApiVersion::new(48);
 /// The first version in which networks report their use of addresses.
-const STATUS_SINCE: ApiVersion = ApiVersion::new(52);
+pub(super) const STATUS_SINCE: ApiVersion = ApiVersion::new(52);
 /// Length of the name of an engine among the peers of a network.
 const PEER_NAME: usize = 12;
 
@@ -245,7 +245,7 @@ impl Details {
         state: &State,
         network: &Network,
         is_verbose: bool,
-        version: ApiVersion,
+        has_status: bool,
     ) -> Details {
         let is_in = |address: &&NetworkAddress| address.network_id == network.id;
         // Nodes of ours have an address too, and carry no traffic of containers.
@@ -260,7 +260,7 @@ impl Details {
         Details {
             peers: nodes.map(|node| peer(node)).collect(),
             services: is_verbose.then(|| services(state, network)),
-            status: (version >= STATUS_SINCE).then(|| status(usage())),
+            status: has_status.then(|| status(usage())),
         }
     }
 }

@@ -34,6 +34,11 @@ const FILTERS: [&str; 7] = ["dangling", "driver", "id", "label", "name", "scope"
 /// Filters of a prune.
 const PRUNE_FILTERS: [&str; 3] = ["label", "label!", "until"];
 
+/// Marks a list response that contains the cluster's networks. A worker, or a manager that can't
+/// read the state, responds successfully without them.
+#[derive(Clone, Copy)]
+pub(crate) struct CompleteList;
+
 pub(super) async fn list<C: Cluster>(
     Shares(api): Shares<Shared<C>>,
     version: ApiVersion,
@@ -52,11 +57,14 @@ pub(super) async fn list<C: Cluster>(
         let networks = state.networks().filter(|of| is_listed(state, of, &filters));
         networks.cloned().collect::<Vec<_>>()
     };
-    let networks = api.cluster.read(select).await.unwrap_or_default();
-    let networks = networks
-        .iter()
-        .map(|network| NetworkJson::of(network, None, version));
-    respond::list(networks.chain(predefined))
+    let networks = api.cluster.read(select).await.ok();
+    let shown = networks.iter().flatten();
+    let shown = shown.map(|network| NetworkJson::of(network, None, version));
+    let mut response = respond::list(shown.chain(predefined))?;
+    if networks.is_some() {
+        response.extensions_mut().insert(CompleteList);
+    }
+    Ok(response)
 }
 
 fn check_filters(filters: &Filters, version: ApiVersion) -> Result<(), ApiError> {

@@ -19,13 +19,13 @@ use waxseal_cluster::{
     objects::{Network, RemoveNetwork, ServiceSpec, command::Op},
 };
 
-pub(crate) use self::create::taken;
-use self::json::{Details, NetworkJson};
+use self::json::{Details, NetworkJson, STATUS_SINCE};
+pub(crate) use self::{create::taken, list::CompleteList};
 use crate::{
     cluster::{Cluster, LocalNodeState},
     http::{
         error::ApiError,
-        extract::{Caller, Id, Params},
+        extract::{Caller, Id, NamedVersion, Params},
         respond,
         routes::{Routes, doc},
         shared::Shared,
@@ -115,6 +115,7 @@ fn has_networks<C: Cluster>(api: &Shared<C>) -> bool {
 async fn inspect<C: Cluster>(
     Shares(api): Shares<Shared<C>>,
     version: ApiVersion,
+    NamedVersion(named): NamedVersion,
     Id(id): Id,
     params: Params,
 ) -> Result<Response, ApiError> {
@@ -126,9 +127,11 @@ async fn inspect<C: Cluster>(
     if !["", "swarm"].contains(&scope.as_str()) || !has_networks(&api) {
         return Err(ApiError::not_found("network", &id));
     }
+    // Without a version in the path, `version` is the engine's, which may predate the status.
+    let has_status = version >= STATUS_SINCE || (is_verbose && named.is_none());
     let lookup = move |state: &State| {
         let network = found(state, &id)?;
-        let details = Details::of(state, &network, is_verbose, version);
+        let details = Details::of(state, &network, is_verbose, has_status);
         Ok::<_, ApiError>(NetworkJson::of(&network, Some(details), version))
     };
     respond::ok(&api.read(lookup).await??)

@@ -13,8 +13,17 @@ pub(super) struct Network {
     pub(super) scope: String,
 }
 
-/// Looks for `input` in the order of a Docker Engine that is a manager. `scope` is empty if the client
-/// names none.
+/// Why a network is looked up. Docker uses a different order for each purpose.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Purpose<'a> {
+    /// `scope` is empty if the client didn't specify one.
+    Inspect {
+        scope: &'a str,
+    },
+    Remove,
+}
+
+/// Looks for `input` in the same order as a Docker manager.
 ///
 /// # Errors
 /// 404 if no network matches, 400 if several do.
@@ -22,8 +31,12 @@ pub(super) fn find<'a>(
     engine: &'a [Network],
     cluster: &'a [Network],
     input: &str,
-    scope: &str,
+    purpose: Purpose<'_>,
 ) -> Result<&'a Network, ApiError> {
+    let scope = match purpose {
+        Purpose::Inspect { scope } => scope,
+        Purpose::Remove => "",
+    };
     let in_scope = |network: &&Network| scope.is_empty() || network.scope == scope;
     let engine = || engine.iter().filter(in_scope);
     let cluster = || cluster.iter().filter(in_scope);
@@ -34,16 +47,16 @@ pub(super) fn find<'a>(
     {
         return Ok(network);
     }
-    // 2. A name in the scope that the client names, then the only id in the cluster with this
-    // beginning.
-    if scope == super::SWARM
-        && let Some(network) = cluster().find(|network| network.name == input)
-    {
-        return Ok(network);
-    }
-    let mut begin_with = cluster().filter(|network| network.id.starts_with(input));
-    if let (Some(network), None) = (begin_with.next(), begin_with.next()) {
-        return Ok(network);
+    // 2. Inspection prefers the cluster: a name if the scope is `swarm`, or a unique ID prefix that
+    // isn't also the name of one of the cluster's networks.
+    if let Purpose::Inspect { .. } = purpose {
+        let named = cluster().find(|network| network.name == input);
+        let mut prefixed = cluster().filter(|network| network.id.starts_with(input));
+        match (named, prefixed.next(), prefixed.next()) {
+            (Some(network), ..) if scope == super::SWARM => return Ok(network),
+            (None, Some(network), None) => return Ok(network),
+            _ => {}
+        }
     }
     // 3. The only name, then the only beginning of an id, of all.
     let is_new = |network: &&Network| !cluster().any(|other| other.id == network.id);
@@ -80,6 +93,29 @@ mod tests {
     }
 
     #[test]
+    fn a_name_wins_over_an_id_prefix() {
+        let engine = [
+            network("db1", "own", "local"),
+            network("ee1", "ca", "local"),
+        ];
+        let cluster = [
+            network("ca1", "precious", "swarm"),
+            network("ff1", "db", "swarm"),
+            network("e01", "ff", "swarm"),
+        ];
+        let id = |input, purpose| {
+            let found = find(&engine, &cluster, input, purpose);
+            found.map_or("none", |network| network.id.as_str())
+        };
+        for (input, found) in [("db", "ff1"), ("ff", "e01"), ("ca", "ee1"), ("e", "none")] {
+            assert_eq!(id(input, Purpose::Remove), found, "{input}");
+        }
+        for (input, found) in [("db", "ff1"), ("ff", "e01")] {
+            assert_eq!(id(input, Purpose::Inspect { scope: "" }), found, "{input}");
+        }
+    }
+
+    #[test]
     fn networks_are_found_in_the_engines_order() {
         let engine = [
             network("aa1", "bridge", "local"),
@@ -95,7 +131,7 @@ mod tests {
             network("cc1", "other", "swarm"),
             network("cc2", "more", "swarm"),
         ];
-        let id = |input, scope| match find(&engine, &cluster, input, scope) {
+        let id = |input, scope| match find(&engine, &cluster, input, Purpose::Inspect { scope }) {
             Ok(network) => network.id.clone(),
             Err(error) => error.message,
         };

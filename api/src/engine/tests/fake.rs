@@ -11,8 +11,11 @@ use axum::{
     routing::get,
 };
 use http::{HeaderValue, StatusCode};
-use hyper::{body::Incoming, server::conn::http1, service::service_fn};
-use hyper_util::rt::TokioIo;
+use hyper::{body::Incoming, service::service_fn};
+use hyper_util::{
+    rt::{TokioExecutor, TokioIo},
+    server::conn::auto,
+};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::{
@@ -27,6 +30,10 @@ use crate::http::version;
 /// Tells the connections of an engine apart; an extension of its requests.
 #[derive(Clone, Copy)]
 pub(super) struct ConnectionNumber(pub(super) u64);
+
+/// The target of a request as the engine received it; an extension of its requests.
+#[derive(Clone)]
+pub(super) struct Target(pub(super) String);
 
 /// An engine on a socket in a directory of its own, removed at the end.
 pub(super) struct FakeEngine {
@@ -66,6 +73,11 @@ impl FakeEngine {
         self.directory.join("sock")
     }
 
+    /// Where a server saves this engine's API version. The file is removed when the engine stops.
+    pub(super) fn version_file(&self) -> PathBuf {
+        self.directory.join("version")
+    }
+
     /// From now on it has this version of the API.
     pub(super) fn upgrade(&self, version: &str) {
         version.clone_into(&mut self.version.lock());
@@ -88,17 +100,21 @@ async fn serve(listener: UnixListener, router: Router) {
         connections.spawn(async move {
             let answer = service_fn(move |mut request: http::Request<Incoming>| {
                 request.extensions_mut().insert(ConnectionNumber(number));
+                let target = Target(request.uri().to_string());
+                request.extensions_mut().insert(target);
                 let uri = request.uri();
-                let unversioned = version::split(uri.path())
-                    .and_then(|(_, path)| version::without_prefix(uri, path));
+                let unversioned =
+                    version::split(uri.path()).and_then(|(_, path)| version::with_path(uri, path));
                 if let Some(uri) = unversioned {
                     *request.uri_mut() = uri;
                 }
                 router.clone().call(request.map(Body::new))
             });
-            let connection = http1::Builder::new().serve_connection(TokioIo::new(stream), answer);
+            let builder = auto::Builder::new(TokioExecutor::new());
             // Clients leave as they like.
-            let _ = connection.with_upgrades().await;
+            let _ = builder
+                .serve_connection_with_upgrades(TokioIo::new(stream), answer)
+                .await;
         });
     }
 }
@@ -126,10 +142,13 @@ async fn describe(
 }
 
 async fn versions(State(version): State<Arc<Mutex<String>>>) -> Json<Value> {
+    let newest = version.lock().clone();
+    // Docker 29.0 dropped the older versions.
+    let oldest = if newest == "1.52" { "1.44" } else { "1.12" };
     Json(json!({
         "Version": "20.10.24",
-        "ApiVersion": *version.lock(),
-        "MinAPIVersion": "1.12",
+        "ApiVersion": newest,
+        "MinAPIVersion": oldest,
         "Components": [{"Name": "Engine"}],
     }))
 }
@@ -138,6 +157,7 @@ fn info() -> Value {
     json!({
         "ID": "the engine",
         "Swarm": {"LocalNodeState": "active", "ControlAvailable": false},
+        "Plugins": {"Authorization": ["policy"]},
         "Warnings": ["WARNING: from the engine"],
     })
 }
@@ -156,4 +176,9 @@ pub(super) async fn count(mut request: Request) -> Response {
     let mut answer = Response::new(Body::empty());
     *answer.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
     answer
+}
+
+/// Routes that respond to every other request with its target.
+pub(super) fn echo_targets() -> Router {
+    Router::new().fallback(async |axum::Extension(Target(target))| Json(target))
 }
