@@ -27,27 +27,31 @@ pub(super) fn version() -> Option<u64> {
 
 /// Records the outcome of a proposal.
 pub(super) fn record(outcome: Result<Applied, ApiError>) -> Result<Applied, ApiError> {
-    let applied = outcome
-        .map_err(|error| qualify(error, "part of the change took effect, but the rest failed"))?;
+    let applied = outcome.map_err(proposal_error)?;
     // Outside of a request, there is no response to protect.
     let _ = COMMITTED.try_with(|committed| committed.set(Some(applied.version)));
     Ok(applied)
 }
 
-/// The error to report for a failed read.
+/// The error to report for a failed read. After a commit, it omits the cause, which clients know as
+/// the text of a rejection.
 pub(super) fn read_error(error: ApiError) -> ApiError {
-    qualify(
-        error,
-        "the change took effect, but this manager can't show the result yet",
+    if version().is_none() {
+        return error;
+    }
+    ApiError::unavailable(
+        "the change took effect, but this manager lost contact with the others before it could read \
+         the result; don't repeat the change, and run `waxseal status` to check the managers",
     )
 }
 
-fn qualify(error: ApiError, effect: &str) -> ApiError {
+fn proposal_error(error: ApiError) -> ApiError {
     if version().is_none() {
         return error;
     }
     // Clients recognize a rejection by the gRPC wrapper, so it must not appear here.
     let wrapped = error.message.split_once(" desc = ");
     let cause = wrapped.map_or(error.message.as_str(), |(_, cause)| cause);
-    ApiError::new(error.status, format!("{effect}: {cause}"))
+    let text = format!("part of the change took effect, but the rest failed: {cause}");
+    ApiError::new(error.status, text)
 }

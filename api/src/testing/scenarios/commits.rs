@@ -175,6 +175,8 @@ async fn an_error_after_the_commit_says_that_the_change_took_effect() {
             "{}",
             answer.text
         );
+        let is_partial = start.starts_with("part");
+        assert_eq!(answer.text.contains("does not have a leader"), is_partial);
         // The next request has committed nothing.
         let answer = client.post(path, &revocation).await;
         assert!(answer.status.is_server_error(), "{path}: {}", answer.text);
