@@ -65,6 +65,7 @@ fn requests() -> Vec<(&'static str, &'static str, Value)> {
         ("POST /waxseal/v1/join-tokens", "", json!({"role": "worker", "ttl_secs": 600, "uses": 1})),
         ("DELETE /waxseal/v1/join-tokens/{id}", "", none()),
         ("POST /waxseal/v1/returns/window", "", json!({"secs": 60})),
+        ("POST /waxseal/v1/backup/stored", "", none()),
         ("POST /waxseal/v1/nodes/{id}/approve", "first", none()),
         ("POST /waxseal/v1/returns/approve-restored", "", none()),
         ("POST /waxseal/v1/nodes/{id}/adopt", "engine", none()),
