@@ -27,7 +27,7 @@ mod task_file;
 mod view;
 
 pub use capabilities::{CapError, CapSet};
-pub use change::{ChangeError, FilesOf, NewContent, change_files};
+pub use change::{ChangeError, FilesOf, NewContent, change_files, differing_files};
 pub use error::MountError;
 pub use files_tmpfs::{FilesTmpfs, MAX_FILES};
 pub use locked_pages::{LockedPages, lock_memory};

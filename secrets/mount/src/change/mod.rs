@@ -81,15 +81,50 @@ pub fn change_files(
     if files.is_empty() {
         return Ok(false);
     }
-    // A thread that has entered other namespaces cannot be used for anything else.
-    let changed = thread::scope(|scope| {
-        let changing = thread::Builder::new()
-            .spawn_scoped(scope, || change(process, files_of, files))
+    on_own_thread(process, || change(process, files_of, files))
+}
+
+/// Reports for each of a task's files whether it has different content. Changes nothing.
+///
+/// # Errors
+/// [`ChangeError`] if the files can't be found or read.
+pub fn differing_files(
+    process: &RunningProcess,
+    files_of: FilesOf,
+    contents: &[NewContent],
+) -> Result<Vec<bool>, ChangeError> {
+    let compare = |files: &[OwnFile]| {
+        let same = files
+            .iter()
+            .zip(contents)
+            .map(|(file, new)| file.has(&new.data));
+        same.map(|same| Ok(!same.map_err(step("read a file"))?))
+            .collect()
+    };
+    on_own_thread(process, || {
+        let home = Home::new()?;
+        let task = home.task(process)?;
+        let mounts = task.mounts()?;
+        match files_of {
+            FilesOf::NativeTask => compare(&native::open(&task, &mounts, contents)?.1),
+            FilesOf::Container => compare(&container::open(&task, &mounts, contents)?.1),
+        }
+    })
+}
+
+/// A thread that has entered other namespaces can't be used for anything else.
+fn on_own_thread<T: Send>(
+    process: &RunningProcess,
+    work: impl FnOnce() -> Result<T, ChangeError> + Send,
+) -> Result<T, ChangeError> {
+    let outcome = thread::scope(|scope| {
+        let working = thread::Builder::new()
+            .spawn_scoped(scope, work)
             .map_err(step("start a thread"))?;
-        changing.join().unwrap_or(Err(ChangeError::Ended))
+        working.join().unwrap_or(Err(ChangeError::Ended))
     });
     // Any step can fail because the task's mounts disappear with it.
-    changed.map_err(|error| {
+    outcome.map_err(|error| {
         if process.is_alive() {
             error
         } else {
