@@ -392,7 +392,16 @@ mod tests {
                 node_id: "w1".into(),
                 description: {
                     let mut node = Node::default();
-                    describe(&mut node, &[("Waxseal", "host"), ("Waxseal", "level-9")]);
+                    describe(
+                        &mut node,
+                        &[
+                            ("Waxseal", "host"),
+                            (
+                                "Waxseal",
+                                &crate::feature_level_plugin(crate::FEATURE_LEVEL),
+                            ),
+                        ],
+                    );
                     node.description.as_mut().unwrap().hostname = "vm".into();
                     node.description
                 },

@@ -18,6 +18,7 @@ mod state;
 mod testing;
 pub mod trust;
 mod validate;
+pub mod versions;
 
 pub use apply::{
     FirstManager, MAX_LIVE_CERTIFICATES, MAX_PAST_ROOTS, RestoredRoot, UNASKED_RENEWAL_SECS,
@@ -38,9 +39,7 @@ pub use state::codec::{
     COMMAND_FORMAT, CodecError, MAX_BATCH_BYTES, MAX_COMMAND_BYTES, batch_takes, decode_batch,
     decode_command, encode_batch, encode_command,
 };
-pub use state::contents::{
-    SentContent, has_changed, held_version, present_version, wanted_version,
-};
+pub use state::contents::SentContent;
 pub use state::credentials::MAX_REGISTRY_AUTH_BYTES;
 pub use state::feature_level::{
     FEATURE_LEVEL, GENERIC_LEVEL, ISSUERS_LEVEL, NETWORKS_LEVEL, PARTED_LEVEL, RECORDS_LEVEL,
@@ -71,3 +70,4 @@ pub use validate::{
     ImageReference, validate_annotations, validate_cluster_spec, validate_config_spec,
     validate_network_spec, validate_secret_spec, validate_service_spec,
 };
+pub use versions::{held_version, present_version, wanted_version};

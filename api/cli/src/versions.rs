@@ -1,12 +1,14 @@
-//! The verbs of `waxseal secret` and `waxseal config` for versions: new data under the same name, which
-//! running tasks get without a restart.
+//! The commands of `waxseal secret` and `waxseal config` that manage versions: new data under the
+//! same name, which running tasks get without a restart.
 
-use std::{collections::BTreeMap, time::Duration};
+pub(crate) mod restored;
+mod wait;
+
+use std::time::Duration;
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use tokio::time::{Instant, sleep};
 use zeroize::Zeroizing;
 
 use crate::{
@@ -17,15 +19,12 @@ use crate::{
     payload::{Kind, typed},
 };
 
-/// Interval between questions while a command waits.
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
-
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-Several change together, all or none: NAME=FILE NAME=FILE …
+To change several objects together, pass NAME=FILE pairs. Either all of them change or none does.
 
-Tasks get the new data by the labels of their service; without any, their files change at once where \
-their node can do that, and other tasks are replaced.")]
+A service's labels control how its tasks get the new data. By default, files change in place where \
+that is possible, and other tasks are replaced.")]
 pub(crate) struct UpdateArgs {
     /// The name and a file with the new data (- is standard input, the default), or NAME=FILE pairs
     #[arg(required = true, value_name = "NAME [FILE] | NAME=FILE")]
@@ -36,10 +35,10 @@ pub(crate) struct UpdateArgs {
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct RollbackArgs {
-    /// Names or ids, which go back together
+    /// Names or IDs to roll back together
     #[arg(required = true, value_name = "NAME")]
     names: Vec<String>,
-    /// The version that becomes the present one; by default the one before
+    /// The version to make current [default: the last current version that wasn't rejected]
     #[arg(long, value_name = "VERSION", value_parser = clap::value_parser!(u64).range(1..))]
     to: Option<u64>,
     #[command(flatten)]
@@ -48,7 +47,7 @@ pub(crate) struct RollbackArgs {
 
 #[derive(Debug, clap::Args)]
 struct WaitArgs {
-    /// Wait until all tasks have the present version, and show them
+    /// Wait until every task has the version; exit with 1 if a task can't get it
     #[arg(long)]
     wait: bool,
     /// How long to wait
@@ -61,7 +60,7 @@ pub(crate) struct PruneArgs {
     /// Names or ids
     #[arg(required = true, value_name = "NAME")]
     names: Vec<String>,
-    /// Number of versions to keep; the present one and those that tasks have stay in any case
+    /// Number of versions to keep, starting with the current one. Versions that tasks hold are also kept
     #[arg(long, value_name = "COUNT")]
     keep: u32,
 }
@@ -117,6 +116,8 @@ struct Task {
     version: u64,
     since: String,
     pending: bool,
+    #[serde(default)]
+    newer: bool,
     signal: String,
     problem: String,
 }
@@ -185,7 +186,25 @@ pub(crate) async fn prune(client: &Client, kind: Kind, args: PruneArgs) -> Resul
         keep: Some(args.keep),
         ..Change::default()
     });
-    change(client, kind, &changes.collect::<Vec<_>>()).await?;
+    for Present { id, name, version } in change(client, kind, &changes.collect::<Vec<_>>()).await? {
+        // The versions are pruned already, so a failure here only costs the note.
+        let Ok(left) = read(client, kind, &id).await.and_then(typed::<Versions>) else {
+            continue;
+        };
+        let held = left
+            .versions
+            .iter()
+            .filter(|kept| kept.version != version && kept.tasks > 0);
+        let held: Vec<String> = held.map(|kept| kept.version.to_string()).collect();
+        if left.versions.len() > args.keep.max(1) as usize && !held.is_empty() {
+            output::note(format!(
+                "{}: kept earlier versions that tasks still hold ({}); prune again after those tasks \
+                 have the current version",
+                shown(&name),
+                held.join(", ")
+            ));
+        }
+    }
     Ok(())
 }
 
@@ -234,26 +253,39 @@ pub(crate) async fn tasks(client: &Client, kind: Kind, args: ShowArgs) -> Result
     }
     let versions: Versions = typed(raw)?;
     let mut table = Table::new(&["TASK", "NODE", "VERSION", "SINCE", "NOTE"]);
+    let has_newer_data = versions.tasks.iter().any(|task| task.newer);
     for task in versions.tasks {
         let note = task.note();
         let since = ago(&task.since);
-        table.row([task.name, task.node, task.version.to_string(), since, note]);
+        let version = task.shown_version();
+        table.row([task.name, task.node, version, since, note]);
     }
-    table.print()
+    table.print()?;
+    if has_newer_data {
+        restored::explain(kind.noun, &args.name, versions.version);
+    }
+    Ok(())
 }
 
 impl Task {
     fn note(&self) -> String {
         match (self.problem.as_str(), self.pending) {
-            ("", true) => "changes now".to_owned(),
+            ("", true) => "updating".to_owned(),
             ("", false) => self.signal.clone(),
             (problem, _) => problem.to_owned(),
+        }
+    }
+
+    fn shown_version(&self) -> String {
+        match self.version {
+            0 => "unknown".to_owned(),
+            version => version.to_string(),
         }
     }
 }
 
 impl WaitArgs {
-    /// Prints the present versions, and waits for the tasks if the operator asks for that.
+    /// Prints the current versions, and waits for the tasks if `--wait` is set.
     async fn after(
         self,
         client: &Client,
@@ -263,69 +295,10 @@ impl WaitArgs {
         for Present { name, version, .. } in &present {
             output::line(format!("{}: version {version}", shown(name)))?;
         }
-        if !self.wait {
-            return Ok(());
-        }
-        let deadline = Instant::now() + self.timeout;
-        let mut told = BTreeMap::new();
-        for Present { id, name, .. } in present {
-            loop {
-                let versions: Versions = typed(read(client, kind, &id).await?)?;
-                let done = versions.tasks.iter().filter(|task| !task.pending);
-                for task in done {
-                    let state = (task.version, task.note());
-                    if told.get(&task.id) != Some(&state) {
-                        let note = match state.1.as_str() {
-                            "" => String::new(),
-                            note => format!(" ({note})"),
-                        };
-                        let (task, node) = (shown(&task.name), shown(&task.node));
-                        output::line(format!("{task} on {node}: version {}{note}", state.0))?;
-                    }
-                    told.insert(task.id.clone(), state);
-                }
-                let open: Vec<_> = versions.tasks.iter().filter(|task| task.pending).collect();
-                let Some(first) = open.first() else {
-                    refuse_if_kept(&name, &versions)?;
-                    break;
-                };
-                if Instant::now() >= deadline {
-                    return Err(Failure::refused(format!(
-                        "{} of {} tasks do not have version {} of {} yet; {}: {}",
-                        open.len(),
-                        versions.tasks.len(),
-                        versions.version,
-                        shown(&name),
-                        shown(&first.name),
-                        first.note(),
-                    ))
-                    .hint(format!(
-                        "they are tried again; `waxseal {} ps {}` shows them",
-                        kind.noun,
-                        shown(&name)
-                    )));
-                }
-                sleep(POLL_INTERVAL).await;
-            }
+        if self.wait {
+            wait::for_tasks(client, kind, &present, self.timeout).await?;
         }
         Ok(())
-    }
-}
-
-/// Fails if the cluster stopped the change because a task failed.
-fn refuse_if_kept(name: &str, versions: &Versions) -> Result<(), Failure> {
-    let mut kept = versions.versions.iter();
-    let failed =
-        kept.find(|version| !version.problem.is_empty() && version.version >= versions.version);
-    match failed {
-        Some(failed) => Err(Failure::refused(format!(
-            "version {} of {}: {}; the present version is {}",
-            failed.version,
-            shown(name),
-            shown(&failed.problem),
-            versions.version
-        ))),
-        None => Ok(()),
     }
 }
 

@@ -13,6 +13,7 @@ use waxseal_cluster::{
         UpdateSecret, command::Op,
     },
     secret_name, validate_config_spec, validate_secret_spec,
+    versions::STACK_LABEL,
 };
 
 use crate::{
@@ -27,7 +28,7 @@ use crate::{
         version::ApiVersion,
     },
     json::{
-        common::{VERSION_LABEL, new_id},
+        common::{Labels, VERSION_LABEL, new_id, random_bytes},
         config::{self, ConfigSpec},
         secret::{self, SecretSpec},
     },
@@ -61,7 +62,7 @@ pub(crate) fn routes<C: Cluster>() -> Routes<C> {
         )
         .post(
             "/secrets/{id}/update",
-            doc("Update the labels of a secret")
+            doc("Update the labels of a secret, or deploy a new file for a stack's secret")
                 .query(&["version"])
                 .empty(),
             update::<C, Secret>,
@@ -88,7 +89,7 @@ pub(crate) fn routes<C: Cluster>() -> Routes<C> {
         )
         .post(
             "/configs/{id}/update",
-            doc("Update the labels of a config")
+            doc("Update the labels of a config, or deploy a new file for a stack's config")
                 .query(&["version"])
                 .empty(),
             update::<C, Config>,
@@ -111,7 +112,7 @@ trait Payload: Send + Sync + Sized + 'static {
     fn shown(&self) -> impl Serialize;
     fn is_template(spec: &Self::Spec) -> bool;
     fn create(id: String, spec: Self::Spec) -> Result<Op, Refusal>;
-    fn update(&self, expected_version: u64, spec: Self::Spec) -> Op;
+    fn update(&self, expected_version: u64, spec: Self::Spec) -> Result<Op, ApiError>;
     fn remove(&self) -> Op;
 }
 
@@ -156,13 +157,13 @@ impl Payload for Secret {
         Ok(Op::CreateSecret(CreateSecret { secret }))
     }
 
-    fn update(&self, expected_version: u64, mut spec: SecretSpec) -> Op {
-        spec.labels.remove(VERSION_LABEL);
-        Op::UpdateSecret(UpdateSecret {
+    fn update(&self, expected_version: u64, mut spec: SecretSpec) -> Result<Op, ApiError> {
+        Ok(Op::UpdateSecret(UpdateSecret {
+            digest_key: digest_key(&mut spec.labels)?,
             secret_id: self.id.clone(),
             expected_version,
             spec: Some(spec.into()),
-        })
+        }))
     }
 
     fn remove(&self) -> Op {
@@ -210,13 +211,13 @@ impl Payload for Config {
         Ok(Op::CreateConfig(CreateConfig { config }))
     }
 
-    fn update(&self, expected_version: u64, mut spec: ConfigSpec) -> Op {
-        spec.labels.remove(VERSION_LABEL);
-        Op::UpdateConfig(UpdateConfigObject {
+    fn update(&self, expected_version: u64, mut spec: ConfigSpec) -> Result<Op, ApiError> {
+        Ok(Op::UpdateConfig(UpdateConfigObject {
+            digest_key: digest_key(&mut spec.labels)?,
             config_id: self.id.clone(),
             expected_version,
             spec: Some(spec.into()),
-        })
+        }))
     }
 
     fn remove(&self) -> Op {
@@ -289,7 +290,19 @@ async fn update<C: Cluster, P: Payload>(
 ) -> Result<Response, ApiError> {
     let expected_version = params.version_plain(P::KIND)?;
     let payload = api.find(P::KIND, &id, P::find).await?;
-    api.propose(actor, payload.update(expected_version, spec))
-        .await?;
+    let mut op = payload.update(expected_version, spec)?;
+    let checked = api.read(move |state| state.prepare_deployment(&mut op).map(|()| op));
+    api.propose(actor, checked.await??).await?;
     Ok(respond::empty(StatusCode::OK))
+}
+
+/// Returns a new digest key if an update comes from `docker stack deploy`, and otherwise nothing.
+///
+/// The version label isn't stored. A client that sends it has copied the object from an earlier
+/// response, so its data isn't a file of the stack.
+fn digest_key(labels: &mut Labels) -> Result<Vec<u8>, ApiError> {
+    if labels.remove(VERSION_LABEL).is_some() || !labels.contains_key(STACK_LABEL) {
+        return Ok(Vec::new());
+    }
+    Ok(random_bytes::<32>()?.into())
 }

@@ -4,13 +4,8 @@
 use axum::{extract::State, response::Response};
 use serde::{Deserialize, Serialize};
 use waxseal_cluster::{
-    State as ClusterState, config_name, has_changed, held_version, node_name,
-    objects::{
-        ChangeContents, ContentChange, Meta, Task, TaskState, command::Op, content_change::Change,
-    },
-    observed_state,
-    plan::{Outlook, outlook},
-    present_version, secret_name, service_name, task_name,
+    State as ClusterState,
+    objects::{Actor, ChangeContents, ContentChange, Meta, command::Op, content_change::Change},
 };
 use waxseal_secrets::Kind;
 
@@ -23,8 +18,11 @@ use crate::{
         routes::{Routes, doc},
         shared::Shared,
     },
-    json::common::{Base64, Time},
-    waxseal::status::Problem,
+    json::common::{Base64, Time, random_bytes},
+    waxseal::{
+        status::Problem,
+        task_versions::{TaskVersion, name_of, restored_tasks},
+    },
 };
 
 /// The routes of this module.
@@ -67,6 +65,12 @@ pub(crate) fn routes<C: Cluster>() -> Routes<C> {
             "/waxseal/v1/configs/{id}/versions",
             doc("The versions of a config, and the tasks that have them").answers("Versions"),
             inspect_config::<C>,
+        )
+        .get(
+            "/waxseal/v1/restore/tasks",
+            doc("List tasks that may hold newer data than the restored backup")
+                .lists("RestoredTask"),
+            list_restored_tasks::<C>,
         )
 }
 
@@ -152,7 +156,7 @@ struct NewContent {
     name: String,
     /// The data of a new version.
     data: Option<Base64>,
-    /// The version that becomes the present one again; 0 is the one before it.
+    /// The version that becomes current again; 0 means the last one that wasn't rejected.
     rollback: Option<u64>,
     /// The number of versions to keep.
     keep: Option<u32>,
@@ -184,7 +188,7 @@ async fn change_configs<C: Cluster>(
 
 async fn change<C: Cluster>(
     api: &Shared<C>,
-    actor: waxseal_cluster::objects::Actor,
+    actor: Actor,
     kind: Kind,
     bodies: Vec<NewContent>,
 ) -> Result<Response, Problem> {
@@ -213,26 +217,36 @@ async fn change<C: Cluster>(
             ..ContentChange::default()
         });
     }
-    let ids: Vec<String> = changes
-        .iter()
-        .map(|change| change.object_id.clone())
-        .collect();
-    let op = ChangeContents { changes };
-    let op = api
-        .read(move |state| state.check_new_contents(&op).map(|()| op))
-        .await?
-        .map_err(ApiError::from)?;
-    api.propose(actor, Op::ChangeContents(op)).await?;
-    let present = api.read(move |state| {
-        let ids = ids.into_iter();
-        let present = ids.map(|id| Present {
-            name: name_of(state, kind, &id),
-            version: present_version(state.history(kind, &id)),
-            id,
-        });
-        present.collect::<Vec<_>>()
+    let op = ChangeContents {
+        changes,
+        digest_key: random_bytes::<32>()?.into(),
+    };
+    let checked = api.read(move |state| {
+        state.check_new_contents(&op)?;
+        let ids = op.changes.iter().map(|change| &change.object_id);
+        let named = ids.map(|id| (id.clone(), name_of(state, kind, id)));
+        Ok::<_, ApiError>((named.collect::<Vec<_>>(), op))
     });
-    Ok(respond::ok(&present.await?)?)
+    let (named, op) = checked.await??;
+    let applied = api.propose(actor, Op::ChangeContents(op)).await?;
+    let mut versions = applied.content_versions;
+    if versions.is_empty() {
+        // A leader from before feature level 10 doesn't return them.
+        let ids: Vec<String> = named.iter().map(|(id, _)| id.clone()).collect();
+        let read = api.read(move |state| {
+            ids.iter()
+                .map(|id| state.current_version(kind, id))
+                .collect()
+        });
+        versions = read.await.map_err(|_| {
+            ApiError::internal(format!(
+                "the change took effect, but its version is unknown; run `waxseal {kind} history` to see it"
+            ))
+        })?;
+    }
+    let present = named.into_iter().zip(versions);
+    let present = present.map(|((id, name), version)| Present { id, name, version });
+    Ok(respond::ok(&present.collect::<Vec<_>>())?)
 }
 
 async fn id_of<C: Cluster>(api: &Shared<C>, kind: Kind, input: &str) -> Result<String, ApiError> {
@@ -246,15 +260,6 @@ async fn id_of<C: Cluster>(api: &Shared<C>, kind: Kind, input: &str) -> Result<S
             found.id.clone()
         }
     })
-}
-
-fn name_of(state: &ClusterState, kind: Kind, id: &str) -> String {
-    match kind {
-        Kind::Secret => state.secret(id).map(|secret| secret_name(secret)),
-        Kind::Config => state.config(id).map(|config| config_name(config)),
-    }
-    .unwrap_or_default()
-    .to_owned()
 }
 
 /// The versions of a secret or config.
@@ -277,25 +282,7 @@ struct Version {
     bytes: usize,
     /// The number of tasks that have it.
     tasks: usize,
-    /// Why the cluster went back from it, or did not give it to all tasks.
-    problem: String,
-}
-
-/// What one task has.
-#[derive(Serialize)]
-struct TaskVersion {
-    id: String,
-    name: String,
-    service: String,
-    node_id: String,
-    node: String,
-    version: u64,
-    since: Time,
-    /// True if it is about to run with the present version, or to get it.
-    pending: bool,
-    /// What became of the signal.
-    signal: String,
-    /// Why it does not have the present version.
+    /// Why it was rejected; empty if it wasn't.
     problem: String,
 }
 
@@ -320,95 +307,40 @@ async fn inspect<C: Cluster>(
 ) -> Result<Response, Problem> {
     let id = id_of(api, kind, input).await?;
     let versions = api.read(move |state| versions(state, kind, id)).await?;
+    let versions = versions.ok_or_else(|| ApiError::not_found(kind.as_str(), input))?;
     Ok(respond::ok(&versions)?)
 }
 
-fn versions(state: &ClusterState, kind: Kind, id: String) -> Versions {
+fn versions(state: &ClusterState, kind: Kind, id: String) -> Option<Versions> {
+    let history = state.full_history(kind, &id)?;
     let tasks = state.tasks_with(kind, &id);
     let mut tasks: Vec<_> = tasks
-        .map(|task| TaskVersion::of(state, kind, &id, task))
+        .map(|task| TaskVersion::new(state, kind, &id, task))
         .collect();
     tasks.sort_by(|one, other| one.name.cmp(&other.name));
-    let version = |number: u64, created_at: Time, problem: &str| Version {
-        version: number,
-        created_at,
-        bytes: state.content_bytes(kind, &id, number).unwrap_or_default(),
-        tasks: tasks.iter().filter(|task| task.version == number).count(),
-        problem: problem.to_owned(),
-    };
-    let history = state.history(kind, &id);
-    let kept = match history {
-        Some(history) => {
-            let kept = history.versions.iter().rev();
-            kept.map(|kept| {
-                version(
-                    kept.number,
-                    Time::of(kept.created_at.as_ref()),
-                    &kept.problem,
-                )
-            })
-            .collect()
-        }
-        None => {
-            let meta = match kind {
-                Kind::Secret => state.secret(&id).and_then(|secret| secret.meta),
-                Kind::Config => state.config(&id).and_then(|config| config.meta),
-            };
-            let created_at = meta.and_then(|meta| meta.created_at);
-            vec![version(
-                present_version(None),
-                Time::of(created_at.as_ref()),
-                "",
-            )]
-        }
-    };
-    Versions {
+    let versions = history.versions.into_iter().rev().map(|kept| Version {
+        version: kept.number,
+        created_at: Time::of(kept.created_at.as_ref()),
+        bytes: state
+            .content_bytes(kind, &id, kept.number)
+            .unwrap_or_default(),
+        tasks: tasks
+            .iter()
+            .filter(|task| task.version == kept.number)
+            .count(),
+        problem: kept.problem,
+    });
+    Some(Versions {
         name: name_of(state, kind, &id),
-        version: present_version(history),
-        versions: kept,
+        version: history.present,
+        versions: versions.collect(),
         tasks,
         id,
-    }
+    })
 }
 
-impl TaskVersion {
-    fn of(state: &ClusterState, kind: Kind, id: &str, task: &Task) -> TaskVersion {
-        let node = state.node(&task.node_id);
-        let service = state.service(&task.service_id);
-        let held = held_version(task, id);
-        let report = task
-            .status
-            .as_ref()
-            .and_then(|status| status.contents.as_ref());
-        let changed_at = report
-            .filter(|_| has_changed(task))
-            .and_then(|report| report.at.as_ref());
-        let is_present = held == present_version(state.history(kind, id));
-        let outlook = outlook(state, task);
-        let problem = match outlook {
-            _ if is_present => "",
-            Outlook::Pinned => "its service keeps the versions that a task began with",
-            Outlook::Unable => "its node cannot change files of running tasks",
-            Outlook::Paused => "the change was stopped after a task failed",
-            Outlook::Away => "its node is away",
-            Outlook::Replaced => "the task is to be replaced",
-            Outlook::Follows => report.map_or("", |report| &report.problem),
-        };
-        TaskVersion {
-            id: task.id.clone(),
-            name: task_name(task),
-            service: service
-                .map_or("", |service| service_name(service))
-                .to_owned(),
-            node_id: task.node_id.clone(),
-            node: node.map_or("", |node| node_name(node)).to_owned(),
-            version: held,
-            since: Time::of(changed_at.or(task.running_since.as_ref())),
-            pending: observed_state(task) < TaskState::Running
-                || !is_present
-                    && !matches!(outlook, Outlook::Pinned | Outlook::Unable | Outlook::Paused),
-            signal: report.map_or("", |report| &report.signal).to_owned(),
-            problem: problem.to_owned(),
-        }
-    }
+async fn list_restored_tasks<C: Cluster>(
+    State(api): State<Shared<C>>,
+) -> Result<Response, Problem> {
+    Ok(respond::ok(&api.read(restored_tasks).await?)?)
 }

@@ -12,4 +12,5 @@ pub(crate) mod reclaim;
 pub(crate) mod renew;
 pub(crate) mod root_ca;
 pub(crate) mod status;
+mod task_versions;
 pub(crate) mod unlock;

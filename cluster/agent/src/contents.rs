@@ -1,230 +1,352 @@
-//! Gives running tasks new versions of their secrets and configs: new content in the same files, then the
-//! signal that their service asks for.
+//! Carries out the managers' orders for the files of running tasks: writes new versions of secrets
+//! and configs and sends the reload signal, or compares the files after a restore.
 //!
-//! What cannot be done now is reported and tried again; it delays no other task.
+//! Each task is handled independently, so a task that hangs doesn't delay the others.
 
-use std::{
-    collections::{HashMap, HashSet},
-    convert::Infallible,
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::HashMap, convert::Infallible, sync::Arc, thread, time::Duration};
 
 use tokio::{
-    sync::watch,
-    task::{JoinSet, spawn_blocking},
-    time::{Instant, sleep_until},
+    sync::{Mutex, Semaphore, oneshot, watch},
+    time::{Instant, sleep, timeout, timeout_at},
 };
+use tokio_util::task::AbortOnDropHandle;
 use tracing::{info, warn};
-use waxseal_cluster::objects::{ContentsReport, Task, TaskState};
+use waxseal_cluster::{
+    objects::{ContentsReport, Task, TaskState, TaskStatus},
+    task_name,
+    versions::{FileWork, objects_of, report_of},
+    wanted_version,
+};
 use waxseal_engine::ContainerState;
-use waxseal_mount::{FilesOf, RunningProcess, change_files};
+use waxseal_mount::{
+    ChangeError, FilesOf, NewContent, RunningProcess, change_files, differing_files,
+};
 use waxseal_native::signal_number;
+use waxseal_secrets::Kind;
 use waxseal_wire::assignments::AssignedSet;
 
 use crate::{
-    launch::{NodeNames, new_contents},
+    launch::{NodeNames, SpecError, new_contents},
     shared::{Shared, timestamp},
 };
 
-/// Limit on the tasks whose files change at the same time, as each needs a thread.
+/// Limit on the changes that start concurrently, because each needs a thread.
 const MAX_CHANGES: usize = 16;
-/// Interval between looks at a task that is about to run.
+/// A change that takes longer than this no longer counts toward [`MAX_CHANGES`].
+const SLOW_CHANGE: Duration = Duration::from_millis(250);
+/// Interval between checks of a task that is about to run.
 const START_INTERVAL: Duration = Duration::from_millis(200);
 /// Interval between attempts after a failure.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
+/// How long a change can fail or hang before the node reports it as impossible.
+const GIVE_UP_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Why a task does not have its new versions yet.
+type Assignments = watch::Receiver<Option<AssignedSet>>;
+
+/// Why the work on a task's files isn't done.
 enum Obstacle {
-    /// It does not run yet, or no longer.
-    NotRunning,
-    /// The reason for the operator.
-    Problem(String),
+    /// The task doesn't run yet.
+    NotStarted,
+    /// Nothing can be done until the assignments change.
+    Idle,
+    /// Something outside the task prevents it for now, and replacing the task wouldn't help.
+    Blocked(String),
+    /// It failed, and may succeed later.
+    Failed(String),
+    /// It can't succeed in this task.
+    Impossible(String),
 }
 
-impl<E: std::error::Error> From<E> for Obstacle {
-    fn from(error: E) -> Obstacle {
-        Obstacle::Problem(error.to_string())
+impl From<ChangeError> for Obstacle {
+    fn from(error: ChangeError) -> Obstacle {
+        match error {
+            ChangeError::Ended => Obstacle::NotStarted,
+            error if error.is_permanent() => Obstacle::Impossible(error.to_string()),
+            error => Obstacle::Failed(error.to_string()),
+        }
     }
 }
 
-/// The outcome for one task.
-type Outcome = (Arc<Task>, Result<String, Obstacle>);
-
-/// Changes the files of this node's tasks.
-struct Keeper {
-    shared: Arc<Shared>,
-    /// The last change of each task that is complete.
-    done: HashMap<String, u64>,
-    /// Tasks that are tried again later.
-    later: HashMap<String, Instant>,
-    under_way: HashSet<String>,
-    changes: JoinSet<Outcome>,
-}
-
-/// Follows the assigned tasks. Never returns.
-pub(crate) async fn keep_contents(
-    shared: Arc<Shared>,
-    mut assigned: watch::Receiver<Option<AssignedSet>>,
-) -> Infallible {
-    let mut keeper = Keeper {
-        shared,
-        done: HashMap::new(),
-        later: HashMap::new(),
-        under_way: HashSet::new(),
-        changes: JoinSet::new(),
-    };
+/// Follows the orders for all assigned tasks. Never returns.
+pub(crate) async fn keep_contents(shared: Arc<Shared>, mut assigned: Assignments) -> Infallible {
+    let permits = Arc::new(Semaphore::new(MAX_CHANGES));
+    let mut followers: HashMap<String, AbortOnDropHandle<()>> = HashMap::new();
     loop {
-        let set = assigned.borrow_and_update().clone();
-        if let Some(set) = &set {
-            keeper.start_due(set);
+        let tasks = assigned
+            .borrow_and_update()
+            .as_ref()
+            .map(|set| set.tasks.clone());
+        let tasks = tasks.unwrap_or_default();
+        followers.retain(|id, _| tasks.contains_key(id));
+        for (id, task) in tasks {
+            // A daemon that has just started continues from what the managers recorded.
+            let report = report_of(&task).cloned().unwrap_or_default();
+            if followers.contains_key(&id) || report.due(&task).is_none() {
+                continue;
+            }
+            let follower = Follower {
+                shared: Arc::clone(&shared),
+                permits: Arc::clone(&permits),
+                task_id: id.clone(),
+                sent: report.clone(),
+                report,
+                files_lock: Arc::default(),
+                failing_since: None,
+            };
+            let following = tokio::spawn(follower.run(assigned.clone()));
+            followers.insert(id, AbortOnDropHandle::new(following));
         }
-        let wake = keeper.later.values().min().copied();
-        tokio::select! {
-            changed = assigned.changed() => if changed.is_err() {
-                std::future::pending::<()>().await;
-            },
-            Some(Ok((task, outcome))) = keeper.changes.join_next() => keeper.note(&task, outcome),
-            () = sleep_until(wake.unwrap_or_else(Instant::now)), if wake.is_some() => {}
+        if assigned.changed().await.is_err() {
+            std::future::pending::<()>().await;
         }
     }
 }
 
-/// The number of the change that a task's managers ask for; 0 if there is none.
-fn wanted_change(task: &Task) -> u64 {
-    task.contents
-        .as_ref()
-        .map_or(0, |contents| contents.changed)
+/// Follows the orders for one task, for as long as the task is assigned.
+struct Follower {
+    shared: Arc<Shared>,
+    permits: Arc<Semaphore>,
+    task_id: String,
+    report: ContentsReport,
+    /// The report that the managers have. A problem that persists is reported only once.
+    sent: ContentsReport,
+    /// Held by the thread that works on the files, even after it has timed out.
+    files_lock: Arc<Mutex<()>>,
+    failing_since: Option<Instant>,
 }
 
-impl Keeper {
-    /// Starts the changes that are due.
-    fn start_due(&mut self, set: &AssignedSet) {
-        let is_assigned = |id: &String| set.tasks.contains_key(id);
-        self.done.retain(|id, _| is_assigned(id));
-        self.later.retain(|id, _| is_assigned(id));
-        let now = Instant::now();
-        for (id, task) in &set.tasks {
-            let wanted = wanted_change(task);
-            if wanted == 0 || task.desired_state > i32::from(TaskState::Complete) {
-                continue;
+impl Drop for Follower {
+    fn drop(&mut self) {
+        self.shared.reports.set_contents(&self.task_id, None);
+    }
+}
+
+impl Follower {
+    async fn run(mut self, mut assigned: Assignments) {
+        loop {
+            let task = assigned
+                .borrow_and_update()
+                .as_ref()
+                .and_then(|set| set.tasks.get(&self.task_id).cloned());
+            let mut retry = None;
+            if let Some(task) = task
+                && let Some(work) = self.report.due(&task)
+            {
+                let outcome = self.attempt(&task, work, &assigned).await;
+                retry = self.record(&task, work, outcome);
             }
-            let done = self.done.entry(id.clone()).or_insert_with(|| {
-                let status = task.status.as_ref();
-                let report = status.and_then(|status| status.contents.as_ref());
-                report.map_or(0, |report| report.changed)
-            });
-            let is_due = *done != wanted && self.later.get(id).is_none_or(|at| *at <= now);
-            if !is_due || self.changes.len() >= MAX_CHANGES || !self.under_way.insert(id.clone()) {
-                continue;
+            tokio::select! {
+                changed = assigned.changed() => if changed.is_err() {
+                    return;
+                },
+                () = sleep(retry.unwrap_or_default()), if retry.is_some() => {}
             }
-            self.later.remove(id);
-            let (shared, task, set) = (Arc::clone(&self.shared), Arc::clone(task), set.clone());
-            self.changes.spawn(async move {
-                let outcome = change(&shared, &task, &set).await;
-                (task, outcome)
-            });
         }
     }
 
-    fn note(&mut self, task: &Task, outcome: Result<String, Obstacle>) {
-        self.under_way.remove(&task.id);
-        let mut report = ContentsReport {
-            changed: self.done.get(&task.id).copied().unwrap_or_default(),
-            at: Some(timestamp(self.shared.now())),
-            ..ContentsReport::default()
+    /// Reports the outcome of an attempt, and returns when to try again.
+    fn record(
+        &mut self,
+        task: &Task,
+        work: FileWork,
+        outcome: Result<(), Obstacle>,
+    ) -> Option<Duration> {
+        let failing_since = self.failing_since.take().unwrap_or_else(Instant::now);
+        let (problem, impossible) = match outcome {
+            Ok(()) => (String::new(), false),
+            Err(Obstacle::Idle) => return None,
+            Err(Obstacle::NotStarted) => return Some(START_INTERVAL),
+            Err(Obstacle::Blocked(problem)) => (problem, false),
+            Err(Obstacle::Failed(problem)) if failing_since.elapsed() < GIVE_UP_TIMEOUT => {
+                self.failing_since = Some(failing_since);
+                (problem, false)
+            }
+            Err(Obstacle::Failed(problem) | Obstacle::Impossible(problem)) => (problem, true),
         };
-        match outcome {
-            Ok(signal) => {
-                info!(task = %task.id, signal, "the task has new versions of its secrets and configs");
-                report.changed = wanted_change(task);
-                report.signal = signal;
-                self.done.insert(task.id.clone(), report.changed);
-            }
-            Err(Obstacle::NotRunning) => {
-                let at = Instant::now() + START_INTERVAL;
-                self.later.insert(task.id.clone(), at);
-                return;
-            }
-            Err(Obstacle::Problem(problem)) => {
-                warn!(task = %task.id, problem, "the task keeps its secrets and configs for now");
-                report.problem = problem;
-                let at = Instant::now() + RETRY_INTERVAL;
-                self.later.insert(task.id.clone(), at);
-            }
+        if impossible && work == FileWork::Check {
+            // Files that can't be read may have newer data.
+            self.report.record_check(task, |_| true);
+        } else if !problem.is_empty() {
+            self.report.fail(task, problem.clone(), impossible);
         }
-        self.shared.reports.report_contents(&task.id, report);
+        let (reports, report) = (&self.shared.reports, self.report.clone());
+        if report == self.sent {
+            reports.set_contents(&task.id, Some(report));
+        } else {
+            if !problem.is_empty() {
+                warn!(task = %task.id, problem, "the task keeps its secrets and configs for now");
+            }
+            self.sent.clone_from(&report);
+            reports.report_contents(&task.id, report);
+        }
+        self.report.due(task).map(|_| RETRY_INTERVAL)
+    }
+
+    async fn attempt(
+        &mut self,
+        task: &Task,
+        work: FileWork,
+        assigned: &Assignments,
+    ) -> Result<(), Obstacle> {
+        let status = self
+            .shared
+            .reports
+            .last(&task.id)
+            .or_else(|| task.status.clone());
+        let status = status.unwrap_or_default();
+        if status.state() > TaskState::Running || !self.shared.facts.is_root {
+            return Err(Obstacle::Idle);
+        }
+        if status.state() < TaskState::Starting {
+            // It will start with the ordered versions, and may fail before they are confirmed.
+            self.begin(task);
+            return Err(Obstacle::NotStarted);
+        }
+        let (process, files_of) = process_of(&self.shared, task, status).await?;
+        let files = ordered_files(&self.shared, task, assigned, files_of)?;
+        if work == FileWork::Check {
+            let differing = self.on_thread(move || {
+                let differs = differing_files(&process, files_of, &files)?;
+                let differing = files
+                    .into_iter()
+                    .zip(differs)
+                    .filter(|(_, differs)| *differs);
+                Ok(differing.map(|(file, _)| file.name).collect::<Vec<_>>())
+            });
+            let differing = differing.await?;
+            self.report
+                .record_check(task, |id| differing.iter().any(|name| name == id));
+            return Ok(());
+        }
+        self.begin(task);
+        let signal = task.contents.as_ref().map(|order| order.signal.clone());
+        let writing = self.on_thread(move || {
+            change_files(&process, files_of, &files)?;
+            Ok(send_signal(&process, &signal.unwrap_or_default()))
+        });
+        let signal = writing.await?;
+        info!(task = %task.id, signal, "the task has new versions of its secrets and configs");
+        self.report
+            .confirm(task, timestamp(self.shared.now()), signal);
+        Ok(())
+    }
+
+    /// Makes sure that the managers can trace a failure to this order from now on.
+    fn begin(&mut self, task: &Task) {
+        self.report.begin(task);
+        self.shared
+            .reports
+            .set_contents(&task.id, Some(self.report.clone()));
+    }
+
+    /// Runs blocking work on its own thread, because a hung mount would exhaust a shared pool.
+    async fn on_thread<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> Result<T, ChangeError> + Send + 'static,
+    ) -> Result<T, Obstacle> {
+        let hung = || Obstacle::Impossible("the task's file system doesn't respond".to_owned());
+        let lock = Arc::clone(&self.files_lock)
+            .try_lock_owned()
+            .map_err(|_| hung())?;
+        let permit = self.permits.acquire().await;
+        let deadline = Instant::now() + GIVE_UP_TIMEOUT;
+        let (sender, mut done) = oneshot::channel();
+        let spawned = thread::Builder::new().spawn(move || {
+            let outcome = work();
+            drop(lock);
+            drop(sender.send(outcome));
+        });
+        spawned.map_err(|error| Obstacle::Blocked(format!("can't start a thread: {error}")))?;
+        let outcome = match timeout(SLOW_CHANGE, &mut done).await {
+            Ok(outcome) => outcome,
+            Err(_) => {
+                drop(permit);
+                timeout_at(deadline, done).await.map_err(|_| hung())?
+            }
+        };
+        let panicked = |_| Obstacle::Failed("the change ended unexpectedly".to_owned());
+        Ok(outcome.map_err(panicked)??)
     }
 }
 
-/// Changes the files of one task and signals it. Returns what became of the signal.
-async fn change(shared: &Shared, task: &Arc<Task>, set: &AssignedSet) -> Result<String, Obstacle> {
-    let status = shared.reports.last(&task.id);
-    let status = status.filter(|status| status.state() == TaskState::Running);
-    let status = status.ok_or(Obstacle::NotRunning)?;
-    let (process, files_of) = match shared.containers.is_container(shared, task) {
-        false => {
-            let process = shared
-                .executor
-                .process(&task.id)
-                .ok_or(Obstacle::NotRunning)?;
-            (process, FilesOf::NativeTask)
-        }
-        true => {
-            let container = status.container.map(|container| container.container_id);
-            let container = container.ok_or(Obstacle::NotRunning)?;
-            (
-                container_process(shared, &container).await?,
-                FilesOf::Container,
-            )
-        }
-    };
+/// The ordered content of a task's files.
+fn ordered_files(
+    shared: &Shared,
+    task: &Task,
+    assigned: &Assignments,
+    files_of: FilesOf,
+) -> Result<Vec<NewContent>, Obstacle> {
+    let set = assigned
+        .borrow()
+        .as_ref()
+        .map(|set| set.part(|other| other.id == task.id));
+    let set = set.unwrap_or_default();
+    // The data can arrive in a later message than the order.
+    let has_data = objects_of(task).all(|(kind, id)| {
+        let payload = match kind {
+            Kind::Secret => set.secret(id, &task.id),
+            Kind::Config => set.config(id, &task.id),
+        };
+        payload.is_some_and(|(_, payload)| payload.version == wanted_version(task, id))
+    });
+    if !has_data {
+        return Err(Obstacle::Idle);
+    }
     let names = NodeNames {
         node_id: &shared.node_id,
         hostname: &shared.facts.hostname,
         architecture: &shared.facts.architecture,
     };
-    let files = new_contents(task, set, &names, files_of)?;
-    let signal = task
-        .contents
-        .as_ref()
-        .map(|contents| contents.signal.clone());
-    let signal = signal.filter(|signal| !signal.is_empty());
-    let changing = spawn_blocking(move || {
-        change_files(&process, files_of, &files)?;
-        let Some(name) = signal else {
-            return Ok(String::new());
-        };
-        let sent = match signal_number(&name) {
-            Some(number) => process.signal_if_handled(number)?,
-            None => false,
-        };
-        Ok::<_, Obstacle>(match sent {
-            true => format!("{name} sent"),
-            false => format!("{name} not sent, as the program does not handle it"),
-        })
-    });
-    changing.await?
+    new_contents(task, &set, &names, files_of).map_err(|error| match error {
+        SpecError::Rejected(problem) => Obstacle::Impossible(problem),
+        SpecError::Failed(problem) => Obstacle::Failed(problem),
+    })
 }
 
-/// The first process of a container. It is held between two equal answers of the engine, so that its
-/// number was not another process's.
-async fn container_process(shared: &Shared, container: &str) -> Result<RunningProcess, Obstacle> {
-    let before = shared.containers.state(container).await?;
-    let pid = running_pid(&before)?;
-    let process = RunningProcess::open(pid).map_err(|_| Obstacle::NotRunning)?;
-    match shared.containers.state(container).await? == before {
-        true => Ok(process),
-        false => Err(Obstacle::NotRunning),
+/// Sends the reload signal, if there is one, and describes the result for the operator.
+fn send_signal(process: &RunningProcess, name: &str) -> String {
+    if name.is_empty() {
+        return String::new();
+    }
+    match signal_number(name).map(|number| process.signal_if_handled(number)) {
+        Some(Ok(true)) => format!("{name} sent"),
+        Some(Ok(false)) | None => format!("{name} not sent, as the program does not handle it"),
+        Some(Err(error)) => format!("{name} not sent: {error}"),
     }
 }
 
-fn running_pid(state: &ContainerState) -> Result<u32, Obstacle> {
-    match state {
-        ContainerState::Paused => Err(Obstacle::Problem(
-            "the container is paused; it gets them after `docker unpause`".to_owned(),
-        )),
-        ContainerState::Running { pid, .. } => Ok(*pid),
-        ContainerState::Stopped => Err(Obstacle::NotRunning),
+/// The main process of a task.
+async fn process_of(
+    shared: &Shared,
+    task: &Task,
+    status: TaskStatus,
+) -> Result<(RunningProcess, FilesOf), Obstacle> {
+    if !shared.containers.is_container(shared, task) {
+        let process = shared.executor.process(&task.id);
+        let process = process.filter(|_| status.state() == TaskState::Running);
+        return Ok((process.ok_or(Obstacle::NotStarted)?, FilesOf::NativeTask));
+    }
+    // An engine reports the container's ID only after its first successful health check.
+    let id = status.container.map(|container| container.container_id);
+    let container = id
+        .filter(|id| !id.is_empty())
+        .unwrap_or_else(|| task_name(task));
+    let state = async || {
+        let state = shared.containers.state(&container).await;
+        state.map_err(|error| Obstacle::Blocked(error.to_string()))
+    };
+    let before = state().await?;
+    let process = match before {
+        ContainerState::Running { pid, .. } => RunningProcess::open(pid).ok(),
+        ContainerState::Stopped => None,
+        ContainerState::Paused => {
+            let problem = "the container is paused; run `docker unpause` to continue";
+            return Err(Obstacle::Blocked(problem.to_owned()));
+        }
+    };
+    // The PID can't have been reused if the engine reports the same state again.
+    match process {
+        Some(process) if state().await? == before => Ok((process, FilesOf::Container)),
+        _ => Err(Obstacle::NotStarted),
     }
 }

@@ -54,15 +54,19 @@ impl Reports {
         self.changed.notify_one();
     }
 
-    /// Records a change of a task's files. It is sent with the task's status.
+    /// Records the report about a task's files without sending it. It goes with the next status.
+    pub(crate) fn set_contents(&self, task_id: &str, report: Option<ContentsReport>) {
+        let contents = &mut self.kept.lock().contents;
+        match report {
+            Some(report) => contents.insert(task_id.to_owned(), report),
+            None => contents.remove(task_id),
+        };
+    }
+
+    /// Records the report about a task's files, and sends it with the task's last status.
     pub(crate) fn report_contents(&self, task_id: &str, report: ContentsReport) {
-        let mut kept = self.kept.lock();
-        if !kept.last.contains_key(task_id) {
-            return;
-        }
-        kept.contents.insert(task_id.to_owned(), report);
-        kept.unsent.insert(task_id.to_owned());
-        drop(kept);
+        self.set_contents(task_id, Some(report));
+        self.kept.lock().unsent.insert(task_id.to_owned());
         self.changed.notify_one();
     }
 

@@ -1,6 +1,9 @@
 //! The tasks that one assignment stream has sent to the engine, and those still to send.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Weak},
+};
 
 use waxseal_cluster::{
     objects::{Config, ConfigSpec, Driver, Secret, SecretSpec, Task, TaskState},
@@ -18,9 +21,10 @@ use crate::statuses::Statuses;
 pub(crate) struct SentTasks {
     /// Sent tasks with the desired state that they were sent with.
     tasks: BTreeMap<String, i32>,
-    /// Versions of sent secrets and configs.
-    secrets: BTreeMap<String, u64>,
-    configs: BTreeMap<String, u64>,
+    /// The secrets and configs that were sent. A version number doesn't identify the data if a
+    /// manager's data directory was replaced with an older copy.
+    secrets: BTreeMap<String, Weak<Payload>>,
+    configs: BTreeMap<String, Weak<Payload>>,
     messages: AssignmentMessages,
 }
 
@@ -89,13 +93,11 @@ impl SentTasks {
 
     fn payloads_of(&mut self, task: &Task, assigned: &AssignedSet) -> Vec<AssignmentChange> {
         let secrets = assigned.secrets_of(task).filter_map(|(id, payload)| {
-            let sent = self.secrets.insert(id.to_owned(), payload.version);
-            let is_new = sent != Some(payload.version);
+            let is_new = mark_sent(&mut self.secrets, id, payload);
             is_new.then(|| update(Item::Secret(secret(id, payload))))
         });
         let configs = assigned.configs_of(task).filter_map(|(id, payload)| {
-            let sent = self.configs.insert(id.to_owned(), payload.version);
-            let is_new = sent != Some(payload.version);
+            let is_new = mark_sent(&mut self.configs, id, payload);
             is_new.then(|| update(Item::Config(config(id, payload))))
         });
         secrets.chain(configs).collect()
@@ -136,6 +138,12 @@ impl SentTasks {
         }));
         changes
     }
+}
+
+/// Returns true if this payload hasn't been sent yet.
+fn mark_sent(sent: &mut BTreeMap<String, Weak<Payload>>, id: &str, payload: &Arc<Payload>) -> bool {
+    let before = sent.insert(id.to_owned(), Arc::downgrade(payload));
+    before.is_none_or(|before| before.as_ptr() != Arc::as_ptr(payload))
 }
 
 fn templating(payload: &Payload) -> Option<Driver> {

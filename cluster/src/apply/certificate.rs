@@ -262,7 +262,13 @@ mod tests {
         let mut described = node("w1", NodeRole::Worker);
         describe(
             &mut described,
-            &[("Waxseal", "host"), ("Waxseal", "level-9")],
+            &[
+                ("Waxseal", "host"),
+                (
+                    "Waxseal",
+                    &crate::feature_level_plugin(crate::FEATURE_LEVEL),
+                ),
+            ],
         );
         let described = Op::ObserveNodes(ObserveNodes {
             nodes: vec![NodeObservation {

@@ -2,7 +2,7 @@
 
 use super::{Effect, check_version_if_given};
 use crate::{
-    objects::{Bootstrap, Cluster, UpdateCluster},
+    objects::{Bootstrap, Cluster, NodeRole, UpdateCluster},
     state::{
         State,
         change::Refusal,
@@ -56,6 +56,15 @@ impl State {
         new.network_mtu = old.network_mtu;
         new.restoration = old.restoration;
         new.last_backup_at = old.last_backup_at;
+        new.history_gap = old.history_gap;
+        // With other managers, the one that forces a new cluster may have been behind.
+        let managers = self
+            .nodes()
+            .filter(|node| node.role() == NodeRole::Manager)
+            .count();
+        if new.incarnation > old.incarnation && self.records_version_history() && managers > 1 {
+            new.history_gap = Some(self.next_history_gap(stamp.time));
+        }
         new.unlock_shares = old.unlock_shares;
         new.peer_unlock.clone_from(&old.peer_unlock);
         new.meta = stamp.updated(old.meta.as_ref());

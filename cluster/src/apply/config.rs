@@ -11,7 +11,7 @@ use crate::{
     },
     state::{
         State,
-        change::Refusal,
+        change::{Change, Refusal},
         feature_level::{TEMPLATES_LEVEL, check_feature},
         meta::Stamp,
     },
@@ -58,10 +58,17 @@ impl State {
             .config(&op.config_id)
             .ok_or_else(|| Refusal::not_found("config", &op.config_id))?;
         let stored: &[u8] = old.spec.as_ref().map_or(&[], |spec| &spec.data);
+        let (object, key) = ((Kind::Config, op.config_id.as_str()), &op.digest_key);
+        let deployment =
+            self.check_deployment(object, spec.annotations.as_ref(), &spec.data, key, stamp)?;
         check_update(
             names::config_name(old),
             names::name_of(spec.annotations.as_ref()),
-            &spec.data,
+            if deployment.is_some() {
+                &[]
+            } else {
+                &spec.data
+            },
             || stored,
         )?;
         check_labels(labels_of(spec.annotations.as_ref()))?;
@@ -71,7 +78,9 @@ impl State {
         if let Some(kept) = &mut new.spec {
             kept.annotations = spec.annotations;
         }
-        Ok(self.set_config(&op.config_id, Some(new)).into())
+        let mut changes = vec![self.set_config(&op.config_id, Some(new))];
+        changes.extend(self.deploy(deployment, object, &spec.data, key, stamp));
+        Ok(Change::merged(changes).into())
     }
 
     pub(super) fn remove_config(&mut self, op: &RemoveConfig) -> Result<Effect, Refusal> {
@@ -101,6 +110,7 @@ mod tests {
 
     fn update(name: &str, data: &[u8], version: u64) -> Op {
         Op::UpdateConfig(UpdateConfigObject {
+            digest_key: Vec::new(),
             config_id: "c1".into(),
             expected_version: version,
             spec: Some(ConfigSpec {

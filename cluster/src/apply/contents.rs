@@ -1,4 +1,4 @@
-//! New data for secrets and configs, and the tasks that follow it.
+//! Applies changes to the versions of secrets and configs, and orders for tasks.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -9,25 +9,35 @@ use super::Effect;
 use crate::{
     Wiped,
     objects::{
-        ChangeContents, Config, ContentChange, ContentHistory, ContentVersion, FollowContents,
-        Secret, TaskContents, content_change::Change as Wanted, references,
+        Annotations, ChangeContents, Config, ContentChange, ContentHistory, ContentVersion,
+        FollowContents, Secret, content_change::Change as Wanted, references, timestamps::later,
     },
     state::{
         State,
         change::{Change, Refusal},
-        contents::{FIRST_VERSION, SealedContent, present_version},
-        feature_level::{VERSIONS_LEVEL, check_feature},
+        contents::SealedContent,
+        feature_level::{VERSION_HISTORY_LEVEL, VERSIONS_LEVEL, check_feature},
         meta::Stamp,
     },
+    versions::{FIRST_VERSION, StackFile, present_version, stack_of},
 };
 
-/// One change, checked.
+/// The reason recorded for a version that an operator rolled back.
+const ROLLED_BACK: &str = "rolled back manually";
+
+/// A change to one object that has been checked and can't fail anymore.
 struct Step {
     kind: Kind,
     object_id: String,
     history: ContentHistory,
     /// The data of a new version.
     data: Option<Wiped>,
+}
+
+/// A file from `docker stack deploy` that has been checked.
+pub(super) struct Deployment {
+    /// Set if the file creates a version.
+    step: Option<Step>,
 }
 
 impl State {
@@ -46,158 +56,237 @@ impl State {
                     "a secret or config is named twice; give each one new version",
                 ));
             }
-            steps.extend(self.checked(change, stamp)?);
+            steps.push(self.check_change(change, stamp)?);
         }
-        let changes = steps.into_iter().map(|step| self.take(step, stamp));
-        Ok(changes.collect::<Vec<_>>().into())
+        let mut effect = Effect::default();
+        for step in steps {
+            effect.content_versions.push(step.history.present);
+            let change = self.store_step(step, &op.digest_key, stamp);
+            effect.changes.extend(change);
+        }
+        Ok(effect)
     }
 
-    /// Checks a change and returns what it makes of the history; `None` if it changes nothing.
-    fn checked(&self, change: ContentChange, stamp: &Stamp) -> Result<Option<Step>, Refusal> {
-        let kind = match change.is_config {
-            true => Kind::Config,
-            false => Kind::Secret,
+    /// Checks the data in a label update. Returns `None` if it isn't a file of the object's own
+    /// stack; then Docker's rule applies, and the data must not change.
+    pub(super) fn check_deployment(
+        &self,
+        (kind, id): (Kind, &str),
+        annotations: Option<&Annotations>,
+        data: &[u8],
+        digest_key: &[u8],
+        stamp: &Stamp,
+    ) -> Result<Option<Deployment>, Refusal> {
+        if digest_key.is_empty() || data.is_empty() || !self.records_version_history() {
+            return Ok(None);
+        }
+        let is_own = stack_of(self.content_annotations(kind, id)) == stack_of(annotations);
+        let step = match self.compare_stack_file(kind, id, data) {
+            StackFile::Unchanged => None,
+            _ if self.is_current_data(kind, id, data) => None,
+            _ if !is_own => return Ok(None),
+            // It may be the original file, which must not undo a rotation.
+            StackFile::Unknown => None,
+            StackFile::Changed => {
+                let mut step = self.first_step(kind, id.to_owned())?;
+                self.add_version(&mut step, Wiped::new(data.to_vec()), true, stamp)?;
+                self.record_decision(&mut step.history, stamp);
+                Some(step)
+            }
         };
-        let id = change.object_id;
-        let created_at = match kind {
-            Kind::Secret => self.secret(&id).map(|secret| secret.meta),
-            Kind::Config => self.config(&id).map(|config| config.meta),
-        };
-        let created_at = created_at.ok_or_else(|| Refusal::not_found(kind.as_str(), &id))?;
-        let known = self.history(kind, &id);
-        let present = present_version(known);
+        Ok(Some(Deployment { step }))
+    }
+
+    /// Records the file of a deployment, and creates its version if it has changed.
+    pub(super) fn deploy(
+        &mut self,
+        deployment: Option<Deployment>,
+        (kind, id): (Kind, &str),
+        data: &[u8],
+        digest_key: &[u8],
+        stamp: &Stamp,
+    ) -> Option<Change> {
+        let Deployment { step } = deployment?;
+        self.record_stack_file(kind, id, data, digest_key);
+        self.store_step(step?, digest_key, stamp)
+    }
+
+    /// A step that changes nothing.
+    fn first_step(&self, kind: Kind, object_id: String) -> Result<Step, Refusal> {
+        let history = self.full_history(kind, &object_id);
+        Ok(Step {
+            history: history.ok_or_else(|| Refusal::not_found(kind.as_str(), &object_id))?,
+            kind,
+            object_id,
+            data: None,
+        })
+    }
+
+    fn check_change(&self, change: ContentChange, stamp: &Stamp) -> Result<Step, Refusal> {
+        let mut step = self.first_step(change.kind(), change.object_id)?;
+        let present = step.history.present;
         if change.expected != 0 && change.expected != present {
             return Err(Refusal::Stale);
         }
-        let mut history = known.cloned().unwrap_or_else(|| ContentHistory {
-            present,
-            last: present,
-            versions: vec![ContentVersion {
-                number: FIRST_VERSION,
-                created_at: created_at.and_then(|meta| meta.created_at),
-                ..ContentVersion::default()
-            }],
-        });
-        let wanted = change.change.ok_or(Refusal::missing("change"))?;
-        let mut data = None;
-        match wanted {
-            Wanted::Data(bytes) => {
-                let bytes = Wiped::new(bytes);
-                check_payload(kind, bytes.len())?;
-                let same = self.content(kind, &id, present);
-                if same.is_some_and(|same| bool::from(same.as_slice().ct_eq(&bytes))) {
-                    return Ok(None);
+        match change.change.ok_or(Refusal::missing("change"))? {
+            Wanted::Data(data) => {
+                let data = Wiped::new(data);
+                check_payload(step.kind, data.len())?;
+                if !self.is_current_data(step.kind, &step.object_id, &data) {
+                    self.add_version(&mut step, data, false, stamp)?;
+                } else if !self.awaits_decision(step.kind, &step.object_id) {
+                    return Ok(step);
                 }
-                history.last += 1;
-                history.present = history.last;
-                history.versions.push(ContentVersion {
-                    number: history.last,
-                    created_at: Some(stamp.time),
-                    ..ContentVersion::default()
-                });
-                self.trim(kind, &id, &mut history, KEPT_VERSIONS);
-                if history.versions.len() > MAX_VERSIONS {
-                    return Err(Refusal::precondition(format!(
-                        "tasks still have {} earlier versions of this {kind}; update their services \
-                         with --force, so that they have the present one",
-                        MAX_VERSIONS - 1
-                    )));
-                }
-                data = Some(bytes);
+                self.record_decision(&mut step.history, stamp);
             }
             Wanted::Rollback(version) => {
-                let version = match version {
-                    0 => history.before_present(),
-                    version => Some(version),
-                };
-                let is_kept =
-                    |number: &u64| history.versions.iter().any(|kept| kept.number == *number);
-                let version = version.filter(is_kept).ok_or_else(|| {
-                    Refusal::precondition(format!(
-                        "this {kind} has no such version; `waxseal {kind} history` lists those that \
-                         are kept"
-                    ))
-                })?;
-                if version == present {
-                    return Ok(None);
-                }
-                let left = history.versions.iter_mut();
-                for left in left.filter(|left| left.number == present) {
-                    left.problem.clone_from(&change.problem);
-                }
-                let now = history.versions.iter_mut();
-                for now in now.filter(|now| now.number == version) {
-                    now.problem.clear();
-                }
-                history.present = version;
+                self.roll_back_content(&mut step, version, &change.problem, stamp)?;
             }
-            Wanted::Pause(_) => {
-                let versions = history.versions.iter_mut();
-                for paused in versions.filter(|version| version.number == present) {
-                    paused.problem.clone_from(&change.problem);
-                }
+            Wanted::Pause(_) => step.history.set_problem(present, &change.problem),
+            Wanted::Reject(version) => {
+                check_feature(self, VERSION_HISTORY_LEVEL, "rejecting an earlier version")?;
+                step.history.set_problem(version, &change.problem);
             }
-            Wanted::Keep(keep) => {
-                let keep = usize::try_from(keep).unwrap_or(usize::MAX);
-                self.trim(kind, &id, &mut history, keep);
-                if known.is_none_or(|known| *known == history) {
-                    return Ok(None);
-                }
-            }
+            Wanted::Keep(keep) => self.trim(&mut step, usize::try_from(keep).unwrap_or(usize::MAX)),
         }
-        Ok(Some(Step {
-            kind,
-            object_id: id,
-            history,
-            data,
-        }))
+        Ok(step)
     }
 
-    /// Leaves out the versions that nobody needs.
-    fn trim(&self, kind: Kind, id: &str, history: &mut ContentHistory, keep: usize) {
-        let numbers = history.versions.iter().map(|version| version.number);
-        let in_use = self.versions_in_use(kind, id);
-        let surplus = surplus_versions(&numbers.collect(), history.present, &in_use, keep);
+    fn is_current_data(&self, kind: Kind, id: &str, data: &[u8]) -> bool {
+        let current = self.content(kind, id, present_version(self.history(kind, id)));
+        current.is_some_and(|current| current.as_slice().ct_eq(data).into())
+    }
+
+    fn add_version(
+        &self,
+        step: &mut Step,
+        data: Wiped,
+        deployed: bool,
+        stamp: &Stamp,
+    ) -> Result<(), Refusal> {
+        let kind = step.kind;
+        check_payload(kind, data.len())?;
+        let number = self.next_version(kind, &step.object_id, step.history.last);
+        step.history.last = number;
+        step.history.versions.push(ContentVersion {
+            number,
+            created_at: Some(stamp.time),
+            deployed,
+            ..ContentVersion::default()
+        });
+        self.make_current(&mut step.history, number, stamp);
+        self.trim(step, KEPT_VERSIONS);
+        if step.history.versions.len() > MAX_VERSIONS {
+            return Err(Refusal::precondition(format!(
+                "tasks still hold {} earlier versions of this {kind}; update their services with \
+                 --force so that they get the current version",
+                MAX_VERSIONS - 1
+            )));
+        }
+        step.data = Some(data);
+        Ok(())
+    }
+
+    /// Makes a kept version current again. `problem` is empty if an operator asks for this.
+    fn roll_back_content(
+        &self,
+        step: &mut Step,
+        version: u64,
+        problem: &str,
+        stamp: &Stamp,
+    ) -> Result<(), Refusal> {
+        let Step { kind, history, .. } = step;
+        let (present, is_recorded) = (history.present, self.records_version_history());
+        let target = match version {
+            0 if is_recorded => history.rollback_target(),
+            0 => history.numbers().filter(|number| *number < present).max(),
+            version => history.version(version).map(|kept| kept.number),
+        };
+        let target = target.ok_or_else(|| {
+            Refusal::precondition(format!(
+                "this {kind} has no such version to roll back to; run `waxseal {kind} history` to \
+                 list its versions, and choose one with --to"
+            ))
+        })?;
+        if target == present && !is_recorded {
+            return Ok(());
+        }
+        if !is_recorded || !problem.is_empty() {
+            history.set_problem(present, problem);
+        } else if (version == 0 || target < present) && !history.is_rejected(present) {
+            history.set_problem(present, ROLLED_BACK);
+        }
+        history.set_problem(target, "");
+        self.make_current(history, target, stamp);
+        if problem.is_empty() {
+            self.record_decision(history, stamp);
+        }
+        Ok(())
+    }
+
+    fn make_current(&self, history: &mut ContentHistory, number: u64, stamp: &Stamp) {
+        if self.records_version_history() {
+            history.record_end_of_current();
+            history.since = Some(stamp.time);
+        }
+        history.present = number;
+    }
+
+    fn record_decision(&self, history: &mut ContentHistory, stamp: &Stamp) {
+        if self.records_version_history() {
+            let gap = self.history_gap();
+            history.decided_at = Some(gap.map_or(stamp.time, |gap| later(gap, stamp.time)));
+        }
+    }
+
+    /// Removes all but `keep` versions and those that tasks need.
+    fn trim(&self, step: &mut Step, keep: usize) {
+        let history = &mut step.history;
+        let in_use = self.versions_in_use(step.kind, &step.object_id);
+        let surplus = if self.records_version_history() {
+            history.surplus(keep, &in_use)
+        } else {
+            surplus_versions(&history.numbers().collect(), history.present, &in_use, keep)
+        };
         let versions = &mut history.versions;
         versions.retain(|version| !surplus.contains(&version.number));
     }
 
-    /// Takes the data of the present version into the earlier ones, and the other way round.
-    fn take(&mut self, step: Step, stamp: &Stamp) -> Change {
+    /// Stores a new history, and moves data between the object's spec and the earlier versions.
+    fn store_step(&mut self, step: Step, digest_key: &[u8], stamp: &Stamp) -> Option<Change> {
         let Step {
             kind,
             object_id: id,
             history,
             data,
         } = step;
+        if self.full_history(kind, &id)? == history {
+            return None;
+        }
+        if history.version(FIRST_VERSION).is_none() {
+            self.remember_original_file(kind, &id, digest_key);
+        }
         let before = present_version(self.history(kind, &id));
         if history.present != before
             && let Some(data) = self.content(kind, &id, before)
         {
-            let sealed = SealedContent {
-                sealed: Arc::from(self.vault.seal(&data)),
-                bytes: data.len(),
-            };
+            let sealed = SealedContent::new(&*self.vault, &data);
             self.earlier_contents.insert(&id, before, sealed);
         }
         let restored = self.earlier_contents.remove(&id, history.present);
         let restored = restored.map(|content| self.vault.open(&content.sealed));
         let data = data.as_deref().or(restored.as_deref());
-        let kept: BTreeSet<u64> = history.versions.iter().map(|kept| kept.number).collect();
-        self.earlier_contents.retain(&id, &kept);
-        match kind {
+        self.earlier_contents
+            .retain(&id, &history.numbers().collect());
+        Some(match kind {
             Kind::Secret => {
-                let mut secret = self
-                    .secret(&id)
-                    .map_or_else(Secret::default, |old| Secret::clone(old));
+                let mut secret = Secret::clone(self.secret(&id)?);
                 secret.meta = stamp.updated(secret.meta.as_ref());
                 secret.history = Some(history);
                 self.set_secret(secret, data.map(Vec::as_slice))
             }
             Kind::Config => {
-                let mut config = self
-                    .config(&id)
-                    .map_or_else(Config::default, |old| Config::clone(old));
+                let mut config = Config::clone(self.config(&id)?);
                 config.meta = stamp.updated(config.meta.as_ref());
                 config.history = Some(history);
                 if let (Some(spec), Some(data)) = (&mut config.spec, data) {
@@ -205,31 +294,21 @@ impl State {
                 }
                 self.set_config(&id, Some(config))
             }
-        }
+        })
     }
 
-    /// Skips tasks that are gone, have ended, or have the present versions.
+    /// Skips tasks that no longer exist, have ended, or don't need an order.
     pub(super) fn follow_contents(&mut self, op: FollowContents, stamp: &Stamp) -> Effect {
         let mut effect = Effect::default();
         for task_id in op.task_ids {
             let task = self.task(&task_id).map(Arc::clone);
             let task = task.filter(|task| !references::is_final(task));
-            let Some(old) = task.filter(|task| !self.has_present_versions(task)) else {
+            let Some(old) = task.filter(|task| self.needs_order(task)) else {
                 effect.skipped += 1;
                 continue;
             };
             let mut new = (*old).clone();
-            let before = match (&old.contents, crate::has_changed(&old)) {
-                (Some(contents), true) => contents.versions.clone(),
-                (Some(contents), false) => contents.before.clone(),
-                (None, _) => Vec::new(),
-            };
-            new.contents = Some(Box::new(TaskContents {
-                versions: self.present_versions(&old),
-                before,
-                changed: stamp.version,
-                signal: op.signal.clone(),
-            }));
+            new.contents = Some(Box::new(self.new_order(&old, &op.signal, stamp)));
             new.meta = stamp.updated(old.meta.as_ref());
             effect.changes.push(self.set_task(&task_id, Some(new)));
         }
@@ -243,11 +322,12 @@ mod tests {
 
     use super::*;
     use crate::{
-        has_changed, held_version,
+        held_version,
         objects::{
             ContentsReport, ReportTasks, StateSnapshot, Task, TaskReport, TaskState, command::Op,
         },
         testing::{FlippingVault, report, run, status, with_running_service},
+        versions::is_confirmed,
         wanted_version,
     };
 
@@ -261,7 +341,11 @@ mod tests {
     }
 
     fn apply(state: &mut State, changes: Vec<ContentChange>) -> Result<usize, Refusal> {
-        let op = Op::ChangeContents(ChangeContents { changes });
+        let digest_key = vec![7; 32];
+        let op = Op::ChangeContents(ChangeContents {
+            changes,
+            digest_key,
+        });
         run(state, op).map(|applied| applied.changes.len())
     }
 
@@ -428,6 +512,6 @@ mod tests {
         let mut silent = status(TaskState::Running);
         silent.message = "started".into();
         run(&mut state, reports(silent)).unwrap();
-        assert!(has_changed(&task(&state)));
+        assert!(is_confirmed(&task(&state)));
     }
 }

@@ -47,6 +47,7 @@ use crate::{
 struct Effect {
     changes: Vec<Change>,
     skipped: usize,
+    content_versions: Vec<u64>,
 }
 
 impl From<Change> for Effect {
@@ -59,7 +60,7 @@ impl From<Vec<Change>> for Effect {
     fn from(changes: Vec<Change>) -> Effect {
         Effect {
             changes,
-            skipped: 0,
+            ..Effect::default()
         }
     }
 }
@@ -99,6 +100,7 @@ impl State {
             version: stamp.version,
             changes: effect.changes,
             skipped: effect.skipped,
+            content_versions: effect.content_versions,
         })
     }
 

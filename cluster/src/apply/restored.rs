@@ -94,6 +94,7 @@ impl State {
         // 3. The cluster.
         let mut cluster = Cluster::clone(&old);
         cluster.incarnation = next_incarnation(&old, &stamp.time);
+        cluster.history_gap = Some(self.next_history_gap(stamp.time));
         cluster.restoration = Some(Restoration {
             at: Some(stamp.time),
             backup_at: first.backup_at,

@@ -1,5 +1,5 @@
-//! Secrets: sealed when they are created, immutable except for their labels, and removable only
-//! when nothing uses them.
+//! Secrets are sealed when they are created, and can be removed only when nothing uses them. An
+//! update changes only the labels, unless it carries a changed file of the secret's stack.
 
 use std::sync::Arc;
 
@@ -11,7 +11,7 @@ use crate::{
     objects::{CreateSecret, RemoveSecret, Secret, UpdateSecret, names, templates::is_template},
     state::{
         State,
-        change::Refusal,
+        change::{Change, Refusal},
         feature_level::{TEMPLATES_LEVEL, check_feature},
         index::{User, Users},
         meta::Stamp,
@@ -60,10 +60,13 @@ impl State {
         let old = self
             .secret(&op.secret_id)
             .ok_or_else(|| Refusal::not_found("secret", &op.secret_id))?;
+        let (object, key) = ((Kind::Secret, op.secret_id.as_str()), &op.digest_key);
+        let deployment =
+            self.check_deployment(object, spec.annotations.as_ref(), &data, key, stamp)?;
         check_update(
             names::secret_name(old),
             names::name_of(spec.annotations.as_ref()),
-            &data,
+            if deployment.is_some() { &[] } else { &data },
             || self.secret_payload(&op.secret_id).unwrap_or_default(),
         )?;
         check_labels(labels_of(spec.annotations.as_ref()))?;
@@ -74,7 +77,9 @@ impl State {
         if let Some(kept) = &mut new.spec {
             kept.annotations = spec.annotations;
         }
-        Ok(self.set_secret(new, None).into())
+        let mut changes = vec![self.set_secret(new, None)];
+        changes.extend(self.deploy(deployment, object, &data, key, stamp));
+        Ok(Change::merged(changes).into())
     }
 
     pub(super) fn remove_secret(&mut self, op: &RemoveSecret) -> Result<Effect, Refusal> {
@@ -149,6 +154,7 @@ mod tests {
             .map(|(key, value)| ((*key).into(), (*value).into()))
             .collect();
         let op = Op::UpdateSecret(UpdateSecret {
+            digest_key: Vec::new(),
             secret_id: "s1".into(),
             expected_version: version,
             spec: Some(SecretSpec {

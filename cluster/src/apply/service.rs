@@ -82,6 +82,9 @@ impl State {
             if op.update_status.is_some() {
                 new.update_status = op.update_status;
             }
+            if let Some(status) = &mut new.update_status {
+                status.contents_only &= self.records_version_history();
+            }
         }
         let is_new_spec = is_replaced || op.rollback;
         if let Some(spec) = &new.spec {
@@ -261,6 +264,7 @@ fn roll_back(
             started_at: Some(stamp.time),
             completed_at: None,
             message: "manually requested rollback".into(),
+            contents_only: false,
         })
     });
     Ok(())

@@ -21,6 +21,8 @@ use crate::{
 const MAX_STATUS_TEXT_BYTES: usize = 1024;
 /// Limit for a stored container id in bytes (the Docker Engine's have 64).
 const MAX_CONTAINER_ID_BYTES: usize = 128;
+/// Limit on the versions in a report. Only objects that have changed are listed.
+const MAX_HELD_VERSIONS: usize = 1024;
 
 impl State {
     /// Applies each change independently: one that is outdated by another command is skipped, the
@@ -58,7 +60,7 @@ impl State {
         task.status.get_or_insert_default();
         task.meta = stamp.created();
         task.addresses.clear();
-        task.contents = self.first_contents(&task);
+        task.contents = self.first_order(&task);
         let Some(connected) = self.connect_if_assigned(&mut task) else {
             return Vec::new();
         };
@@ -223,6 +225,7 @@ impl State {
             let known = old.status.as_ref();
             status.contents = known.and_then(|known| known.contents.clone());
         }
+        self.sanitize_report(&old, &mut status);
         // This time comes from the manager, not from the node.
         status.applied_at = Some(stamp.time);
         status.applied_by = old
@@ -239,6 +242,7 @@ impl State {
             new.running_since = Some(stamp.time);
         }
         new.status = Some(status);
+        self.record_received(&old, &mut new, stamp);
         new.meta = stamp.updated(old.meta.as_ref());
         Some((old, new))
     }
@@ -261,6 +265,15 @@ pub fn bound_task_status(status: &mut TaskStatus) {
     if let Some(contents) = &mut status.contents {
         cut(&mut contents.signal, MAX_STATUS_TEXT_BYTES);
         cut(&mut contents.problem, MAX_STATUS_TEXT_BYTES);
+        for held in [&mut contents.held, &mut contents.arriving]
+            .into_iter()
+            .flatten()
+        {
+            held.versions.truncate(MAX_HELD_VERSIONS);
+            for version in &mut held.versions {
+                cut(&mut version.object_id, MAX_CONTAINER_ID_BYTES);
+            }
+        }
     }
 }
 

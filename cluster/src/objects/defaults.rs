@@ -61,6 +61,7 @@ pub fn new_cluster(new: NewCluster) -> Cluster {
         network_mtu: 0,
         restoration: None,
         last_backup_at: None,
+        history_gap: None,
         spec_changed: 0,
         specs_recorded: 0,
         unlock_shares: None,

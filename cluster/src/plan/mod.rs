@@ -32,6 +32,7 @@ mod task;
 mod testing;
 mod times;
 
+pub(crate) use contents::can_change;
 pub use contents::{ContentsPlan, Outlook, check_following, follow_contents, outlook};
 pub use networks::{key_rotation, new_ingress, nodes_without_ingress, nodes_without_newest_keys};
 pub use nodes::{

@@ -5,6 +5,7 @@ use std::{fmt, sync::Arc};
 use crate::{
     objects::{Cluster, Config, Network, Node, Secret, Service, Task},
     trust::{certificates::Record, join_tokens::TokenRefusal},
+    versions::drops_versions,
 };
 
 /// An object as it was before and is after a command; a missing side means it
@@ -57,6 +58,37 @@ pub enum Change {
 }
 
 impl Change {
+    /// Combines two successive changes of one secret or config, so that clients see one event.
+    pub(crate) fn merged(changes: Vec<Change>) -> Vec<Change> {
+        match changes.as_slice() {
+            [Change::Secret { old, .. }, Change::Secret { new, .. }] => {
+                let (old, new) = (old.clone(), new.clone());
+                vec![Change::Secret { old, new }]
+            }
+            [Change::Config { old, .. }, Change::Config { new, .. }] => {
+                let (old, new) = (old.clone(), new.clone());
+                vec![Change::Config { old, new }]
+            }
+            _ => changes,
+        }
+    }
+
+    /// Returns true if the change erases data of a secret or config: all of it, or some versions.
+    pub fn erases_content(&self) -> bool {
+        match self {
+            Change::Secret { new: None, .. } | Change::Config { new: None, .. } => true,
+            Change::Secret {
+                old: Some(old),
+                new: Some(new),
+            } => drops_versions(old.history.as_ref(), new.history.as_ref()),
+            Change::Config {
+                old: Some(old),
+                new: Some(new),
+            } => drops_versions(old.history.as_ref(), new.history.as_ref()),
+            _ => false,
+        }
+    }
+
     /// The kind of object: `cluster`, `node`, `secret`, `config`, `service`, `task`,
     /// `network`, `certificate`.
     pub fn kind(&self) -> &'static str {
@@ -140,6 +172,8 @@ pub struct Applied {
     /// Number of parts without effect, in commands that have many (task changes, task reports, node
     /// observations): the part was outdated, a step backwards, or about an object that is gone.
     pub skipped: usize,
+    /// For `ChangeContents`: the current version of each object after the command, in its order.
+    pub content_versions: Vec<u64>,
 }
 
 /// Why a command was refused; the state is as it was.

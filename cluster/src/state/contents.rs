@@ -1,4 +1,4 @@
-//! The versions of secrets and configs: their data, and which of them a task has.
+//! Stores the data of secret and config versions, and selects what a task's node is sent.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -10,10 +10,13 @@ use zeroize::Zeroizing;
 
 use crate::{
     objects::{
-        ChangeContents, ContentHistory, EarlierContent, ObjectVersion, Task, TaskContents,
-        content_change::Change, references, templates::check_payload_template,
+        Annotations, ChangeContents, ContentHistory, Driver, EarlierContent, Meta, Task,
+        content_change::Change,
+        references,
+        templates::{check_payload_template, is_template},
     },
     state::{State, change::Refusal, index::User, vault::Vault},
+    versions::{DIGEST_SLOT, present_version, wanted_version},
 };
 
 /// A version of a secret or config as it is sent to a task's node.
@@ -28,9 +31,6 @@ pub struct SentContent<'a> {
     pub version: u64,
 }
 
-/// The number of a version that nobody has changed yet.
-pub(crate) const FIRST_VERSION: u64 = 1;
-
 /// The data of versions that are not present, by the object's id and the version. Those of configs are
 /// sealed too, as nothing reads them often.
 #[derive(Clone, Default)]
@@ -42,6 +42,15 @@ pub(crate) struct SealedContent {
     pub(crate) sealed: Arc<[u8]>,
     /// The size of the data.
     pub(crate) bytes: usize,
+}
+
+impl SealedContent {
+    pub(crate) fn new(vault: &dyn Vault, data: &[u8]) -> SealedContent {
+        SealedContent {
+            sealed: Arc::from(vault.seal(data)),
+            bytes: data.len(),
+        }
+    }
 }
 
 impl EarlierContents {
@@ -63,10 +72,10 @@ impl EarlierContents {
         removed
     }
 
-    /// Keeps these versions of an object only.
+    /// Keeps only these versions of an object, and the digest of its stack file.
     pub(crate) fn retain(&mut self, object_id: &str, kept: &BTreeSet<u64>) {
         if let Some(versions) = self.0.get_mut(object_id) {
-            versions.retain(|version, _| kept.contains(version));
+            versions.retain(|version, _| *version == DIGEST_SLOT || kept.contains(version));
             if versions.is_empty() {
                 self.0.remove(object_id);
             }
@@ -104,49 +113,6 @@ impl EarlierContents {
             versions.map(move |(version, content)| (object_id.as_str(), *version, content))
         })
     }
-}
-
-impl ContentHistory {
-    /// The version before the present one, if it is kept.
-    pub(crate) fn before_present(&self) -> Option<u64> {
-        let numbers = self.versions.iter().map(|version| version.number);
-        numbers.filter(|number| *number < self.present).max()
-    }
-}
-
-/// The present version of an object with this history.
-pub fn present_version(history: Option<&ContentHistory>) -> u64 {
-    history.map_or(FIRST_VERSION, |history| history.present)
-}
-
-/// The version of a secret or config in such a list, which leaves out those that are the first.
-pub(crate) fn version_in(versions: &[ObjectVersion], object_id: &str) -> u64 {
-    let mut versions = versions.iter();
-    let found = versions.find(|version| version.object_id == object_id);
-    found.map_or(FIRST_VERSION, |found| found.version)
-}
-
-/// The version of a secret or config that a task is to have.
-pub fn wanted_version(task: &Task, object_id: &str) -> u64 {
-    let contents = task.contents.as_ref();
-    contents.map_or(FIRST_VERSION, |contents| {
-        version_in(&contents.versions, object_id)
-    })
-}
-
-/// The version of a secret or config in a task's files, as far as its node has reported.
-pub fn held_version(task: &Task, object_id: &str) -> u64 {
-    match &task.contents {
-        Some(contents) if !has_changed(task) => version_in(&contents.before, object_id),
-        _ => wanted_version(task, object_id),
-    }
-}
-
-/// Returns true if a task's files are as wanted, as far as its node has reported.
-pub fn has_changed(task: &Task) -> bool {
-    let wanted = task.contents.as_ref().map_or(0, |of| of.changed);
-    let report = task.status.as_ref().and_then(|of| of.contents.as_ref());
-    wanted == report.map_or(0, |report| report.changed)
 }
 
 impl State {
@@ -212,21 +178,46 @@ impl State {
             let Some(Change::Data(data)) = &change.change else {
                 continue;
             };
-            let id = &change.object_id;
-            let (kind, templating) = match change.is_config {
-                true => {
-                    let spec = self.config(id).and_then(|config| config.spec.as_ref());
-                    (Kind::Config, spec.and_then(|spec| spec.templating.as_ref()))
-                }
-                false => {
-                    let spec = self.secret(id).and_then(|secret| secret.spec.as_ref());
-                    (Kind::Secret, spec.and_then(|spec| spec.templating.as_ref()))
-                }
-            };
-            check_payload(kind, data.len())?;
-            check_payload_template(kind, templating, data)?;
+            self.check_new_data(change.kind(), &change.object_id, data)?;
         }
         Ok(())
+    }
+
+    /// Checks the data of one new version, like [`State::check_new_contents`].
+    ///
+    /// # Errors
+    /// [`Refusal::Invalid`], without the data.
+    pub fn check_new_data(&self, kind: Kind, id: &str, data: &[u8]) -> Result<(), Refusal> {
+        check_payload(kind, data.len())?;
+        check_payload_template(kind, self.templating(kind, id), data)
+    }
+
+    /// Returns true if nodes expand the object's data as a template.
+    pub(crate) fn is_template(&self, kind: Kind, id: &str) -> bool {
+        is_template(self.templating(kind, id))
+    }
+
+    fn templating(&self, kind: Kind, id: &str) -> Option<&Driver> {
+        match kind {
+            Kind::Secret => self.secret(id)?.spec.as_ref()?.templating.as_ref(),
+            Kind::Config => self.config(id)?.spec.as_ref()?.templating.as_ref(),
+        }
+    }
+
+    /// The name and labels of a secret or config.
+    pub fn content_annotations(&self, kind: Kind, id: &str) -> Option<&Annotations> {
+        match kind {
+            Kind::Secret => self.secret(id)?.spec.as_ref()?.annotations.as_ref(),
+            Kind::Config => self.config(id)?.spec.as_ref()?.annotations.as_ref(),
+        }
+    }
+
+    /// The version and times of a secret or config.
+    pub fn content_meta(&self, kind: Kind, id: &str) -> Option<&Meta> {
+        match kind {
+            Kind::Secret => self.secret(id)?.meta.as_ref(),
+            Kind::Config => self.config(id)?.meta.as_ref(),
+        }
     }
 
     /// The size of a version's data in bytes, known without opening it; `None` if it is not kept.
@@ -242,65 +233,25 @@ impl State {
 
     /// The tasks that use a secret or config and have not ended.
     pub fn tasks_with(&self, kind: Kind, id: &str) -> impl Iterator<Item = &Arc<Task>> {
-        let users = match kind {
-            Kind::Secret => &self.secret_users,
-            Kind::Config => &self.config_users,
-        };
-        users.of(id).filter_map(|user| match user {
+        self.users_of(kind, id).filter_map(|user| match user {
             User::Task(id) => self.task(id),
             User::Service(_) => None,
         })
     }
 
-    /// The versions of a secret or config that live tasks are to have.
-    pub(crate) fn versions_in_use(&self, kind: Kind, id: &str) -> BTreeSet<u64> {
-        let tasks = self.tasks_with(kind, id);
-        tasks.map(|task| wanted_version(task, id)).collect()
+    /// IDs of the services that use a secret or config, in their spec or in a task. IDs can repeat.
+    pub(crate) fn services_with(&self, kind: Kind, id: &str) -> impl Iterator<Item = &str> {
+        self.users_of(kind, id).filter_map(|user| match user {
+            User::Task(id) => Some(self.task(id)?.service_id.as_str()),
+            User::Service(id) => Some(id.as_str()),
+        })
     }
 
-    /// The present versions of all secrets and configs of a task, without those that are the first.
-    pub(crate) fn present_versions(&self, task: &Task) -> Vec<ObjectVersion> {
-        let spec = || task.spec.as_deref().into_iter();
-        let secrets = spec().flat_map(references::secret_ids);
-        let configs = spec().flat_map(references::config_ids);
-        let secrets = secrets.map(|id| (id, self.history(Kind::Secret, id)));
-        let configs = configs.map(|id| (id, self.history(Kind::Config, id)));
-        let changed = secrets.chain(configs).filter_map(|(id, history)| {
-            let version = present_version(history);
-            (version != FIRST_VERSION).then(|| ObjectVersion {
-                object_id: id.to_owned(),
-                version,
-            })
-        });
-        let mut versions: Vec<_> = changed.collect();
-        versions.sort_by(|one, other| one.object_id.cmp(&other.object_id));
-        versions.dedup();
-        versions
-    }
-
-    /// Returns true if a task is to have the present versions of all its secrets and configs.
-    pub(crate) fn has_present_versions(&self, task: &Task) -> bool {
-        let is_present =
-            |kind, id: &str| wanted_version(task, id) == present_version(self.history(kind, id));
-        let spec = || task.spec.as_deref().into_iter();
-        // Most clusters have none that was ever changed.
-        self.versioned.is_empty()
-            || spec()
-                .flat_map(references::secret_ids)
-                .all(|id| is_present(Kind::Secret, id))
-                && spec()
-                    .flat_map(references::config_ids)
-                    .all(|id| is_present(Kind::Config, id))
-    }
-
-    /// Number of live tasks that do not have the present versions of all their secrets and configs.
-    pub fn tasks_with_earlier_contents(&self) -> usize {
-        let tasks = self
-            .versioned()
-            .flat_map(|(kind, id)| self.tasks_with(kind, id));
-        let behind = tasks.filter(|task| !has_changed(task) || !self.has_present_versions(task));
-        let behind: BTreeSet<&str> = behind.map(|task| task.id.as_str()).collect();
-        behind.len()
+    fn users_of(&self, kind: Kind, id: &str) -> impl Iterator<Item = &User> {
+        match kind {
+            Kind::Secret => self.secret_users.of(id),
+            Kind::Config => self.config_users.of(id),
+        }
     }
 
     /// The secrets and configs that have more than their first version.
@@ -315,16 +266,5 @@ impl State {
             true => drop(self.versioned.insert(key)),
             false => drop(self.versioned.remove(&key)),
         }
-    }
-
-    /// What a new task begins with; `None` if these are all first versions.
-    pub(crate) fn first_contents(&self, task: &Task) -> Option<Box<TaskContents>> {
-        let versions = self.present_versions(task);
-        (!versions.is_empty()).then(|| {
-            Box::new(TaskContents {
-                versions,
-                ..TaskContents::default()
-            })
-        })
     }
 }

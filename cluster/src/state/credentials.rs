@@ -111,6 +111,7 @@ impl State {
             container.pull_options = None;
         }
         self.insert_networks(&mut task);
+        self.insert_order(&mut task);
         task
     }
 

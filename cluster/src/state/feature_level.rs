@@ -24,7 +24,7 @@ use crate::{
 /// | 7 | overlay networks, virtual IPs, the routing mesh |
 /// | 8 | nodes that run native tasks and, with the Docker Engine of their host, containers |
 /// | 9 | versions of secrets and configs; restored clusters, whose nodes wait for approval; shares of the unlock key, and machines that managers unlock |
-/// | 10 | version identities and the rollback history of secrets and configs; peer unlock that follows key rotations |
+/// | 10 | the rollback history of secrets and configs, and new versions from stack files; peer unlock that follows key rotations |
 pub const FEATURE_LEVEL: u32 = 10;
 
 /// The level from which certificates are recorded and join tokens may have limits.
@@ -62,6 +62,10 @@ pub(crate) const ENGINES_LEVEL: u32 = 8;
 
 /// The level from which the data of secrets and configs may change.
 pub(crate) const VERSIONS_LEVEL: u32 = 9;
+
+/// The level from which the state records which version was current when, what tasks received, and
+/// which file a stack supplied.
+pub(crate) const VERSION_HISTORY_LEVEL: u32 = 10;
 
 /// The level from which the state records when specs changed.
 pub(crate) const SPEC_CHANGES_LEVEL: u32 = 9;

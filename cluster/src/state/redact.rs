@@ -232,6 +232,7 @@ mod tests {
         let mut state = bootstrapped();
         run(&mut state, create_secret("s1", "db", b"other")).unwrap();
         let refused = Op::UpdateSecret(UpdateSecret {
+            digest_key: Vec::new(),
             secret_id: "s1".into(),
             expected_version: 2,
             spec: Some(crate::objects::SecretSpec {

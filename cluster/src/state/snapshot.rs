@@ -350,10 +350,7 @@ impl Restorer {
         }
         for mut earlier in std::mem::take(&mut piece.earlier_contents) {
             let data = Wiped::new(std::mem::take(&mut earlier.data));
-            let content = SealedContent {
-                sealed: Arc::from(self.state.vault.seal(&data)),
-                bytes: data.len(),
-            };
+            let content = SealedContent::new(&*self.state.vault, &data);
             let contents = &mut self.state.earlier_contents;
             contents.insert(&earlier.object_id, earlier.version, content);
         }

@@ -1,6 +1,8 @@
 //! Secrets and configs that get new data under the same name, which running tasks see without a restart.
 
+mod deploy;
 mod nginx;
+mod restore;
 
 use std::time::Duration;
 
@@ -56,6 +58,7 @@ fn native_tasks_see_new_versions_of_a_secret() -> Result<()> {
         );
         goes_back(&node)?;
         pinned_and_rolling(&node)?;
+        bad_data_is_rolled_back(&node)?;
         node.docker.ok(&["swarm", "leave", "--force"])?;
         Ok(())
     })
@@ -121,7 +124,10 @@ fn goes_back(node: &Waxseal) -> Result<()> {
     );
     node.cli.ok(&["secret", "prune", "--keep", "1", "key"])?;
     let history = node.cli.ok(&["secret", "history", "key"])?;
-    ensure!(history.lines().count() == 3, "{history}");
+    ensure!(
+        history.lines().count() == 2 && history.contains("present"),
+        "{history}"
+    );
     // Several at once, and what a template makes of them.
     node.docker
         .ok_with_input(&["secret", "create", "user", "-"], b"ann")?;
@@ -174,7 +180,13 @@ fn pinned_and_rolling(node: &Waxseal) -> Result<()> {
     }
     let pinned = running(&node.docker, "pin")?;
     let rolling = running(&node.docker, "rolling")?;
-    update(&node.cli, "key", b"five")?;
+    let said = node
+        .cli
+        .fails_with_input(&["secret", "update", "--wait", "key", "-"], b"five")?;
+    ensure!(
+        said.contains("version 5 of key is missing from 1 of"),
+        "{said}"
+    );
     has_said(&node.docker, "rolling", &["five", "four"])?;
     ensure!(running(&node.docker, "rolling")? != rolling, "not replaced");
     ensure!(running(&node.docker, "pin")? == pinned, "replaced");
@@ -185,6 +197,36 @@ fn pinned_and_rolling(node: &Waxseal) -> Result<()> {
         kept.is_some_and(|row| row.contains("keeps the versions")),
         "{tasks}"
     );
+    Ok(())
+}
+
+/// The program exits as soon as it is signaled, which can be before its node confirms the change.
+fn bad_data_is_rolled_back(node: &Waxseal) -> Result<()> {
+    node.docker
+        .ok_with_input(&["secret", "create", "pw", "-"], b"good")?;
+    let flags = [
+        "--secret=pw",
+        "--restart-delay=100ms",
+        "--label=waxseal.secrets.signal=HUP",
+        "--label=waxseal.secrets.monitor=1m",
+        "--label=waxseal.secrets.failure-action=rollback",
+    ];
+    let script = "check() { grep -q good /run/secrets/pw || exit 1; }; trap check HUP; check; \
+                  echo ready; while :; do busybox usleep 10000; done";
+    create(&node.docker, "picky", &flags, script)?;
+    has_said(&node.docker, "picky", &["ready"])?;
+    for (data, lines) in [("bad", 2), ("worse", 3)] {
+        node.cli
+            .ok_with_input(&["secret", "update", "pw", "-"], data.as_bytes())?;
+        has_said(&node.docker, "picky", &vec!["ready"; lines])?;
+    }
+    let history = node.cli.ok(&["secret", "history", "pw"])?;
+    let current = history.lines().find(|row| row.ends_with("present"));
+    ensure!(
+        current.is_some_and(|row| row.starts_with("1 ")),
+        "{history}"
+    );
+    ensure!(history.matches("failed with it").count() == 2, "{history}");
     Ok(())
 }
 

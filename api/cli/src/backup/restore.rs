@@ -88,7 +88,15 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
     let answer: Restored = client
         .post_stream("/waxseal/v1/restore", body(&options, opened))
         .await?;
-    tell(client, &answer).await
+    tell(client, &answer).await?;
+    if answer.waiting > 0 {
+        output::line(
+            "\nTasks that were started after the backup stop when you approve their node. If one has the \
+             only copy\nof a newer secret or config, copy the file first (on its node: `docker exec \
+             CONTAINER cat PATH`),\nand save it with `waxseal secret update` or `waxseal config update`.",
+        )?;
+    }
+    crate::versions::restored::report(client, answer.waiting == 0).await
 }
 
 /// The options in a line, then the sealed content as it is read.

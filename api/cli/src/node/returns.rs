@@ -177,6 +177,11 @@ struct Approvals {
 }
 
 pub(super) async fn approve(client: &Client, args: ApproveArgs) -> Result<(), Failure> {
+    approve_nodes(client, args).await?;
+    crate::versions::restored::report(client, true).await
+}
+
+async fn approve_nodes(client: &Client, args: ApproveArgs) -> Result<(), Failure> {
     let Some(node) = args.node else {
         let path = format!("{ROUTE}/approve-restored");
         let Approvals { node_ids } = client.post(&path, &json!({})).await?;

@@ -21,7 +21,7 @@ use crate::{
 
 /// Interval between checks whether a snapshot is due.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// The payload of a removed secret or config remains in the log and in the newest snapshot. This
+/// The data of a removed secret or config, or of a pruned version, remains in the log and in the newest snapshot. This
 /// long after a removal both are rewritten without it, together with all that were removed
 /// meanwhile.
 const ERASE_AFTER: Duration = Duration::from_secs(60);
@@ -167,15 +167,9 @@ async fn watch_removals(
     mut changes: broadcast::Receiver<ChangeRecord>,
     removals: watch::Sender<Option<Instant>>,
 ) {
-    let is_removal = |change: &Change| {
-        matches!(
-            change,
-            Change::Secret { new: None, .. } | Change::Config { new: None, .. }
-        )
-    };
     loop {
         match changes.recv().await {
-            Ok(record) if !record.changes.iter().any(is_removal) => {}
+            Ok(record) if !record.changes.iter().any(Change::erases_content) => {}
             Ok(_) | Err(RecvError::Lagged(_)) => {
                 removals.send_replace(Some(Instant::now()));
             }

@@ -32,8 +32,8 @@ pub(crate) struct Sent {
 #[derive(Debug, PartialEq)]
 struct SentTask {
     desired: TaskState,
-    /// When its files were last to change.
-    changed: u64,
+    /// The numbers of the order and the check for its files.
+    order: (u64, u64),
 }
 
 impl Sent {
@@ -65,10 +65,7 @@ impl Sent {
         for task in tasks {
             let now = SentTask {
                 desired: task.desired_state(),
-                changed: task
-                    .contents
-                    .as_ref()
-                    .map_or(0, |contents| contents.changed),
+                order: state.order_for_node(task),
             };
             let is_new = self.tasks.get(&task.id) != Some(&now);
             // Checked before its payloads are taken, as other tasks may need them.

@@ -57,6 +57,10 @@ fn clean_task_status(status: &mut TaskStatus) {
     if let Some(container) = &mut status.container {
         clean_name(&mut container.container_id);
     }
+    if let Some(contents) = &mut status.contents {
+        clean_text(&mut contents.signal);
+        clean_text(&mut contents.problem);
+    }
 }
 
 /// Engines name each port of their host twice: for IPv4 and for IPv6.

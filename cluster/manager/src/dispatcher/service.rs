@@ -350,9 +350,14 @@ impl Drop for Opening {
 /// Wakes the sessions that a change concerns.
 pub(crate) fn notify(sessions: &Sessions, change: &Change) {
     match change {
-        Change::Cluster { .. } => {
+        Change::Cluster { old, new } => {
+            // What a task is sent with depends on the feature level.
+            let levels = [old, new].map(|of| of.as_ref().map(|cluster| cluster.feature_level));
             for session in sessions.all() {
                 session.node_changed.notify_one();
+                if levels[0] != levels[1] {
+                    session.wake_assignments();
+                }
             }
         }
         Change::Node { old, new } => {

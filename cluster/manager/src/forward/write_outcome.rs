@@ -97,7 +97,7 @@ mod tests {
         Op::UpdateSecret(UpdateSecret {
             secret_id: id.into(),
             expected_version,
-            spec: None,
+            ..UpdateSecret::default()
         })
     }
 

@@ -64,6 +64,13 @@ impl<'a> View<'a> {
         is_current(service, task, self.node(&task.node_id))
             && !contents::is_replaced(self.state, service, task)
     }
+
+    /// Returns true if an update starts a new task in a slot whose last task has ended, although
+    /// the restart policy doesn't.
+    fn runs_again(&self, service: &Service, last: &Task) -> bool {
+        !is_current(service, last, self.node(&last.node_id))
+            || contents::is_retried(self.state, service, last)
+    }
 }
 
 /// The output of every step.
@@ -169,6 +176,7 @@ fn add_task(
     if !at_once && slot.blocked_until(view, None) != Blocked::No {
         task.desired_state = TaskState::Ready as i32;
     }
+    task.contents = contents::inherited(view.state, service, &slot.tasks, &task);
     // The spec comes from the state, and a command needs it unsealed.
     view.state.open_in(task.spec.as_mut());
     draft.changes.create(task);

@@ -99,6 +99,9 @@ pub(super) fn plan(
     takes_new: &dyn Fn(&Place) -> bool,
     draft: &mut Draft<'_>,
 ) {
+    if let Some(until) = contents::deploy_settles_at(view.state, service, view.now) {
+        return draft.wake(until);
+    }
     let status = service.update_status.as_ref();
     let spec = service.spec.as_ref();
     let is_rollback = match status.map_or(State::Unknown, UpdateStatus::state) {
@@ -106,7 +109,7 @@ pub(super) fn plan(
         State::Paused | State::RollbackPaused if !has_new_contents(view, service, settled) => {
             return;
         }
-        State::Paused | State::RollbackPaused => return start(view, service, draft),
+        State::Paused | State::RollbackPaused => return start(view, service, settled, draft),
         State::Updating => false,
         State::RollbackStarted => true,
         State::Unknown | State::Completed | State::RollbackCompleted => {
@@ -114,7 +117,7 @@ pub(super) fn plan(
                 .iter()
                 .any(|one| is_stale(view, service, one, takes_new))
             {
-                start(view, service, draft);
+                start(view, service, settled, draft);
             }
             return;
         }
@@ -141,24 +144,29 @@ pub(super) fn plan(
     advance(view, service, settled, &update, takes_new, draft);
 }
 
-/// Returns true if all that is left to update are versions of secrets and configs, and one of them
-/// changed after the service did.
+/// Returns true if a secret or config changed after the service did and calls for replacing a task,
+/// while no task of an earlier spec is still running.
 fn has_new_contents(view: &View<'_>, service: &Service, settled: &[Settled<'_>]) -> bool {
-    let mut old = settled
-        .iter()
-        .filter_map(|one| match &one.standing {
-            Standing::Held {
-                current: None,
-                stale,
-            } => *stale,
-            Standing::Held { .. } | Standing::Due(_) => None,
-            Standing::Ended(last) => Some(*last),
-        })
-        .filter(|task| !view.is_current(service, task))
-        .peekable();
-    old.peek().is_some()
-        && old.all(|task| is_current(service, task, view.node(&task.node_id)))
+    let matches_spec = |task: &Task| is_current(service, task, view.node(&task.node_id));
+    outdated(view, service, settled).any(matches_spec)
+        && outdated(view, service, settled).all(|task| is_final(task) || matches_spec(task))
         && contents::changed_after(view.state, service)
+}
+
+/// The tasks that an update would replace.
+fn outdated<'a>(
+    view: &View<'_>,
+    service: &Service,
+    settled: &[Settled<'a>],
+) -> impl Iterator<Item = &'a Task> {
+    settled.iter().filter_map(|one| match &one.standing {
+        Standing::Held {
+            current: None,
+            stale,
+        } => *stale,
+        Standing::Held { .. } | Standing::Due(_) => None,
+        Standing::Ended(last) => view.runs_again(service, last).then_some(*last),
+    })
 }
 
 /// Returns true if the slot still has to be updated.
@@ -173,7 +181,7 @@ fn is_stale(
         && match &settled.standing {
             Standing::Held { current, stale } => current.is_none() && stale.is_some(),
             Standing::Due(_) => false,
-            Standing::Ended(last) => !view.is_current(service, last),
+            Standing::Ended(last) => view.runs_again(service, last),
         }
 }
 
@@ -277,7 +285,7 @@ fn progress<'a>(
         }
         Standing::Due(_) if failed() => Progress::Done,
         Standing::Due(_) => Progress::Stuck,
-        Standing::Ended(last) if view.is_current(service, last) => Progress::Done,
+        Standing::Ended(last) if !view.runs_again(service, last) => Progress::Done,
         Standing::Ended(_) => Progress::Stale(None),
     }
 }
@@ -373,7 +381,7 @@ fn act_on_failure(
         // The service's own spec is not at fault if only secrets or configs have changed.
         FailureAction::Rollback
             if service.previous_spec.is_none()
-                || contents::is_reason(view.state, service, failed) =>
+                || contents::caused_update(view.state, service, failed) =>
         {
             (paused, what("update paused"))
         }
@@ -399,17 +407,20 @@ fn act_on_failure(
         started_at,
         completed_at: None,
         message,
+        contents_only: false,
     };
     note(service, status, rolls_back, draft);
     true
 }
 
-fn start(view: &View<'_>, service: &Service, draft: &mut Draft<'_>) {
+fn start(view: &View<'_>, service: &Service, settled: &[Settled<'_>], draft: &mut Draft<'_>) {
     let status = UpdateStatus {
         state: State::Updating as i32,
         started_at: Some(timestamp(view.now)),
         completed_at: None,
         message: "update in progress".to_owned(),
+        contents_only: outdated(view, service, settled)
+            .all(|task| is_current(service, task, view.node(&task.node_id))),
     };
     note(service, status, false, draft);
 }
@@ -425,6 +436,7 @@ fn complete(view: &View<'_>, service: &Service, update: &Update, draft: &mut Dra
         started_at: started_at(service),
         completed_at: Some(timestamp(view.now)),
         message: message.to_owned(),
+        contents_only: false,
     };
     note(service, status, false, draft);
 }

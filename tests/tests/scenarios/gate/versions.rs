@@ -3,9 +3,9 @@
 use std::{fs, os::unix::fs::PermissionsExt};
 
 use anyhow::{Result, ensure};
-use waxseal_tests::{EngineSwarm, scenario};
+use waxseal_tests::{EngineSwarm, eventually, scenario};
 
-use super::{create, say};
+use super::{SOON, create, say, tasks_are};
 use crate::versions::{READ, has_said, lines, running, update};
 
 #[test]
@@ -43,6 +43,25 @@ fn containers_see_new_versions_of_a_secret() -> Result<()> {
             "web",
             &["hup", "hup", "one", "three", "three", "two"],
         )?;
+        // 4. A container that waits for its first successful health check gets the data that it needs.
+        docker.ok_with_input(&["secret", "create", "pw", "-"], b"wrong")?;
+        let flags = "--secret pw --network host --stop-signal KILL --health-interval 500ms \
+                     --health-start-period 10m";
+        let check = "--health-cmd=busybox grep -q right /run/secrets/pw";
+        let script = "echo started; exec busybox sleep 1000";
+        create(docker, "db", flags, &[check, "bb:1", "sh", "-c", script])?;
+        eventually("the container starts", SOON, || {
+            let listed = say(engine, "ps")?;
+            ensure!(listed.contains("health: starting"), "{listed}");
+            Ok(())
+        })?;
+        update(&node.cli, "pw", b"right")?;
+        tasks_are(docker, "db", "{{.DesiredState}}", &["Running"])?;
+        eventually("the container is healthy", SOON, || {
+            let replicas = say(docker, "service ls --filter name=db --format {{.Replicas}}")?;
+            ensure!(replicas == "1/1", "{replicas}");
+            Ok(())
+        })?;
         docker.ok(&["swarm", "leave", "--force"])?;
         Ok(())
     })

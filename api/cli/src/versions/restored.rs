@@ -1,0 +1,113 @@
+//! Names the tasks that may hold newer data than a restored backup, and explains what to do.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use serde::Deserialize;
+use tokio::time::{Instant, sleep};
+
+use crate::{
+    client::Client,
+    failure::Failure,
+    output::{self, shown},
+};
+
+/// How long `node approve` waits for nodes to reconnect and check their tasks.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// Maximum number of files in a list.
+const MAX_LISTED: usize = 20;
+
+/// An entry of `GET /waxseal/v1/restore/tasks`.
+#[derive(Deserialize)]
+struct RestoredTask {
+    name: String,
+    node: String,
+    kind: String,
+    object: String,
+    version: u64,
+    checked: bool,
+    approved: bool,
+}
+
+/// Prints the tasks whose files are protected. With `waits`, approved nodes first get time to
+/// check them.
+///
+/// The caller's change has taken effect, so a failed request is only a note.
+pub(crate) async fn report(client: &Client, waits: bool) -> Result<(), Failure> {
+    let started = Instant::now();
+    let mut has_announced = false;
+    let tasks = loop {
+        let tasks: Vec<RestoredTask> = match client.get("/waxseal/v1/restore/tasks").await {
+            Ok(tasks) => tasks,
+            Err(failure) => {
+                output::note(format!(
+                    "can't list tasks with newer data than the backup: {}; run `waxseal secret ps NAME` later",
+                    failure.message
+                ));
+                return Ok(());
+            }
+        };
+        let is_checking = tasks.iter().any(|task| task.approved && !task.checked);
+        if !waits || !is_checking || started.elapsed() >= CHECK_TIMEOUT {
+            break tasks;
+        }
+        if !std::mem::replace(&mut has_announced, true) {
+            output::note("waiting for the nodes to compare their tasks' files with the backup");
+        }
+        sleep(POLL_INTERVAL).await;
+    };
+    let (newer, unchecked): (Vec<_>, Vec<_>) = tasks.iter().partition(|task| task.checked);
+    list(
+        "These running tasks may hold newer data than the backup. They keep their files, which \
+         their nodes\ncheck after reconnecting. `waxseal secret ps NAME` and `waxseal config ps \
+         NAME` show the result\nand how to resolve it:",
+        &unchecked,
+    )?;
+    list(
+        "These running tasks hold newer data than the backup, and keep it until you decide:",
+        &newer,
+    )?;
+    let objects = newer
+        .iter()
+        .map(|task| (&task.kind, &task.object, task.version));
+    for (kind, name, version) in objects
+        .collect::<BTreeSet<_>>()
+        .into_iter()
+        .take(MAX_LISTED)
+    {
+        explain(kind, name, version);
+    }
+    Ok(())
+}
+
+fn list(heading: &str, tasks: &[&RestoredTask]) -> Result<(), Failure> {
+    if tasks.is_empty() {
+        return Ok(());
+    }
+    output::line(format!("\n{heading}\n"))?;
+    for RestoredTask {
+        name,
+        node,
+        kind,
+        object,
+        ..
+    } in tasks.iter().take(MAX_LISTED)
+    {
+        output::line(shown(&format!("    {name} on {node}: {kind} {object}")))?;
+    }
+    if tasks.len() > MAX_LISTED {
+        output::line(format!("    and {} more", tasks.len() - MAX_LISTED))?;
+    }
+    Ok(())
+}
+
+/// Prints the two ways to resolve newer data. `version` is the managers' current version.
+pub(super) fn explain(kind: &str, name: &str, version: u64) {
+    let (kind, name) = (shown(kind), shown(name));
+    output::note(format!(
+        "\nA task may have the only copy of the newest data for {kind} {name}. To keep that data, copy \
+         the file\nfrom the task (on its node: `docker exec CONTAINER cat PATH`), and run:\n\n    \
+         waxseal {kind} update {name} FILE\n\nTo overwrite it with the managers' data, run:\n\n    \
+         waxseal {kind} rollback {name} --to {version}"
+    ));
+}

@@ -1,0 +1,166 @@
+//! Describes which versions of secrets and configs tasks hold, and why some lack the current one.
+
+use serde::Serialize;
+use waxseal_cluster::{
+    State, awaits_approval, held_version, node_name,
+    objects::Task,
+    plan::{Outlook, outlook},
+    service_name, task_name,
+    versions::{Doubt, is_confirmed, order_problem, report_of},
+};
+use waxseal_secrets::Kind;
+
+use crate::json::common::Time;
+
+/// What one task holds of one secret or config.
+#[derive(Serialize)]
+pub(super) struct TaskVersion {
+    id: String,
+    pub(super) name: String,
+    service: String,
+    node_id: String,
+    node: String,
+    /// The version in its files; 0 if the managers don't have that data.
+    pub(super) version: u64,
+    /// When its files last changed, or else when it started or was created.
+    since: Time,
+    /// True if it will run with the current version, or end, without any action by an operator.
+    pending: bool,
+    /// Whether the reload signal was sent.
+    signal: String,
+    /// Why it lacks the current version.
+    problem: String,
+    /// True if it holds newer data than the managers, which it keeps until an operator decides.
+    newer: bool,
+}
+
+impl TaskVersion {
+    pub(super) fn new(state: &State, kind: Kind, id: &str, task: &Task) -> TaskVersion {
+        let service = state.service(&task.service_id);
+        let report = report_of(task).filter(|_| is_confirmed(task));
+        let changed_at = task.contents.as_ref().and_then(|order| order.confirmed_at);
+        let since = changed_at.or_else(|| report?.at).or(task.running_since);
+        let since = since.or_else(|| task.meta?.created_at);
+        let outlook = outlook(state, task, kind, id);
+        let doubts = state.doubts(task);
+        TaskVersion {
+            id: task.id.clone(),
+            name: task_name(task),
+            service: service
+                .map_or("", |service| service_name(service))
+                .to_owned(),
+            node_id: task.node_id.clone(),
+            node: node_of(state, task),
+            version: held_version(task, id),
+            since: Time::of(since.as_ref()),
+            pending: outlook.is_pending(),
+            signal: report.map_or("", |report| &report.signal).to_owned(),
+            problem: explain(state, task, id, outlook),
+            newer: doubts.contains(&(kind, id, Doubt::Newer)),
+        }
+    }
+}
+
+fn explain(state: &State, task: &Task, id: &str, outlook: Outlook) -> String {
+    let reported = order_problem(task).map(|report| report.problem.as_str());
+    let text = match (outlook, reported) {
+        (Outlook::Current, _) => "",
+        (Outlook::Starting, _) => "the task is starting",
+        (Outlook::Follows, reported) => reported.unwrap_or_default(),
+        (Outlook::Replaced, Some(problem)) => {
+            return format!("the task will be replaced: {problem}");
+        }
+        (Outlook::Replaced, None) => "the task will be replaced",
+        (Outlook::Stopping, _) => "the task is stopping",
+        (Outlook::Offline, _) => "its node is offline",
+        (Outlook::Unchecked, _) => {
+            "it may hold newer data than the managers; its node hasn't checked its files yet"
+        }
+        (Outlook::Newer, _) => {
+            let doubts = state.doubts(task);
+            match doubts
+                .first()
+                .filter(|_| doubts.iter().all(|(_, other, _)| *other != id))
+            {
+                None => "it holds newer data than the managers, and keeps it until you decide",
+                Some((kind, other, _)) => {
+                    let name = name_of(state, *kind, other);
+                    return format!(
+                        "it holds newer data for {kind} {name}; run `waxseal {kind} ps {name}` and \
+                         resolve that first"
+                    );
+                }
+            }
+        }
+        (Outlook::Pinned, _) => "its service keeps the versions that a task started with",
+        (Outlook::Unable, Some(problem)) => {
+            return format!("its files can't change in place: {problem}");
+        }
+        (Outlook::Unable, None) => "its node can't change the files of running tasks",
+        (Outlook::Paused, _) => "the change was paused because a task failed",
+        (Outlook::UpdatePaused, _) => {
+            "the task must be replaced, but its service's update is paused"
+        }
+    };
+    text.to_owned()
+}
+
+/// One secret or config of a task that may hold newer data than the restored backup.
+#[derive(Serialize)]
+pub(super) struct RestoredTask {
+    id: String,
+    name: String,
+    node_id: String,
+    node: String,
+    /// `secret` or `config`.
+    kind: &'static str,
+    /// The name of the secret or config.
+    object: String,
+    /// Its current version on the managers.
+    version: u64,
+    /// True if the node has compared the file and found different data.
+    checked: bool,
+    /// False while the node waits for `waxseal node approve`.
+    approved: bool,
+}
+
+/// Lists the files that are protected because they may be newer than the backup.
+pub(super) fn restored_tasks(state: &State) -> Vec<RestoredTask> {
+    let live = state
+        .tasks()
+        .filter(|task| !waxseal_cluster::is_final(task));
+    let listed = live.flat_map(|task| {
+        state
+            .doubts(task)
+            .into_iter()
+            .map(|(kind, id, doubt)| RestoredTask {
+                id: task.id.clone(),
+                name: task_name(task),
+                node_id: task.node_id.clone(),
+                node: node_of(state, task),
+                kind: kind.as_str(),
+                object: name_of(state, kind, id),
+                version: state.current_version(kind, id),
+                checked: doubt == Doubt::Newer,
+                approved: state
+                    .node(&task.node_id)
+                    .is_some_and(|node| !awaits_approval(node)),
+            })
+    });
+    let mut listed: Vec<_> = listed.collect();
+    listed.sort_by(|one, other| one.name.cmp(&other.name));
+    listed
+}
+
+/// The name of a secret or config.
+pub(super) fn name_of(state: &State, kind: Kind, id: &str) -> String {
+    let annotations = state.content_annotations(kind, id);
+    annotations.map_or_else(String::new, |annotations| annotations.name.clone())
+}
+
+fn node_of(state: &State, task: &Task) -> String {
+    state
+        .node(&task.node_id)
+        .map_or("", |node| node_name(node))
+        .to_owned()
+}

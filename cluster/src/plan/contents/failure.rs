@@ -1,0 +1,238 @@
+//! Traces a task's failure to the changes that it received, and rejects or reverts them.
+
+use std::collections::BTreeMap;
+
+use time::OffsetDateTime;
+use waxseal_secrets::{Kind, Mode, OnFailure};
+
+use super::{ServiceView, is_replaced, signed};
+use crate::{
+    State, held_version, is_final,
+    objects::{
+        ChangeContents, ContentChange, ContentHistory, ReceivedChange, Service, Task, TaskContents,
+        TaskState, command::Op, content_change::Change,
+    },
+    observed_state,
+    plan::{
+        is_job, is_wanted,
+        task::{ended_by_itself, running_since, status_time},
+        times::{after, moment},
+    },
+    task_name,
+    versions::{FIRST_VERSION, UNKNOWN_VERSION, is_confirmed, objects_of, report_of},
+};
+
+/// A version that a task failed with soon after receiving it.
+struct Blame<'a> {
+    kind: Kind,
+    history: &'a ContentHistory,
+    task: &'a Task,
+    held: u64,
+    /// What the task held before.
+    previous: u64,
+}
+
+/// Records in a new task which versions it replaces. `slot` has the earlier tasks, oldest first.
+///
+/// This is decided when the task is created, because its predecessor may be deleted, or still be
+/// stopping, when it fails.
+pub(in crate::plan) fn inherited(
+    state: &State,
+    service: &Service,
+    slot: &[&Task],
+    new: &Task,
+) -> Option<Box<TaskContents>> {
+    let runs = |task: &&&Task| is_wanted(task) && observed_state(task) == TaskState::Running;
+    let old = *slot.iter().find(runs).or(slot.last())?;
+    // Anything else ended for its own reasons, possibly long before the change.
+    let is_restart = ended_by_itself(old) && old.spec_version == new.spec_version;
+    if is_job(service) || is_final(old) && !is_restart {
+        return None;
+    }
+    let shared = objects_of(new).filter(|object| objects_of(old).any(|other| other == *object));
+    // Unchanged objects are included, because they can change before the task is assigned.
+    let previous = shared.map(|(kind, id)| {
+        let held = held_version(old, id);
+        let is_rejected = state
+            .history(kind, id)
+            .is_some_and(|history| history.is_rejected(held));
+        let is_unproven = observed_state(old) < TaskState::Starting || is_rejected;
+        let earlier = received(state, old, id).filter(|_| is_unproven);
+        (id, earlier.map_or(held, |change| change.previous))
+    });
+    let previous: BTreeMap<&str, u64> = previous.collect();
+    let received = previous.into_iter().map(|(id, previous)| ReceivedChange {
+        object_id: id.to_owned(),
+        previous,
+        at: None,
+    });
+    let received: Vec<_> = received.collect();
+    (!received.is_empty()).then(|| {
+        Box::new(TaskContents {
+            received,
+            ..TaskContents::default()
+        })
+    })
+}
+
+/// Returns true if a task that has ended gets a successor with the current versions, although its
+/// restart policy allows none. That happens only after a failure that the new data may fix.
+pub(in crate::plan) fn is_retried(state: &State, service: &Service, last: &Task) -> bool {
+    let held_rejected = || {
+        objects_of(last).any(|(kind, id)| {
+            let (history, held) = (state.history(kind, id), held_version(last, id));
+            history.is_some_and(|history| held != history.present && history.is_rejected(held))
+        })
+    };
+    has_failed(last)
+        && is_replaced(state, service, last)
+        && (held_rejected() || ServiceView::new(state, service).lacks_deployed_version(last))
+}
+
+/// Returns true if the update in which a task failed was started by secrets or configs alone.
+pub(in crate::plan) fn caused_update(state: &State, service: &Service, failed: &Task) -> bool {
+    if state.records_version_history() {
+        return service
+            .update_status
+            .as_ref()
+            .is_some_and(|status| status.contents_only);
+    }
+    let mut others = state.tasks_of_service(&service.id);
+    others.any(|other| {
+        (other.slot, &other.spec) == (failed.slot, &failed.spec)
+            && objects_of(failed).any(|(_, id)| held_version(other, id) != held_version(failed, id))
+    })
+}
+
+fn command(changes: Vec<ContentChange>) -> Option<Op> {
+    (!changes.is_empty()).then(|| {
+        Op::ChangeContents(ChangeContents {
+            changes,
+            ..ChangeContents::default()
+        })
+    })
+}
+
+fn has_failed(task: &Task) -> bool {
+    matches!(
+        observed_state(task),
+        TaskState::Failed | TaskState::Rejected
+    )
+}
+
+/// The latest change that a task received for an object.
+fn received(state: &State, task: &Task, id: &str) -> Option<ReceivedChange> {
+    let order = task.contents.as_ref()?;
+    if state.records_version_history() {
+        return order
+            .received
+            .iter()
+            .find(|change| change.object_id == id)
+            .cloned();
+    }
+    // During an upgrade, only the latest in-place change is known.
+    let before = order.before.iter().find(|before| before.object_id == id);
+    (order.changed != 0 && is_confirmed(task)).then(|| ReceivedChange {
+        object_id: id.to_owned(),
+        previous: before.map_or(FIRST_VERSION, |before| before.version),
+        at: report_of(task).and_then(|report| report.at),
+    })
+}
+
+impl<'a> ServiceView<'a> {
+    /// Rejects versions that tasks failed with and that are no longer current.
+    pub(super) fn reject_earlier_versions(&self) -> Option<Op> {
+        let blamed = self.blamed(|history, held| {
+            let is_kept = held != history.present && history.version(held).is_some();
+            is_kept && !history.is_rejected(held) && self.state.records_version_history()
+        });
+        let changes = blamed
+            .iter()
+            .map(|(id, blame)| blame.change(id, Change::Reject(blame.held)));
+        command(changes.collect())
+    }
+
+    /// Reverts or pauses current versions that tasks failed with, unless that has been done.
+    pub(super) fn reject_current_versions(&self) -> Option<Op> {
+        let blamed = self.blamed(|history, held| held == history.present);
+        command(self.rollback(&blamed).unwrap_or_else(|| {
+            let new = blamed
+                .iter()
+                .filter(|(_, blame)| !blame.history.is_rejected(blame.held));
+            new.map(|(id, blame)| blame.change(id, Change::Pause(true)))
+                .collect()
+        }))
+    }
+
+    /// One blamed version for each object, among the versions that `is_relevant` selects.
+    fn blamed(
+        &self,
+        is_relevant: impl Fn(&ContentHistory, u64) -> bool,
+    ) -> BTreeMap<&'a str, Blame<'a>> {
+        if self.rules.on_failure == OnFailure::Continue || self.rules.mode == Mode::Pin {
+            return BTreeMap::new();
+        }
+        let tasks = self.state.tasks_of_service(&self.service.id);
+        let blamed = tasks.filter(|task| has_failed(task)).flat_map(|task| {
+            objects_of(task).filter_map(|(kind, id)| Some((id, self.blame(task, kind, id)?)))
+        });
+        blamed
+            .filter(|(_, blame)| is_relevant(blame.history, blame.held))
+            .collect()
+    }
+
+    /// Reverts all blamed objects together. Returns `None` if the service doesn't ask for that, or
+    /// if one of them has no version to return to.
+    fn rollback(&self, blamed: &BTreeMap<&str, Blame<'_>>) -> Option<Vec<ContentChange>> {
+        if self.rules.on_failure != OnFailure::Rollback {
+            return None;
+        }
+        let changes = blamed.iter().map(|(id, blame)| {
+            // After a restore, the version that last worked is not among the kept ones.
+            let target = blame
+                .history
+                .rollback_target()
+                .filter(|_| blame.previous != UNKNOWN_VERSION);
+            Some(blame.change(id, Change::Rollback(target?)))
+        });
+        changes.collect()
+    }
+
+    /// Blames the version that a failed task holds, if the task had just received it.
+    fn blame(&self, task: &'a Task, kind: Kind, id: &str) -> Option<Blame<'a>> {
+        let history = self.state.history(kind, id)?;
+        let change = received(self.state, task, id)?;
+        let held = held_version(task, id);
+        let ended = status_time(task)?;
+        // A task that never reached the running state is always within its monitoring period.
+        let is_early = running_since(task).is_none_or(|running| {
+            let began = moment(change.at.as_ref()).map_or(running, |at| at.max(running));
+            ended <= after(began, signed(self.rules.monitor))
+        });
+        // An operator may have chosen this version again, knowing about the failure.
+        let since = moment(history.since.as_ref()).unwrap_or(OffsetDateTime::UNIX_EPOCH);
+        let is_overruled = held == history.present && ended < since;
+        // A failure after a rollback must not hand out ever older data.
+        let is_newer = held > change.previous;
+        (is_early && is_newer && !is_overruled).then_some(Blame {
+            kind,
+            history,
+            task,
+            held,
+            previous: change.previous,
+        })
+    }
+}
+
+impl Blame<'_> {
+    fn change(&self, object_id: &str, change: Change) -> ContentChange {
+        let error = self.task.status.as_ref().map_or("", |status| &status.err);
+        ContentChange {
+            object_id: object_id.to_owned(),
+            is_config: self.kind == Kind::Config,
+            expected: self.history.present,
+            change: Some(change),
+            problem: format!("task {} failed with it: {error}", task_name(self.task)),
+        }
+    }
+}

@@ -1,0 +1,199 @@
+//! Delivers new versions of secrets and configs to tasks, following their service's labels.
+//!
+//! This plan orders in-place changes and reacts to failures. Tasks that can't change in place are
+//! replaced by an update of their service ([`is_replaced`]). [`crate::versions`] describes the
+//! facts that these decisions use.
+
+mod failure;
+#[cfg(test)]
+mod model;
+mod outlook;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeSet;
+
+use time::{Duration, OffsetDateTime};
+use waxseal_secrets::{Following, FollowingError, Kind};
+
+pub(super) use self::failure::{caused_update, inherited, is_retried};
+pub(crate) use self::outlook::can_change;
+pub(super) use self::outlook::is_replaced;
+pub use self::outlook::{Outlook, outlook};
+use super::{
+    MAX_CHANGES, is_wanted,
+    times::{after, earlier, moment},
+};
+use crate::{
+    Refusal, State, config_ids, is_final,
+    objects::{FollowContents, Service, ServiceSpec, Task, TaskState, command::Op},
+    observed_state, secret_ids, version_of,
+    versions::{is_confirmed, order_problem, report_of},
+};
+
+/// How long tasks wait after a deploy has changed a file. The Docker CLI sends each file and each
+/// service in a separate request, and a certificate must not reach a task without its key.
+const DEPLOY_QUIET_TIME: Duration = Duration::seconds(2);
+
+/// The commands that are due, and when to plan again.
+#[derive(Debug, Default)]
+pub struct ContentsPlan {
+    /// `ChangeContents` after failures, or else `FollowContents` for the tasks that are next.
+    pub ops: Vec<Op>,
+    /// Time of the next run if nothing happens before.
+    pub wake_at: Option<OffsetDateTime>,
+}
+
+/// Checks the labels that say how a service's tasks get new versions.
+///
+/// # Errors
+/// [`Refusal::Invalid`] with the label and its allowed values.
+pub fn check_following(spec: &ServiceSpec) -> Result<(), Refusal> {
+    let checked = parse_labels(spec).map(drop);
+    checked.map_err(|error| Refusal::invalid(error.to_string()))
+}
+
+/// Plans which tasks get new versions now.
+pub fn follow_contents(state: &State, now: OffsetDateTime) -> ContentsPlan {
+    let users = state
+        .versioned()
+        .flat_map(|(kind, id)| state.services_with(kind, id));
+    let users: BTreeSet<&str> = users.collect();
+    let services = users.into_iter().filter_map(|id| state.service(id));
+    let services: Vec<_> = services
+        .map(|service| ServiceView::new(state, service))
+        .collect();
+    // Failures come first and one at a time, because each affects all services. Earlier versions
+    // are rejected before current ones, so that a rollback doesn't return to one of them.
+    let rejection = services
+        .iter()
+        .find_map(ServiceView::reject_earlier_versions);
+    let rejection = rejection.or_else(|| {
+        services
+            .iter()
+            .find_map(ServiceView::reject_current_versions)
+    });
+    let mut plan = ContentsPlan::default();
+    if let Some(rejection) = rejection {
+        plan.ops.push(rejection);
+        return plan;
+    }
+    for service in &services {
+        service.order_changes(now, &mut plan);
+    }
+    plan
+}
+
+/// Returns true if a secret or config of the service has changed after the service itself.
+pub(super) fn changed_after(state: &State, service: &Service) -> bool {
+    let changed = version_of(service.meta.as_ref());
+    objects_of_service(service).any(|(kind, id)| version_of(state.content_meta(kind, id)) > changed)
+}
+
+/// The end of the quiet time, if a deploy has just changed one of the service's files.
+pub(super) fn deploy_settles_at(
+    state: &State,
+    service: &Service,
+    now: OffsetDateTime,
+) -> Option<OffsetDateTime> {
+    let deployed_at = objects_of_service(service).filter_map(|(kind, id)| {
+        let history = state.history(kind, id)?;
+        let current = history.version(history.present)?;
+        moment(current.created_at.as_ref()).filter(|_| current.deployed)
+    });
+    // A time far in the future comes from a wrong clock.
+    let deployed_at = deployed_at.filter(|at| *at < after(now, DEPLOY_QUIET_TIME));
+    let until = after(deployed_at.max()?, DEPLOY_QUIET_TIME);
+    (until > now).then_some(until)
+}
+
+fn objects_of_service(service: &Service) -> impl Iterator<Item = (Kind, &str)> {
+    let spec = || service.spec.iter().filter_map(|spec| spec.task.as_deref());
+    let secrets = spec().flat_map(secret_ids).map(|id| (Kind::Secret, id));
+    secrets.chain(spec().flat_map(config_ids).map(|id| (Kind::Config, id)))
+}
+
+fn parse_labels(spec: &ServiceSpec) -> Result<Following, FollowingError> {
+    let labels = spec.annotations.iter().flat_map(|of| &of.labels);
+    Following::of_labels(labels.map(|(key, value)| (key.as_str(), value.as_str())))
+}
+
+fn signed(duration: std::time::Duration) -> Duration {
+    Duration::try_from(duration).unwrap_or(Duration::MAX)
+}
+
+/// A service with the rules from its labels.
+struct ServiceView<'a> {
+    state: &'a State,
+    service: &'a Service,
+    rules: Following,
+}
+
+impl<'a> ServiceView<'a> {
+    fn new(state: &'a State, service: &'a Service) -> ServiceView<'a> {
+        // Invalid labels are rejected when they are set, but older services may have them.
+        let rules = service
+            .spec
+            .as_ref()
+            .and_then(|spec| parse_labels(spec).ok());
+        ServiceView {
+            state,
+            service,
+            rules: rules.unwrap_or_default(),
+        }
+    }
+
+    /// Orders the current versions for tasks that don't run yet, and for the next running ones.
+    fn order_changes(&self, now: OffsetDateTime, plan: &mut ContentsPlan) {
+        let tasks = self.state.tasks_of_service(&self.service.id);
+        let live = tasks
+            .map(|task| &**task)
+            .filter(|task| is_wanted(task) && !is_final(task));
+        let live: Vec<&Task> = live.collect();
+        let due = live
+            .iter()
+            .filter(|task| self.state.needs_order(task) && self.method(task) == Outlook::Follows);
+        let (mut running, mut due): (Vec<&Task>, Vec<&Task>) =
+            due.partition(|task| observed_state(task) == TaskState::Running);
+        if running.is_empty() && due.is_empty() {
+            return;
+        }
+        if let Some(until) = deploy_settles_at(self.state, self.service, now) {
+            plan.wake_at = earlier(plan.wake_at, Some(until));
+            return;
+        }
+        running.sort_by_key(|task| task.slot);
+        let free = self.rules.parallelism.map_or(usize::MAX, |limit| {
+            let busy = live.iter().filter(|task| self.is_busy(task, now, plan));
+            limit.saturating_sub(busy.count())
+        });
+        due.extend(running.into_iter().take(free));
+        due.truncate(MAX_CHANGES);
+        if !due.is_empty() {
+            plan.ops.push(Op::FollowContents(FollowContents {
+                task_ids: due.into_iter().map(|task| task.id.clone()).collect(),
+                signal: self.rules.signal.unwrap_or_default().to_owned(),
+            }));
+        }
+    }
+
+    /// Returns true if a task is changing, or is in the delay after its change. A task that can't
+    /// change right now doesn't block the others.
+    fn is_busy(&self, task: &Task, now: OffsetDateTime, plan: &mut ContentsPlan) -> bool {
+        let Some(order) = &task.contents else {
+            return false;
+        };
+        if !is_confirmed(task) {
+            let (sent, _) = self.state.order_for_node(task);
+            return sent > report_of(task).map_or(0, |report| report.changed)
+                && observed_state(task) == TaskState::Running
+                && order_problem(task).is_none()
+                && outlook::is_reachable(self.state, task);
+        }
+        let confirmed_at = order.confirmed_at.or_else(|| report_of(task)?.at);
+        let rested = moment(confirmed_at.as_ref()).map(|at| after(at, signed(self.rules.delay)));
+        let rested = rested.filter(|until| *until > now);
+        plan.wake_at = earlier(plan.wake_at, rested);
+        rested.is_some()
+    }
+}

@@ -1,0 +1,848 @@
+//! Applies the model's events to a simulated cluster, and checks the invariants.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+use prost::Message;
+use time::Duration;
+use waxseal_secrets::Kind;
+
+use super::{
+    Event, OBJECTS, Rules, SERVICES,
+    hosts::{Ability, Files, Host, Process, Written},
+    record::Record,
+};
+use crate::{
+    Applied, Change as StateChange, FirstManager, PlainVault, Refusal, RestoredRoot, State,
+    held_version, is_final,
+    objects::{
+        Annotations, ApproveRestored, ChangeContents, ChangeTasks, ConfigSpec, ContentChange,
+        JoinTokens, NodeRole, NodeState, PluginDescription, ReportTasks, RestartPolicy, SecretSpec,
+        ServiceSpec, StateSnapshot, Task, TaskState, UpdateConfig, UpdateConfigObject,
+        UpdateSecret,
+        command::Op,
+        content_change::Change,
+        restart_policy::Condition,
+        update_config::{FailureAction, Order},
+    },
+    observed_state,
+    plan::{
+        Outlook, PLUGIN_CONTENTS, PLUGIN_TYPE, follow_contents, is_wanted, outlook, schedule,
+        testing::{World, container, engine, native_node, task_spec},
+    },
+    testing::{create_config, create_secret, node, service_spec},
+    timestamp, version_of,
+    versions::{STACK_LABEL, UNKNOWN_VERSION, objects_of},
+    wanted_version,
+};
+
+/// Rounds after which a cluster that hasn't settled is considered to loop.
+const MAX_ROUNDS: usize = 400;
+/// How often programs crash with the same bad data, so that crash loops end.
+const CRASHES_PER_VALUE: usize = 2;
+
+type Records = BTreeMap<&'static str, Record>;
+/// A service's name and a slot number.
+type Slot = (String, u64);
+
+pub(super) struct Simulation {
+    world: World,
+    hosts: Vec<Host>,
+    rules: BTreeMap<&'static str, Rules>,
+    records: Records,
+    truth: Truth,
+    backup: Option<(StateSnapshot, Records)>,
+    /// False from a restore until the nodes are approved.
+    is_connected: bool,
+    /// The number of values that have been generated.
+    values: usize,
+}
+
+/// What really happened. A restore doesn't undo any of it.
+#[derive(Default)]
+struct Truth {
+    /// The data that each version number has stood for.
+    versions: BTreeMap<(&'static str, u64), String>,
+    /// The remaining crashes for each bad value.
+    bad: BTreeMap<String, usize>,
+    /// All data that has been in each task's files.
+    seen: BTreeMap<String, BTreeSet<String>>,
+    /// The files of the running task that each new task was created to replace.
+    replaced: BTreeMap<String, Files>,
+    /// All data that tasks in each slot have had or were created with, by object.
+    slots: BTreeMap<(Slot, String), BTreeSet<String>>,
+    /// Slots of one-off services whose task the managers know to be complete.
+    completed: BTreeSet<Slot>,
+}
+
+fn slot_of(task: &Task) -> Slot {
+    (task.service_id.clone(), task.slot)
+}
+
+fn stack_annotations(name: &str) -> Option<Annotations> {
+    Some(Annotations {
+        name: name.to_owned(),
+        labels: BTreeMap::from([(STACK_LABEL.to_owned(), "stack".to_owned())]),
+    })
+}
+
+fn spec_for(name: &str, rules: &Rules) -> ServiceSpec {
+    let mut spec = service_spec(name, &[("pw", "pw")], &[("conf", "conf")]);
+    let labels = [
+        ("waxseal.secrets", rules.mode),
+        ("waxseal.secrets.failure-action", rules.on_failure),
+        ("waxseal.secrets.signal", rules.signal),
+        ("waxseal.secrets.parallelism", rules.parallelism),
+    ];
+    let labels = labels.into_iter().filter(|(_, value)| !value.is_empty());
+    spec.annotations.as_mut().unwrap().labels = labels
+        .map(|(key, value)| (key.into(), value.into()))
+        .collect();
+    spec.update = Some(UpdateConfig {
+        parallelism: 1,
+        order: if rules.starts_first {
+            Order::StartFirst
+        } else {
+            Order::StopFirst
+        }
+        .into(),
+        failure_action: FailureAction::Pause.into(),
+        ..UpdateConfig::default()
+    });
+    task_spec(&mut spec).restart = rules.is_one_off.then(|| RestartPolicy {
+        condition: Condition::OnFailure.into(),
+        ..RestartPolicy::default()
+    });
+    spec
+}
+
+impl Simulation {
+    /// Starts two services with three tasks each, on three kinds of nodes.
+    pub(super) fn new(rules: [Rules; 2], task_history: i64) -> Simulation {
+        let mut world = World::new();
+        world.keep_history(task_history);
+        let abilities = [
+            ("n1", Ability::ChangesFiles),
+            ("n2", Ability::AlwaysFails),
+            ("n3", Ability::StockEngine),
+        ];
+        let hosts = abilities.map(|(id, ability)| {
+            let mut node = native_node(id);
+            if ability != Ability::StockEngine {
+                engine(&mut node).plugins.push(PluginDescription {
+                    r#type: PLUGIN_TYPE.to_owned(),
+                    name: PLUGIN_CONTENTS.to_owned(),
+                });
+            }
+            node.certified_until = Some(timestamp(world.now + Duration::days(90)));
+            world.add_node(node);
+            Host {
+                id,
+                ability,
+                processes: BTreeMap::new(),
+            }
+        });
+        world.apply(create_secret("pw", "pw", b"<pw>"));
+        world.apply(create_config("conf", "conf", b"<conf>"));
+        for (name, rules) in SERVICES.iter().zip(&rules) {
+            world.add_service(spec_for(name, rules));
+            world.scale(name, 3);
+        }
+        let mut simulation = Simulation {
+            world,
+            hosts: hosts.into(),
+            rules: SERVICES.into_iter().zip(rules).collect(),
+            records: OBJECTS
+                .map(|(_, id)| (id, Record::new(&format!("<{id}>"))))
+                .into(),
+            truth: Truth::default(),
+            backup: None,
+            is_connected: true,
+            values: 0,
+        };
+        for object in 0..OBJECTS.len() {
+            simulation.run(&Event::Deploy {
+                object,
+                changed: false,
+                bad: false,
+            });
+        }
+        simulation.run(&Event::Settle);
+        simulation
+    }
+
+    pub(super) fn run(&mut self, event: &Event) {
+        match *event {
+            Event::Update { object, bad } => self.update(OBJECTS[object], bad),
+            Event::Deploy {
+                object,
+                changed,
+                bad,
+            } => self.deploy(OBJECTS[object], changed, bad),
+            Event::Rollback { object } => self.roll_back(OBJECTS[object], None),
+            Event::RollbackTo { object, version } => self.roll_back(OBJECTS[object], Some(version)),
+            Event::Prune { object, keep } => self.prune(OBJECTS[object], keep),
+            Event::UpdateService {
+                service,
+                toggles_secret,
+            } => self.update_service(SERVICES[service], toggles_secret),
+            Event::Fail { task } => {
+                self.with_running(task, |process| process.state = TaskState::Failed)
+            }
+            Event::Complete { task } => {
+                self.with_running(task, |process| process.state = TaskState::Complete)
+            }
+            Event::SlowStop { task } => {
+                let until = self.world.now + Process::SLOW_STOP;
+                self.with_running(task, |process| process.stops_at = Some(until));
+            }
+            Event::Host {
+                host,
+                receives,
+                works,
+                reports,
+            } => drop(self.run_host(host, receives, works, reports)),
+            Event::Plan => drop(self.plan()),
+            Event::LeaderChange { commits } => self.change_leader(commits),
+            Event::Wait { seconds } => self.world.pass(Duration::seconds(seconds)),
+            Event::Snapshot => self.world.state = load(self.world.state.snapshot()),
+            Event::Backup => {
+                self.backup = Some((self.world.state.snapshot(), self.records.clone()))
+            }
+            Event::Restore => self.restore(),
+            Event::Approve => self.approve(),
+            Event::Settle => self.settle(),
+        }
+        self.check_history();
+        self.check_status();
+    }
+
+    fn new_value(&mut self, bad: bool) -> String {
+        self.values += 1;
+        let value = format!("<value {}>", self.values);
+        self.truth
+            .bad
+            .insert(value.clone(), if bad { CRASHES_PER_VALUE } else { 0 });
+        value
+    }
+
+    fn record(&mut self, id: &str) -> &mut Record {
+        self.records.get_mut(id).unwrap()
+    }
+
+    fn change(&mut self, (kind, id): (Kind, &str), change: Change) -> Result<Applied, Refusal> {
+        let before = self.world.state.version();
+        let outcome = self.world.try_apply(Op::ChangeContents(ChangeContents {
+            changes: vec![ContentChange {
+                object_id: id.to_owned(),
+                is_config: kind == Kind::Config,
+                change: Some(change),
+                ..ContentChange::default()
+            }],
+            digest_key: vec![1; 32],
+        }));
+        match &outcome {
+            Ok(applied) => assert_eq!(
+                applied.content_versions,
+                [self.world.state.current_version(kind, id)],
+                "8"
+            ),
+            Err(_) => assert_eq!(self.world.state.version(), before, "8"),
+        }
+        outcome
+    }
+
+    fn update(&mut self, object: (Kind, &str), bad: bool) {
+        let data = self.new_value(bad);
+        let applied = self
+            .change(object, Change::Data(data.clone().into()))
+            .unwrap();
+        self.record(object.1)
+            .add(applied.content_versions[0], &data);
+        self.forget_pruned(object);
+    }
+
+    fn deploy(&mut self, (kind, id): (Kind, &str), changed: bool, bad: bool) {
+        let file = if changed {
+            self.new_value(bad)
+        } else {
+            self.record(id).deployed.clone()
+        };
+        let (annotations, data, digest_key) = (
+            stack_annotations(id),
+            file.clone().into_bytes(),
+            vec![2; 32],
+        );
+        let expected_version = version_of(self.world.state.content_meta(kind, id));
+        let mut op = match kind {
+            Kind::Secret => Op::UpdateSecret(UpdateSecret {
+                secret_id: id.to_owned(),
+                spec: Some(SecretSpec {
+                    annotations,
+                    data,
+                    ..SecretSpec::default()
+                }),
+                expected_version,
+                digest_key,
+            }),
+            Kind::Config => Op::UpdateConfig(UpdateConfigObject {
+                config_id: id.to_owned(),
+                spec: Some(ConfigSpec {
+                    annotations,
+                    data,
+                    ..ConfigSpec::default()
+                }),
+                expected_version,
+                digest_key,
+            }),
+        };
+        self.world.state.prepare_deployment(&mut op).unwrap();
+        self.world.try_apply(op).expect("10: a deploy succeeds");
+        if changed {
+            let version = self.world.state.current_version(kind, id);
+            assert!(!self.record(id).kept.contains_key(&version), "10");
+            self.record(id).add(version, &file);
+            self.record(id).deployed = file;
+            self.forget_pruned((kind, id));
+        }
+    }
+
+    fn roll_back(&mut self, object: (Kind, &str), index: Option<usize>) {
+        let record = self.record(object.1).clone();
+        let chosen = index.map(|index| *record.kept.keys().nth(index % record.kept.len()).unwrap());
+        let outcome = self.change(object, Change::Rollback(chosen.unwrap_or(0)));
+        let target = chosen.or(record.rollback_target());
+        assert_eq!(
+            outcome.ok().map(|applied| applied.content_versions[0]),
+            target,
+            "1"
+        );
+        if let Some(target) = target {
+            self.record(object.1)
+                .choose(target, chosen.is_none() || target < record.current());
+        }
+    }
+
+    fn prune(&mut self, (kind, id): (Kind, &str), keep: u32) {
+        let before = self.record(id).clone();
+        let applied = self.change((kind, id), Change::Keep(keep)).unwrap();
+        self.forget_pruned((kind, id));
+        let (state, after) = (&self.world.state, &self.records[id]);
+        let tasks = state.tasks_with(kind, id);
+        let used = tasks.flat_map(|task| [held_version(task, id), wanted_version(task, id)]);
+        let used: BTreeSet<u64> = used
+            .filter(|version| before.kept.contains_key(version))
+            .collect();
+        let keep = usize::try_from(keep.max(1)).unwrap();
+        assert!(
+            used.iter().all(|version| after.kept.contains_key(version)),
+            "7"
+        );
+        assert!(after.kept.len() >= keep.min(before.kept.len()), "7");
+        let unused = after
+            .kept
+            .keys()
+            .filter(|version| !used.contains(version) && **version != after.current());
+        assert!(unused.count() < keep, "7: too many versions remain");
+        assert!(
+            keep == 1 || after.rollback_target() == before.rollback_target(),
+            "7"
+        );
+        let erases = applied.changes.iter().any(StateChange::erases_content);
+        assert_eq!(
+            erases,
+            after.kept.len() < before.kept.len(),
+            "7: the log must be rewritten"
+        );
+        let snapshot = String::from_utf8_lossy(&state.snapshot().encode_to_vec()).into_owned();
+        for (version, data) in &before.kept {
+            assert_eq!(
+                snapshot.contains(data),
+                after.kept.contains_key(version),
+                "7"
+            );
+        }
+    }
+
+    /// Adopts the state's choice of versions to keep, which [`Simulation::prune`] checks.
+    fn forget_pruned(&mut self, (kind, id): (Kind, &str)) {
+        let history = self.world.state.full_history(kind, id).unwrap();
+        self.record(id)
+            .kept
+            .retain(|version, _| history.version(*version).is_some());
+    }
+
+    fn update_service(&mut self, name: &str, toggles_secret: bool) {
+        self.truth.completed.retain(|(service, _)| service != name);
+        let mut with_secret = service_spec(name, &[("pw", "pw")], &[]);
+        let revision = self.new_value(false).replace("value", "spec");
+        self.world.change_service(name, |spec| {
+            let spec = container(spec);
+            spec.args = vec![revision];
+            if toggles_secret && std::mem::take(&mut spec.secrets).is_empty() {
+                spec.secrets
+                    .clone_from(&container(&mut with_secret).secrets);
+            }
+        });
+    }
+
+    fn with_running(&mut self, index: usize, change: impl FnOnce(&mut Process)) {
+        let all = self
+            .hosts
+            .iter_mut()
+            .flat_map(|host| host.processes.values_mut());
+        let mut running: Vec<_> = all
+            .filter(|process| process.state == TaskState::Running)
+            .collect();
+        let index = index % running.len().max(1);
+        if let Some(process) = running.get_mut(index) {
+            change(process);
+        }
+    }
+
+    /// Returns true if anything happened.
+    fn run_host(&mut self, index: usize, receives: bool, works: bool, reports: bool) -> bool {
+        let Simulation {
+            world,
+            hosts,
+            truth,
+            records,
+            rules,
+            ..
+        } = self;
+        let host = &mut hosts[index];
+        if receives && self.is_connected {
+            host.receive(&world.state);
+        }
+        let is_connected = self.is_connected;
+        let mut has_changed = works
+            && host.work(world.now, &mut |written| {
+                let rules = &rules[written.task.service_id.as_str()];
+                truth.observe(written, rules, records, is_connected)
+            });
+        if reports && self.is_connected {
+            let op = ReportTasks {
+                node_id: host.id.to_owned(),
+                reports: host.reports(),
+            };
+            has_changed |= !world.apply(Op::ReportTasks(op)).changes.is_empty();
+        }
+        has_changed
+    }
+
+    /// One round of the leader's plans. Returns true if it proposed anything.
+    fn plan(&mut self) -> bool {
+        let ops = follow_contents(&self.world.state, self.world.now).ops;
+        let mut has_proposed = !ops.is_empty();
+        self.commit(ops);
+        let is_over =
+            |task: &&Arc<Task>| observed_state(task) == TaskState::Complete && is_wanted(task);
+        for task in self.world.state.tasks().filter(is_over) {
+            let service = self.world.service(&task.service_id);
+            let is_alone = self
+                .world
+                .wanted(&task.service_id)
+                .iter()
+                .all(|other| other.slot != task.slot || other.id == task.id);
+            let slot = self
+                .world
+                .state
+                .tasks_of_service(&task.service_id)
+                .filter(|other| other.slot == task.slot);
+            let is_newest = slot.last().is_some_and(|last| last.id == task.id);
+            if self.rules[task.service_id.as_str()].is_one_off
+                && task.spec_version == service.spec_version
+                && is_alone
+                && is_newest
+            {
+                self.truth.completed.insert(slot_of(task));
+            }
+        }
+        let known: BTreeSet<String> = self
+            .world
+            .state
+            .tasks()
+            .map(|task| task.id.clone())
+            .collect();
+        let running = self.running_files();
+        let planned = self.world.plan();
+        has_proposed |= !planned.changes.is_empty() || !planned.service_updates.is_empty();
+        self.world.carry_out(planned);
+        for task in self
+            .world
+            .state
+            .tasks()
+            .filter(|task| !known.contains(&task.id))
+        {
+            assert!(
+                !self.truth.completed.contains(&slot_of(task)),
+                "5: {} runs again",
+                task.id
+            );
+            let replaced = running.get(&slot_of(task)).cloned();
+            self.truth
+                .replaced
+                .extend(replaced.map(|files| (task.id.clone(), files)));
+        }
+        let changes = schedule(&self.world.state, self.world.now);
+        has_proposed |= !changes.is_empty();
+        self.world.apply(Op::ChangeTasks(ChangeTasks { changes }));
+        has_proposed
+    }
+
+    /// The files of each slot's running task, if the managers are up to date about them.
+    fn running_files(&self) -> BTreeMap<Slot, Files> {
+        let tasks = self
+            .world
+            .state
+            .tasks()
+            .filter(|task| is_wanted(task) && observed_state(task) == TaskState::Running);
+        let files = tasks.filter_map(|task| {
+            let files = &self.process(task)?.files;
+            let is_known = |(id, data): (&String, &String)| {
+                self.records[id.as_str()].kept.get(&held_version(task, id)) == Some(data)
+            };
+            files
+                .iter()
+                .all(is_known)
+                .then(|| (slot_of(task), files.clone()))
+        });
+        files.collect()
+    }
+
+    /// Commits the plan's commands, and checks each rejection that takes effect.
+    fn commit(&mut self, ops: Vec<Op>) {
+        for op in ops {
+            let changes = match &op {
+                Op::ChangeContents(op) => op.changes.clone(),
+                _ => Vec::new(),
+            };
+            match self.world.try_apply(op) {
+                Ok(_) => changes
+                    .iter()
+                    .for_each(|change| self.check_rejection(change)),
+                Err(refusal) => assert_eq!(refusal, Refusal::Stale, "6"),
+            }
+        }
+    }
+
+    fn check_rejection(&mut self, change: &ContentChange) {
+        let id = &change.object_id;
+        let record = self.records.get_mut(id.as_str()).unwrap();
+        let version = match change.change {
+            Some(Change::Reject(version)) => version,
+            _ => record.current(),
+        };
+        let mut tasks = self.world.state.tasks();
+        let task = tasks
+            .find(|task| change.problem.contains(&task.id))
+            .unwrap();
+        let data = &record.kept[&version];
+        // A task that a node has lost fails without ever having had files there.
+        let seen = self.truth.seen.get(&task.id);
+        assert!(
+            seen.is_none_or(|seen| seen.contains(data)),
+            "1: {} never had {data}",
+            task.id
+        );
+        let earlier = self.truth.slots.get(&(slot_of(task), id.clone()));
+        assert!(
+            earlier.is_some_and(|earlier| earlier.iter().any(|other| other != data)),
+            "1: {data} was not a change for {}",
+            task.id
+        );
+        record.rejected.insert(version);
+        if let Some(Change::Rollback(target)) = change.change {
+            assert_eq!(Some(target), record.rollback_target(), "1");
+            record.timeline.push(target);
+        }
+    }
+
+    fn change_leader(&mut self, commits: bool) {
+        let ops = follow_contents(&self.world.state, self.world.now).ops;
+        if commits {
+            self.commit(ops);
+        }
+        self.world.state = load(self.world.state.snapshot());
+        // Nodes start new sessions, and send all their statuses again.
+        for host in 0..self.hosts.len() {
+            self.run_host(host, true, false, true);
+        }
+    }
+
+    fn restore(&mut self) {
+        let Some((snapshot, records)) = self.backup.clone() else {
+            return;
+        };
+        self.world.pass(Duration::seconds(1));
+        let mut state = load(snapshot);
+        let mut manager = node(
+            &self.new_value(false).replace("value", "manager"),
+            NodeRole::Manager,
+        );
+        manager.spec.as_mut().unwrap().availability = 2;
+        let first = FirstManager {
+            node: manager,
+            now: timestamp(self.world.now),
+            backup_at: None,
+            tokens: JoinTokens::default(),
+            unlock_key: None,
+            root: RestoredRoot::Kept,
+            approves_nodes: false,
+        };
+        state.restart_with(first).unwrap();
+        (self.world.state, self.records, self.is_connected) = (state, records, false);
+        for record in self.records.values_mut() {
+            record.is_decided = false;
+            record.failed.clear();
+        }
+        self.truth.completed.clear();
+        self.truth.replaced.clear();
+    }
+
+    fn approve(&mut self) {
+        if std::mem::replace(&mut self.is_connected, true) {
+            return;
+        }
+        let node_ids: Vec<String> = self.hosts.iter().map(|host| host.id.to_owned()).collect();
+        self.world
+            .apply(Op::ApproveRestored(ApproveRestored { node_ids }));
+        for host in &mut self.hosts {
+            self.world.set_node_state(host.id, NodeState::Ready);
+            host.receive(&self.world.state);
+        }
+    }
+
+    fn settle(&mut self) {
+        self.approve();
+        let mut idle_rounds = 0;
+        for _ in 0..MAX_ROUNDS {
+            let mut is_busy = self.plan();
+            for host in 0..self.hosts.len() {
+                is_busy |= self.run_host(host, true, true, true);
+            }
+            idle_rounds = if is_busy { 0 } else { idle_rounds + 1 };
+            if idle_rounds > 2 {
+                return self.check_settled();
+            }
+            // Only time can cause anything now. A short wait comes first, so that tasks can still
+            // fail within their monitoring period.
+            self.world.pass(Duration::seconds([0, 2, 120][idle_rounds]));
+        }
+        panic!(
+            "6: the cluster doesn't settle: {:?}",
+            follow_contents(&self.world.state, self.world.now)
+        );
+    }
+
+    fn process(&self, task: &Task) -> Option<&Process> {
+        let host = self.hosts.iter().find(|host| host.id == task.node_id)?;
+        host.processes.get(&task.id)
+    }
+
+    /// Checks that the state's history matches the record.
+    fn check_history(&mut self) {
+        for (kind, id) in OBJECTS {
+            let (history, record) = (
+                self.world.state.full_history(kind, id).unwrap(),
+                &self.records[id],
+            );
+            assert_eq!(history.present, record.current(), "1, 10");
+            assert!(history.numbers().eq(record.kept.keys().copied()), "7");
+            for (version, data) in &record.kept {
+                assert_eq!(
+                    history.is_rejected(*version),
+                    record.rejected.contains(version),
+                    "1"
+                );
+                assert_eq!(
+                    *self.world.state.content(kind, id, *version).unwrap(),
+                    data.as_bytes(),
+                    "2"
+                );
+                let first = self
+                    .truth
+                    .versions
+                    .entry((id, *version))
+                    .or_insert_with(|| data.clone());
+                assert_eq!(
+                    first, data,
+                    "2: version {version} of {id} has had two values"
+                );
+            }
+        }
+        for task in self.world.state.tasks().filter(|task| !is_final(task)) {
+            for (_, id) in objects_of(task) {
+                let data = self.records[id]
+                    .kept
+                    .get(&wanted_version(task, id))
+                    .cloned();
+                self.truth
+                    .slots
+                    .entry((slot_of(task), id.to_owned()))
+                    .or_default()
+                    .extend(data);
+            }
+        }
+    }
+
+    /// Checks that no task is ever reported as current while it has other data.
+    fn check_status(&self) {
+        for task in self.world.state.tasks().filter(|task| !is_final(task)) {
+            let process = self
+                .process(task)
+                .filter(|process| process.state == TaskState::Running);
+            for (kind, id) in objects_of(task) {
+                if let Some(process) = process
+                    && outlook(&self.world.state, task, kind, id) == Outlook::Current
+                {
+                    assert_eq!(
+                        process.files[id],
+                        self.records[id].current_data(),
+                        "3: {}",
+                        task.id
+                    );
+                }
+            }
+        }
+    }
+
+    fn check_settled(&self) {
+        let state = &self.world.state;
+        assert_eq!(follow_contents(state, self.world.now).wake_at, None, "6");
+        for (id, record) in &self.records {
+            let mut failed = record
+                .failed
+                .iter()
+                .filter(|version| record.kept.contains_key(version));
+            assert!(
+                failed.all(|version| record.rejected.contains(version)),
+                "1: a failure with {id} was missed"
+            );
+        }
+        for task in state
+            .tasks()
+            .filter(|task| !is_final(task) && is_wanted(task))
+        {
+            let files = &self.process(task).unwrap().files;
+            for (kind, id) in objects_of(task) {
+                let held = held_version(task, id);
+                if held != UNKNOWN_VERSION {
+                    assert_eq!(
+                        self.truth.versions[&(id, held)],
+                        files[id],
+                        "3: {}",
+                        task.id
+                    );
+                }
+                let outlook = outlook(state, task, kind, id);
+                assert!(
+                    self.is_justified(task, outlook),
+                    "4: {} is {outlook:?} for {id}",
+                    task.id
+                );
+            }
+        }
+    }
+
+    /// Returns true if a settled task has a valid reason for this outlook.
+    fn is_justified(&self, task: &Task, outlook: Outlook) -> bool {
+        let rules = &self.rules[task.service_id.as_str()];
+        let files = &self.process(task).unwrap().files;
+        let mut lacking = files
+            .iter()
+            .map(|(id, data)| (&self.records[id.as_str()], data));
+        match outlook {
+            Outlook::Current => true,
+            Outlook::Pinned => rules.mode == "pin",
+            Outlook::Unable => rules.mode == "inplace" && task.node_id != "n1",
+            Outlook::Paused => {
+                rules.on_failure != "continue"
+                    && lacking.any(|(record, data)| {
+                        record.rejected.contains(&record.current()) && data != record.current_data()
+                    })
+            }
+            Outlook::UpdatePaused => self
+                .world
+                .update_status(&task.service_id)
+                .unwrap()
+                .message
+                .contains("paused"),
+            Outlook::Newer => objects_of(task).any(|(_, id)| {
+                let record = &self.records[id];
+                !record.is_decided && record.kept.get(&wanted_version(task, id)) != Some(&files[id])
+            }),
+            _ => false,
+        }
+    }
+}
+
+impl Truth {
+    /// Checks and records new data in a task's files. Returns true if the program crashes.
+    fn observe(
+        &mut self,
+        written: &Written,
+        rules: &Rules,
+        records: &mut Records,
+        is_connected: bool,
+    ) -> bool {
+        let Written {
+            task,
+            before,
+            after,
+        } = written;
+        let mut crashes = false;
+        for (id, data) in after {
+            let (record, old) = (records.get_mut(id.as_str()).unwrap(), before.get(id));
+            self.seen
+                .entry(task.id.clone())
+                .or_default()
+                .insert(data.clone());
+            self.slots
+                .entry((slot_of(task), id.clone()))
+                .or_default()
+                .insert(data.clone());
+            if old == Some(data) {
+                continue;
+            }
+            let version_of = |data: &String| {
+                let mut versions = self.versions.iter();
+                versions
+                    .find(|((object, _), known)| object == id && *known == data)
+                    .map(|((_, version), _)| *version)
+            };
+            let is_lost = old
+                .and_then(version_of)
+                .is_some_and(|old| !record.timeline.contains(&old));
+            assert!(
+                !is_connected || !is_lost || record.is_decided,
+                "9: {} lost {old:?}",
+                task.id
+            );
+            let Some(left) = self.bad.get_mut(data).filter(|left| **left > 0) else {
+                continue;
+            };
+            *left -= 1;
+            crashes = true;
+            let old = old.or_else(|| self.replaced.get(&task.id)?.get(id));
+            let (old, new) = (old.and_then(version_of), version_of(data));
+            let is_watched = rules.on_failure != "continue" && rules.mode != "pin";
+            // The managers may not have heard yet that the task had started with other data.
+            let is_traceable = before.is_empty()
+                || task
+                    .contents
+                    .as_ref()
+                    .is_some_and(|order| !order.precedes_start);
+            if is_connected && is_watched && is_traceable && old.is_some() && old < new {
+                record.failed.extend(new);
+            }
+        }
+        crashes
+    }
+}
+
+fn load(snapshot: StateSnapshot) -> State {
+    State::restore(snapshot, Arc::new(PlainVault)).unwrap()
+}

@@ -1,0 +1,194 @@
+//! Simulated nodes. They use the same order logic as the real agent, and record what is really in
+//! each task's files.
+
+use std::collections::BTreeMap;
+
+use time::{Duration, OffsetDateTime};
+
+use crate::{
+    State,
+    objects::{ContentsReport, Task, TaskReport, TaskState, TaskStatus},
+    observed_state,
+    plan::is_wanted,
+    timestamp,
+    versions::{FileWork, objects_of, report_of},
+    wanted_version,
+};
+
+/// The data in a task's files, by object ID.
+pub(super) type Files = BTreeMap<String, String>;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Ability {
+    ChangesFiles,
+    /// It offers in-place changes, but every attempt fails.
+    AlwaysFails,
+    /// A Docker Engine that joined by itself.
+    StockEngine,
+}
+
+pub(super) struct Process {
+    /// The task and its data as the node last received them.
+    pub(super) task: Task,
+    ordered: Files,
+    pub(super) state: TaskState,
+    pub(super) files: Files,
+    report: ContentsReport,
+    /// A slow task ignores its stop signal until this time.
+    pub(super) stops_at: Option<OffsetDateTime>,
+}
+
+/// Something that happened to a task's files.
+pub(super) struct Written {
+    pub(super) task: Task,
+    /// Empty if the task has just started.
+    pub(super) before: Files,
+    pub(super) after: Files,
+}
+
+pub(super) struct Host {
+    pub(super) id: &'static str,
+    pub(super) ability: Ability,
+    pub(super) processes: BTreeMap<String, Process>,
+}
+
+impl Host {
+    pub(super) fn receive(&mut self, state: &State) {
+        let assigned = state.tasks_of_node(self.id);
+        let assigned: Vec<_> = assigned
+            .filter(|task| observed_state(task) >= TaskState::Assigned)
+            .collect();
+        self.processes
+            .retain(|id, _| assigned.iter().any(|task| task.id == *id));
+        for task in assigned {
+            let task = state.task_for_node(task);
+            let ordered = objects_of(&task).filter_map(|(kind, id)| {
+                let data = state.content(kind, id, wanted_version(&task, id))?;
+                Some((id.to_owned(), String::from_utf8(data.to_vec()).unwrap()))
+            });
+            let ordered: Files = ordered.collect();
+            let process = self
+                .processes
+                .entry(task.id.clone())
+                .or_insert_with(|| Process {
+                    // A task that has run before never runs again.
+                    state: match observed_state(&task) {
+                        TaskState::Starting | TaskState::Running => TaskState::Failed,
+                        state => state,
+                    },
+                    report: report_of(&task).cloned().unwrap_or_default(),
+                    task: Task::default(),
+                    ordered: Files::new(),
+                    files: Files::new(),
+                    stops_at: None,
+                });
+            (process.task, process.ordered) = (task, ordered);
+        }
+    }
+
+    /// Advances each task by one step. `crashes` is told of all new data, and decides whether the
+    /// program exits. Returns true if anything happened.
+    pub(super) fn work(
+        &mut self,
+        now: OffsetDateTime,
+        crashes: &mut dyn FnMut(&Written) -> bool,
+    ) -> bool {
+        let mut has_worked = false;
+        for process in self.processes.values_mut() {
+            let before = (process.state, process.report.clone());
+            process.step(self.ability, now, crashes);
+            has_worked |= before != (process.state, process.report.clone());
+        }
+        has_worked
+    }
+
+    pub(super) fn reports(&self) -> Vec<TaskReport> {
+        let reports = self.processes.iter().map(|(id, process)| TaskReport {
+            task_id: id.clone(),
+            status: Some(TaskStatus {
+                state: process.state.into(),
+                contents: (process.report != ContentsReport::default())
+                    .then(|| Box::new(process.report.clone())),
+                ..TaskStatus::default()
+            }),
+        });
+        reports.collect()
+    }
+}
+
+impl Process {
+    /// Longer than the default monitoring period.
+    pub(super) const SLOW_STOP: Duration = Duration::seconds(20);
+
+    fn step(
+        &mut self,
+        ability: Ability,
+        now: OffsetDateTime,
+        crashes: &mut dyn FnMut(&Written) -> bool,
+    ) {
+        if self.state > TaskState::Running {
+            return;
+        }
+        if !is_wanted(&self.task) {
+            if self.stops_at.is_none_or(|at| at <= now) {
+                self.state = TaskState::Shutdown;
+            }
+            return;
+        }
+        let work = self
+            .report
+            .due(&self.task)
+            .filter(|_| ability != Ability::StockEngine);
+        if self.state < TaskState::Running {
+            if work.is_some() {
+                self.report.begin(&self.task);
+            }
+            self.state = TaskState::Ready;
+            if self.task.desired_state() >= TaskState::Running {
+                self.state = TaskState::Running;
+                self.write(crashes);
+            }
+            return;
+        }
+        match work {
+            Some(FileWork::Check) => {
+                self.report
+                    .record_check(&self.task, |id| self.files.get(id) != self.ordered.get(id));
+            }
+            Some(FileWork::Write)
+                if ability == Ability::AlwaysFails && self.files != self.ordered =>
+            {
+                self.report
+                    .fail(&self.task, "the kernel is too old".to_owned(), true);
+            }
+            Some(FileWork::Write) => {
+                self.report.begin(&self.task);
+                // A crash can be reported before the confirmation.
+                if !self.write(crashes) {
+                    self.report
+                        .confirm(&self.task, timestamp(now), String::new());
+                }
+            }
+            None => {}
+        }
+    }
+
+    /// Writes the ordered data. Returns true if the program crashed.
+    fn write(&mut self, crashes: &mut dyn FnMut(&Written) -> bool) -> bool {
+        assert!(
+            objects_of(&self.task).all(|(_, id)| self.ordered.contains_key(id)),
+            "7: data that task {} needs was pruned",
+            self.task.id
+        );
+        let written = Written {
+            task: self.task.clone(),
+            before: std::mem::replace(&mut self.files, self.ordered.clone()),
+            after: self.ordered.clone(),
+        };
+        let has_crashed = crashes(&written);
+        if has_crashed {
+            self.state = TaskState::Failed;
+        }
+        has_crashed
+    }
+}

@@ -1,0 +1,170 @@
+//! Runs random sequences of events against the real state machine and plans, with simulated nodes,
+//! and compares the results with an independent record of what really happened.
+//!
+//! The invariants, which the assertions refer to by number:
+//!
+//! 1. A rollback returns to the last version that was current and not rejected. The leader rejects
+//!    a version if, and only if, a task failed soon after receiving it.
+//! 2. A version number never stands for two different values, even across restores.
+//! 3. The status reports what tasks really hold.
+//! 4. Every running task gets the current versions, unless its service or an operator prevents it.
+//! 5. A completed task doesn't run again because a secret changed.
+//! 6. An idle cluster proposes nothing, and its nodes have nothing to do.
+//! 7. Pruning keeps the requested number of versions and those in use, and erases the rest.
+//! 8. A command either takes effect and says so, or is rejected and changes nothing.
+//! 9. After a restore, a task keeps newer data until an operator decides.
+//! 10. Deploying a changed file creates a version. Deploying an unchanged file changes nothing.
+
+mod cluster;
+mod hosts;
+mod record;
+
+use proptest::{prelude::*, test_runner::FileFailurePersistence};
+use waxseal_secrets::Kind;
+
+use self::cluster::Simulation;
+
+/// The secret and the config that the services use.
+const OBJECTS: [(Kind, &str); 2] = [(Kind::Secret, "pw"), (Kind::Config, "conf")];
+const SERVICES: [&str; 2] = ["a", "b"];
+
+/// The settings of a service. The texts are label values; an empty one omits the label.
+#[derive(Clone, Debug)]
+struct Rules {
+    mode: &'static str,
+    on_failure: &'static str,
+    signal: &'static str,
+    parallelism: &'static str,
+    starts_first: bool,
+    /// True if tasks are restarted only after a failure.
+    is_one_off: bool,
+}
+
+/// Indexes refer to [`OBJECTS`], to [`SERVICES`], or to whichever tasks or versions exist.
+#[derive(Clone, Debug)]
+enum Event {
+    /// New data. Programs crash when they receive `bad` data.
+    Update {
+        object: usize,
+        bad: bool,
+    },
+    Deploy {
+        object: usize,
+        changed: bool,
+        bad: bool,
+    },
+    Rollback {
+        object: usize,
+    },
+    RollbackTo {
+        object: usize,
+        version: usize,
+    },
+    Prune {
+        object: usize,
+        keep: u32,
+    },
+    /// A new spec, which adds or removes the secret if `toggles_secret` is set.
+    UpdateService {
+        service: usize,
+        toggles_secret: bool,
+    },
+    Fail {
+        task: usize,
+    },
+    Complete {
+        task: usize,
+    },
+    /// The task ignores its stop signal for a while.
+    SlowStop {
+        task: usize,
+    },
+    /// One node receives its assignments, advances its tasks, or reports, or several of those.
+    Host {
+        host: usize,
+        receives: bool,
+        works: bool,
+        reports: bool,
+    },
+    Plan,
+    /// The leader plans, and is replaced before or after its commands commit.
+    LeaderChange {
+        commits: bool,
+    },
+    Wait {
+        seconds: i64,
+    },
+    Snapshot,
+    Backup,
+    Restore,
+    Approve,
+    /// Everything proceeds until nothing is left to do.
+    Settle,
+}
+
+fn rules() -> impl Strategy<Value = Rules> {
+    let one_of = |values: &'static [&'static str]| prop::sample::select(values);
+    let labels = (
+        one_of(&["", "", "", "inplace", "rolling", "pin"]),
+        one_of(&["", "rollback", "rollback", "continue"]),
+        one_of(&["", "HUP"]),
+        one_of(&["", "1"]),
+    );
+    (labels, any::<bool>(), prop::bool::weighted(0.3)).prop_map(
+        |((mode, on_failure, signal, parallelism), starts_first, is_one_off)| Rules {
+            mode,
+            on_failure,
+            signal,
+            parallelism,
+            starts_first,
+            is_one_off,
+        },
+    )
+}
+
+fn event() -> impl Strategy<Value = Event> {
+    let (two, index, flag) = (|| 0..2_usize, || 0..12_usize, any::<bool>);
+    let mostly = || prop::bool::weighted(0.75);
+    prop_oneof![
+        6 => (two(), flag()).prop_map(|(object, bad)| Event::Update { object, bad }),
+        3 => (two(), flag(), flag()).prop_map(|(object, changed, bad)| Event::Deploy { object, changed, bad }),
+        2 => two().prop_map(|object| Event::Rollback { object }),
+        1 => (two(), index()).prop_map(|(object, version)| Event::RollbackTo { object, version }),
+        2 => (two(), 0..3_u32).prop_map(|(object, keep)| Event::Prune { object, keep }),
+        2 => (two(), flag()).prop_map(|(service, toggles_secret)| Event::UpdateService { service, toggles_secret }),
+        2 => index().prop_map(|task| Event::Fail { task }),
+        2 => index().prop_map(|task| Event::Complete { task }),
+        2 => index().prop_map(|task| Event::SlowStop { task }),
+        14 => (0..3_usize, mostly(), mostly(), mostly())
+            .prop_map(|(host, receives, works, reports)| Event::Host { host, receives, works, reports }),
+        10 => Just(Event::Plan),
+        1 => flag().prop_map(|commits| Event::LeaderChange { commits }),
+        3 => (1..8_i64).prop_map(|seconds| Event::Wait { seconds }),
+        1 => Just(Event::Snapshot),
+        2 => Just(Event::Backup),
+        2 => Just(Event::Restore),
+        2 => Just(Event::Approve),
+        5 => Just(Event::Settle),
+    ]
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig {
+        failure_persistence: Some(Box::new(FileFailurePersistence::Off)),
+        cases: 2 * ProptestConfig::default().cases,
+        max_shrink_iters: 2_000,
+        ..ProptestConfig::default()
+    })]
+
+    #[test]
+    fn versions_keep_their_invariants(
+        rules in [rules(), rules()],
+        task_history in prop::sample::select(&[1_i64, 5][..]),
+        events in prop::collection::vec(event(), 1..80),
+    ) {
+        let mut simulation = Simulation::new(rules, task_history);
+        for event in events.into_iter().chain([Event::Settle]) {
+            simulation.run(&event);
+        }
+    }
+}

@@ -1,0 +1,172 @@
+//! Examples of how tasks follow new versions. `model` checks random sequences of events.
+
+use super::*;
+use crate::{
+    objects::{
+        ChangeContents, ContentChange, ContentsReport, Node, NodeState, ReportTasks, TaskReport,
+        TaskStatus, UpdateService, content_change::Change, task_change,
+    },
+    plan::PLUGIN_CONTENTS,
+    testing::{
+        at, change_tasks, describe, node, report, run, service_spec, status, task_of,
+        with_running_service,
+    },
+    wanted_version,
+};
+
+fn now(seconds: i64) -> OffsetDateTime {
+    OffsetDateTime::from_unix_timestamp(seconds).unwrap()
+}
+
+/// A service with these labels, whose tasks `t1` to `t3` run on a node that can change their files.
+fn world(labels: &[(&str, &str)]) -> State {
+    let mut state = with_running_service();
+    let mut worker: Node = node("w1", crate::objects::NodeRole::Worker);
+    describe(
+        &mut worker,
+        &[("Waxseal", "host"), ("Waxseal", PLUGIN_CONTENTS)],
+    );
+    worker
+        .status
+        .get_or_insert_default()
+        .set_state(NodeState::Ready);
+    state.set_node("w1", Some(worker));
+    let mut spec = service_spec("web", &[("s1", "db")], &[("c1", "app")]);
+    let annotations = spec.annotations.as_mut().unwrap();
+    annotations.labels = labels
+        .iter()
+        .map(|(key, value)| ((*key).to_owned(), (*value).to_owned()))
+        .collect();
+    let op = UpdateService {
+        service_id: "svc1".into(),
+        spec: Some(spec),
+        ..UpdateService::default()
+    };
+    run(&mut state, Op::UpdateService(op)).unwrap();
+    for (slot, id) in [(2, "t2"), (3, "t3")] {
+        let mut task = task_of(&state, "svc1", id, "w1");
+        task.slot = slot;
+        run(
+            &mut state,
+            change_tasks([task_change::Change::Create(task)]),
+        )
+        .unwrap();
+    }
+    for id in ["t1", "t2", "t3"] {
+        run(&mut state, report("w1", id, TaskState::Running)).unwrap();
+    }
+    state
+}
+
+fn update(state: &mut State, data: &[u8]) {
+    let change = ContentChange {
+        object_id: "s1".into(),
+        change: Some(Change::Data(data.into())),
+        ..ContentChange::default()
+    };
+    let op = ChangeContents {
+        changes: vec![change],
+        ..ChangeContents::default()
+    };
+    run(state, Op::ChangeContents(op)).unwrap();
+}
+
+/// Carries the plan out; the tasks that follow.
+fn follows(state: &mut State, seconds: i64) -> Vec<String> {
+    let mut tasks = Vec::new();
+    for op in follow_contents(state, now(seconds)).ops {
+        if let Op::FollowContents(op) = &op {
+            tasks.extend(op.task_ids.clone());
+        }
+        run(state, op).unwrap();
+    }
+    tasks
+}
+
+fn reports(state: &mut State, id: &str, seconds: i64, to: TaskState) {
+    let task = state.task(id).unwrap();
+    let contents = ContentsReport {
+        changed: task
+            .contents
+            .as_ref()
+            .map_or(0, |contents| contents.changed),
+        at: Some(at(seconds)),
+        ..ContentsReport::default()
+    };
+    let op = Op::ReportTasks(ReportTasks {
+        node_id: "w1".into(),
+        reports: vec![TaskReport {
+            task_id: id.into(),
+            status: Some(TaskStatus {
+                contents: Some(Box::new(contents)),
+                ..status(to)
+            }),
+        }],
+    });
+    state.apply(crate::testing::command(seconds, op)).unwrap();
+}
+
+#[test]
+fn all_tasks_follow_at_once_by_default() {
+    let mut state = world(&[]);
+    assert!(follows(&mut state, 1000).is_empty());
+    update(&mut state, b"two");
+    assert_eq!(follows(&mut state, 1000), ["t1", "t2", "t3"]);
+    assert!(follows(&mut state, 1000).is_empty(), "told twice");
+}
+
+#[test]
+fn pinned_tasks_and_those_that_are_replaced_do_not_follow() {
+    for (mode, replaced) in [("pin", false), ("rolling", true)] {
+        let mut state = world(&[("waxseal.secrets", mode)]);
+        update(&mut state, b"two");
+        assert!(follows(&mut state, 1000).is_empty(), "{mode}");
+        let (service, task) = (state.service("svc1").unwrap(), state.task("t1").unwrap());
+        assert_eq!(is_replaced(&state, service, task), replaced, "{mode}");
+    }
+    // A Docker Engine that is a node of its own.
+    let mut state = world(&[]);
+    state.set_node("w1", Some(node("w1", crate::objects::NodeRole::Worker)));
+    update(&mut state, b"two");
+    assert!(follows(&mut state, 1000).is_empty());
+    let (service, task) = (state.service("svc1").unwrap(), state.task("t1").unwrap());
+    assert!(is_replaced(&state, service, task));
+}
+
+#[test]
+fn tasks_follow_one_by_one_with_a_pause() {
+    let labels = [
+        ("waxseal.secrets.parallelism", "1"),
+        ("waxseal.secrets.delay", "10s"),
+    ];
+    let mut state = world(&labels);
+    update(&mut state, b"two");
+    assert_eq!(follows(&mut state, 1000), ["t1"]);
+    assert!(follows(&mut state, 1001).is_empty(), "t1 is not done");
+    reports(&mut state, "t1", 1002, TaskState::Running);
+    let plan = follow_contents(&state, now(1003));
+    assert_eq!((plan.ops.len(), plan.wake_at), (0, Some(now(1012))));
+    assert_eq!(follows(&mut state, 1012), ["t2"]);
+}
+
+#[test]
+fn a_failure_stops_the_change_or_takes_it_back() {
+    for (action, present) in [("pause", 2), ("rollback", 1)] {
+        let labels = [
+            ("waxseal.secrets.parallelism", "1"),
+            ("waxseal.secrets.failure-action", action),
+        ];
+        let mut state = world(&labels);
+        update(&mut state, b"bad");
+        assert_eq!(follows(&mut state, 1000), ["t1"]);
+        reports(&mut state, "t1", 1001, TaskState::Running);
+        reports(&mut state, "t1", 1003, TaskState::Failed);
+        assert!(follows(&mut state, 1004).is_empty(), "{action}");
+        let history = state.history(Kind::Secret, "s1").unwrap();
+        assert_eq!(history.present, present, "{action}");
+        let problem = &history.versions.last().unwrap().problem;
+        assert!(problem.contains("web.1.t1 failed with it"), "{problem}");
+        assert!(follows(&mut state, 1005).is_empty(), "{action}");
+        assert_eq!(wanted_version(state.task("t2").unwrap(), "s1"), 1);
+    }
+}

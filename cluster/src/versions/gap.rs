@@ -1,0 +1,179 @@
+//! Gaps in the history. After a restore, running tasks may hold the only copy of newer data.
+
+use prost_types::Timestamp;
+use waxseal_secrets::Kind;
+
+use super::{UNKNOWN_VERSION, held_version, objects_of, order_number, report_of, wanted_version};
+use crate::{
+    State, date_time, is_final,
+    objects::{Meta, Task, TaskState, timestamps::later},
+    observed_state,
+    plan::can_change,
+};
+
+/// Why the managers must not overwrite one of a task's files.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Doubt {
+    /// The task's node hasn't compared the file with the managers' data yet.
+    Unchecked,
+    /// The file has data that the managers don't have.
+    Newer,
+}
+
+/// A time in microseconds since 1970, which is the unit of order numbers.
+pub(super) fn micros(time: &Timestamp) -> u64 {
+    let seconds = u64::try_from(time.seconds).unwrap_or(0);
+    let micros = u64::try_from(time.nanos / 1000).unwrap_or(0);
+    seconds.saturating_mul(1_000_000).saturating_add(micros)
+}
+
+/// The first version number after a gap: its UTC time as `YYMMDDhhmmss`, followed by `01`.
+///
+/// Nobody knows which numbers were used after the backup was created, or after another restore of
+/// the same backup. Those numbers are lower than this one, unless an object averaged more than 100
+/// versions per second.
+fn first_number_after(gap: &Timestamp) -> u64 {
+    let Some(time) = date_time(gap) else { return 0 };
+    let year = u64::try_from(time.year() - 2000).unwrap_or(0);
+    let parts = [
+        time.month().into(),
+        time.day(),
+        time.hour(),
+        time.minute(),
+        time.second(),
+        1,
+    ];
+    parts
+        .into_iter()
+        .fold(year, |number, part: u8| number * 100 + u64::from(part))
+}
+
+impl State {
+    pub(crate) fn history_gap(&self) -> Option<Timestamp> {
+        self.cluster()?.history_gap
+    }
+
+    /// The time to record for a new gap. It is after every known change, even if the clock is slow.
+    pub(crate) fn next_history_gap(&self, now: Timestamp) -> Timestamp {
+        let known = [self.last_time, self.history_gap()].into_iter().flatten();
+        known.fold(now, later)
+    }
+
+    /// The number for an object's next version, given the highest that the managers know.
+    pub(crate) fn next_version(&self, kind: Kind, id: &str, last: u64) -> u64 {
+        let is_older = self.is_older_than_gap(self.content_meta(kind, id));
+        let gap = self
+            .history_gap()
+            .filter(|_| is_older && self.records_version_history());
+        (last + 1).max(gap.as_ref().map_or(0, first_number_after))
+    }
+
+    /// The number of the check that follows the latest gap; 0 if there is no gap.
+    pub(super) fn check_number(&self) -> u64 {
+        self.history_gap().as_ref().map_or(0, micros)
+    }
+
+    fn is_older_than_gap(&self, meta: Option<&Meta>) -> bool {
+        let created = meta.and_then(|meta| meta.created_at.as_ref());
+        let gap = self.check_number();
+        gap != 0 && created.is_none_or(|created| micros(created) <= gap)
+    }
+
+    /// Returns true if a task existed before the latest gap and hasn't been given an order since.
+    pub(super) fn predates_gap(&self, task: &Task) -> bool {
+        order_number(task) < self.check_number() && self.is_older_than_gap(task.meta.as_ref())
+    }
+
+    /// The numbers of the order and the check that a task's node is sent; 0 means none.
+    ///
+    /// An order from before a gap is never sent, because a node could apply it over newer data.
+    pub fn order_for_node(&self, task: &Task) -> (u64, u64) {
+        if !self.predates_gap(task) {
+            return (order_number(task), 0);
+        }
+        let has_files = objects_of(task).next().is_some();
+        if has_files && self.records_version_history() {
+            (0, self.check_number())
+        } else {
+            (0, 0)
+        }
+    }
+
+    /// Prepares the order in a task that is sent to its node.
+    pub(crate) fn insert_order(&self, task: &mut Task) {
+        let (changed, check) = self.order_for_node(task);
+        if task.contents.is_some() || check != 0 {
+            let order = task.contents.get_or_insert_default();
+            (order.changed, order.check) = (changed, check);
+            order.received = Vec::new();
+        }
+    }
+
+    /// Returns true if the task's files may have changed during a gap and haven't been checked.
+    pub(crate) fn is_unchecked(&self, task: &Task) -> bool {
+        self.predates_gap(task)
+            && report_of(task).is_none_or(|report| report.checked != self.check_number())
+            && observed_state(task) >= TaskState::Assigned
+            && !is_final(task)
+            && objects_of(task).next().is_some()
+            && can_change(self, task)
+    }
+
+    /// The objects that may have newer data in a task's files, until an operator decides.
+    pub fn doubts<'t>(&self, task: &'t Task) -> Vec<(Kind, &'t str, Doubt)> {
+        let completed = report_of(task).map_or(0, |report| report.changed);
+        let is_unchecked = self.is_unchecked(task);
+        // A node that completed an unknown order reveals a gap that nobody recorded, for example
+        // after a manager's data directory was replaced with a copy.
+        let is_ahead = completed > order_number(task);
+        let gap = if self.predates_gap(task) {
+            self.check_number()
+        } else if is_ahead {
+            completed
+        } else {
+            return Vec::new();
+        };
+        let differs = |id: &str| {
+            let held = held_version(task, id);
+            held == UNKNOWN_VERSION || is_ahead && held != wanted_version(task, id)
+        };
+        let mut objects: Vec<_> = objects_of(task)
+            .filter(|(_, id)| is_unchecked || differs(id))
+            .collect();
+        objects.sort_unstable();
+        objects.dedup();
+        // A template's output differs whenever one of its inputs does.
+        if !is_unchecked
+            && objects
+                .iter()
+                .any(|(kind, id)| !self.is_template(*kind, id))
+        {
+            objects.retain(|(kind, id)| !self.is_template(*kind, id));
+        }
+        objects.retain(|(kind, id)| {
+            let decided = self
+                .history(*kind, id)
+                .and_then(|history| history.decided_at);
+            decided.is_none_or(|decided| micros(&decided) < gap)
+        });
+        let doubt = if is_unchecked {
+            Doubt::Unchecked
+        } else {
+            Doubt::Newer
+        };
+        objects
+            .into_iter()
+            .map(|(kind, id)| (kind, id, doubt))
+            .collect()
+    }
+
+    /// Returns true if a task keeps its data for this object until an operator decides.
+    pub(crate) fn awaits_decision(&self, kind: Kind, id: &str) -> bool {
+        let mut tasks = self.tasks_with(kind, id);
+        tasks.any(|task| {
+            self.doubts(task)
+                .iter()
+                .any(|(_, doubted, _)| *doubted == id)
+        })
+    }
+}

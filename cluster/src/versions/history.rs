@@ -1,0 +1,138 @@
+//! The history of one secret or config: where a rollback leads, and which versions pruning keeps.
+
+use std::{cmp::Reverse, collections::BTreeSet};
+
+use waxseal_secrets::Kind;
+
+use crate::{
+    State,
+    objects::{ContentChange, ContentHistory, ContentVersion},
+    state::feature_level::VERSION_HISTORY_LEVEL,
+};
+
+/// The version that an object is created with.
+pub(crate) const FIRST_VERSION: u64 = 1;
+
+/// The current version of an object with this history.
+pub fn present_version(history: Option<&ContentHistory>) -> u64 {
+    history.map_or(FIRST_VERSION, |history| history.present)
+}
+
+/// Returns true if `new` lacks a version that `old` has.
+pub(crate) fn drops_versions(old: Option<&ContentHistory>, new: Option<&ContentHistory>) -> bool {
+    let Some(new) = new else { return false };
+    let is_dropped = |number| new.version(number).is_none();
+    old.map_or_else(
+        || is_dropped(FIRST_VERSION),
+        |old| old.numbers().any(is_dropped),
+    )
+}
+
+impl ContentChange {
+    pub(crate) fn kind(&self) -> Kind {
+        if self.is_config {
+            Kind::Config
+        } else {
+            Kind::Secret
+        }
+    }
+}
+
+impl ContentHistory {
+    pub(crate) fn numbers(&self) -> impl Iterator<Item = u64> {
+        self.versions.iter().map(|version| version.number)
+    }
+
+    pub(crate) fn version(&self, number: u64) -> Option<&ContentVersion> {
+        self.versions.iter().find(|kept| kept.number == number)
+    }
+
+    pub(crate) fn is_rejected(&self, number: u64) -> bool {
+        self.version(number)
+            .is_some_and(|kept| !kept.problem.is_empty())
+    }
+
+    /// Rejects a version, or accepts it again if `problem` is empty.
+    pub(crate) fn set_problem(&mut self, number: u64, problem: &str) {
+        if let Some(kept) = self.versions.iter_mut().find(|kept| kept.number == number) {
+            problem.clone_into(&mut kept.problem);
+        }
+    }
+
+    /// Records that the current version is the one that was current most recently.
+    pub(crate) fn record_end_of_current(&mut self) {
+        let latest = self.versions.iter().map(|kept| kept.last_current).max();
+        let present = self.present;
+        if let Some(kept) = self.versions.iter_mut().find(|kept| kept.number == present) {
+            kept.last_current = latest.unwrap_or(0) + 1;
+        }
+    }
+
+    /// The last version that was current and wasn't rejected, if it is still kept.
+    pub(crate) fn rollback_target(&self) -> Option<u64> {
+        let earlier = self.by_usefulness().into_iter().nth(1)?;
+        self.is_usable(earlier).then_some(earlier.number)
+    }
+
+    /// The versions to erase so that `keep` remain, in addition to those in use. The current
+    /// version always remains.
+    pub(crate) fn surplus(&self, keep: usize, in_use: &BTreeSet<u64>) -> Vec<u64> {
+        let rest = self.by_usefulness().into_iter().skip(keep.max(1));
+        let rest = rest.map(|version| version.number);
+        rest.filter(|number| !in_use.contains(number)).collect()
+    }
+
+    /// Returns true if a deploy created a version between two versions, in either direction.
+    pub(crate) fn has_deploy_between(&self, one: u64, other: u64) -> bool {
+        let (low, high) = (one.min(other), one.max(other));
+        let mut versions = self.versions.iter();
+        versions.any(|kept| kept.deployed && low < kept.number && kept.number <= high)
+    }
+
+    /// The current version, then the targets of successive rollbacks, then the rejected versions.
+    fn by_usefulness(&self) -> Vec<&ContentVersion> {
+        let mut versions: Vec<_> = self.versions.iter().collect();
+        versions.sort_by_key(|kept| {
+            let is_current = kept.number == self.present;
+            Reverse((
+                is_current,
+                self.is_usable(kept),
+                kept.last_current,
+                kept.number,
+            ))
+        });
+        versions
+    }
+
+    fn is_usable(&self, version: &ContentVersion) -> bool {
+        // Before feature level 10, a manual rollback didn't mark the version that it left.
+        let was_rolled_back = version.last_current == 0 && version.number > self.present;
+        version.problem.is_empty() && !was_rolled_back
+    }
+}
+
+impl State {
+    /// The history of a secret or config, including one that has never changed.
+    pub fn full_history(&self, kind: Kind, id: &str) -> Option<ContentHistory> {
+        if let Some(history) = self.history(kind, id) {
+            return Some(history.clone());
+        }
+        Some(ContentHistory {
+            present: FIRST_VERSION,
+            last: FIRST_VERSION,
+            versions: vec![ContentVersion {
+                number: FIRST_VERSION,
+                created_at: self.content_meta(kind, id)?.created_at,
+                ..ContentVersion::default()
+            }],
+            ..ContentHistory::default()
+        })
+    }
+
+    /// Returns true if all managers record the fields that feature level 10 added. Below that
+    /// level, commands must be applied exactly as earlier releases apply them.
+    pub(crate) fn records_version_history(&self) -> bool {
+        let cluster = self.cluster();
+        cluster.is_some_and(|cluster| cluster.feature_level >= VERSION_HISTORY_LEVEL)
+    }
+}

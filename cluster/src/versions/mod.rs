@@ -1,0 +1,45 @@
+//! The model behind the versions of secrets and configs.
+//!
+//! The state records five kinds of facts, and everything else is derived from them:
+//!
+//! | Fact | Recorded in | Written by |
+//! |---|---|---|
+//! | Which version is current, and the order in which others were | `ContentHistory` | `ChangeContents`, a deploy |
+//! | Why a version was rejected | `ContentVersion.problem` | a task failure, a rollback |
+//! | What a task was *ordered* to have | `TaskContents.versions` | its creation, `FollowContents` |
+//! | What its node *confirmed* | `ContentsReport` | the node |
+//! | Which changes the task *received* | `TaskContents.received` | its creation, a confirmation |
+//!
+//! A task *holds* what its node confirmed, or what it started with. Status output, pruning, and
+//! blame for failures all use what a task holds, never what it was ordered to have.
+//!
+//! Orders are numbered by time, and a node ignores an order that is older than the last one it
+//! completed. Managers that have lost changes therefore can't revert a task's files.
+//!
+//! A restore leaves a *gap* in the history: tasks may hold versions that the managers don't know.
+//! After a gap, version numbers continue from the time of the gap, so that no number is used
+//! twice. Nodes compare the files of older tasks with the managers' data. A task with different
+//! data is left alone until an operator *decides* which data is right.
+//!
+//! This module has the facts. [`crate::plan::follow_contents`] acts on them, and its model test
+//! checks the invariants.
+
+mod gap;
+mod history;
+mod node;
+mod orders;
+mod stack_file;
+#[cfg(test)]
+mod tests;
+
+pub use gap::Doubt;
+pub use history::present_version;
+pub(crate) use history::{FIRST_VERSION, drops_versions};
+pub use node::FileWork;
+pub(crate) use orders::order_number;
+pub use orders::{
+    UNKNOWN_VERSION, held_version, is_confirmed, objects_of, order_problem, report_of,
+    wanted_version,
+};
+pub use stack_file::STACK_LABEL;
+pub(crate) use stack_file::{DIGEST_SLOT, StackFile, stack_of};

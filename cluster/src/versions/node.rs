@@ -1,0 +1,71 @@
+//! A node's side of an order: what is due for a task's files, and what the node reports.
+
+use prost_types::Timestamp;
+
+use super::{UNKNOWN_VERSION, order_number, orders::list_versions, wanted_version};
+use crate::{
+    objects::{ContentsReport, HeldVersions, Task},
+    plan::is_wanted,
+};
+
+/// What a node has to do with a task's files.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FileWork {
+    /// Compare them with the ordered versions.
+    Check,
+    /// Write the ordered versions, and then send the signal.
+    Write,
+}
+
+/// The report is also the node's memory of a task. Each method takes the task as it was sent.
+impl ContentsReport {
+    /// The work that the task's order still requires.
+    pub fn due(&self, task: &Task) -> Option<FileWork> {
+        let order = task.contents.as_ref().filter(|_| is_wanted(task))?;
+        if order.check != 0 && order.check != self.checked {
+            return Some(FileWork::Check);
+        }
+        let has_given_up = self.impossible && self.attempt == order.changed;
+        (order.changed > self.changed && !has_given_up).then_some(FileWork::Write)
+    }
+
+    /// Records that the program can see the ordered versions from now on.
+    pub fn begin(&mut self, task: &Task) {
+        self.fail(task, String::new(), false);
+        self.arriving = Some(held(task, |_| false));
+    }
+
+    /// Records that the files have the ordered versions.
+    pub fn confirm(&mut self, task: &Task, at: Timestamp, signal: String) {
+        self.fail(task, String::new(), false);
+        self.held = Some(held(task, |_| false));
+        (self.changed, self.at, self.signal) = (order_number(task), Some(at), signal);
+    }
+
+    /// Records why the order isn't complete. If it is `impossible`, the node doesn't try again.
+    pub fn fail(&mut self, task: &Task, problem: String, impossible: bool) {
+        (self.attempt, self.problem) = (order_number(task), problem);
+        (self.impossible, self.arriving) = (impossible, None);
+    }
+
+    /// Records the result of a check. `differs` is called with object IDs.
+    pub fn record_check(&mut self, task: &Task, differs: impl Fn(&str) -> bool) {
+        self.fail(task, String::new(), false);
+        self.held = Some(held(task, differs));
+        self.checked = task.contents.as_ref().map_or(0, |order| order.check);
+    }
+}
+
+/// The ordered versions of a task, except for the objects whose files differ.
+fn held(task: &Task, differs: impl Fn(&str) -> bool) -> HeldVersions {
+    let version = |_, id: &str| {
+        if differs(id) {
+            UNKNOWN_VERSION
+        } else {
+            wanted_version(task, id)
+        }
+    };
+    HeldVersions {
+        versions: list_versions(task, version),
+    }
+}

@@ -1,0 +1,236 @@
+//! What a task was ordered to have, what it holds, and which changes it received.
+
+use std::collections::BTreeSet;
+
+use waxseal_secrets::Kind;
+
+use super::{FIRST_VERSION, gap::micros, present_version};
+use crate::{
+    State, config_ids, is_final,
+    objects::{
+        ContentsReport, ObjectVersion, ReceivedChange, Task, TaskContents, TaskState, TaskStatus,
+    },
+    observed_state, secret_ids,
+    state::meta::Stamp,
+};
+
+/// The version of data that a task holds and the managers don't have.
+pub const UNKNOWN_VERSION: u64 = 0;
+
+/// The secrets and configs that a task uses. An object with several targets is repeated.
+pub fn objects_of(task: &Task) -> impl Iterator<Item = (Kind, &str)> {
+    let spec = || task.spec.as_deref().into_iter();
+    let secrets = spec().flat_map(secret_ids).map(|id| (Kind::Secret, id));
+    secrets.chain(spec().flat_map(config_ids).map(|id| (Kind::Config, id)))
+}
+
+/// The version of a secret or config that a task was ordered to have.
+pub fn wanted_version(task: &Task, object_id: &str) -> u64 {
+    let contents = task.contents.as_ref();
+    version_in(contents.map_or(&[], |order| &order.versions), object_id)
+}
+
+/// The version of a secret or config in a task's files, according to its node.
+pub fn held_version(task: &Task, object_id: &str) -> u64 {
+    let (order, report) = (order_number(task), report_of(task));
+    // A program can exit because of new data before its node has confirmed the order.
+    let arriving = report.and_then(|report| report.arriving.as_ref());
+    if let Some(arriving) = arriving.filter(|_| is_final(task)) {
+        return version_in(&arriving.versions, object_id);
+    }
+    let was_checked = report.is_some_and(|report| report.checked > order);
+    if is_confirmed(task) && !was_checked {
+        return wanted_version(task, object_id);
+    }
+    match (
+        report.and_then(|report| report.held.as_ref()),
+        &task.contents,
+    ) {
+        (Some(held), _) => version_in(&held.versions, object_id),
+        (None, Some(contents)) if order != 0 => version_in(&contents.before, object_id),
+        (None, _) => wanted_version(task, object_id),
+    }
+}
+
+/// Returns true if the task's node has completed its latest order, or if it has none.
+pub fn is_confirmed(task: &Task) -> bool {
+    order_number(task) == report_of(task).map_or(0, |report| report.changed)
+}
+
+/// The node's report if it says why the task's latest order isn't complete.
+pub fn order_problem(task: &Task) -> Option<&ContentsReport> {
+    // Nodes below feature level 10 don't say which order they attempted.
+    let is_latest = |attempt| attempt == 0 || attempt == order_number(task);
+    let report = report_of(task).filter(|_| !is_confirmed(task));
+    report.filter(|report| !report.problem.is_empty() && is_latest(report.attempt))
+}
+
+/// The latest report about a task's files.
+pub fn report_of(task: &Task) -> Option<&ContentsReport> {
+    task.status.as_ref()?.contents.as_deref()
+}
+
+/// The number of a task's latest order; 0 if it has none.
+pub(crate) fn order_number(task: &Task) -> u64 {
+    task.contents.as_ref().map_or(0, |order| order.changed)
+}
+
+fn version_in(versions: &[ObjectVersion], object_id: &str) -> u64 {
+    let found = versions.iter().find(|listed| listed.object_id == object_id);
+    found.map_or(FIRST_VERSION, |found| found.version)
+}
+
+/// Lists a version for each of a task's objects, sorted by ID and without first versions.
+pub(super) fn list_versions(
+    task: &Task,
+    version: impl Fn(Kind, &str) -> u64,
+) -> Vec<ObjectVersion> {
+    let versions = objects_of(task).map(|(kind, id)| (id, version(kind, id)));
+    let versions: BTreeSet<_> = versions.filter(|(_, of)| *of != FIRST_VERSION).collect();
+    let listed = versions.into_iter().map(|(id, version)| ObjectVersion {
+        object_id: id.to_owned(),
+        version,
+    });
+    listed.collect()
+}
+
+impl State {
+    /// The current version of a secret or config.
+    pub fn current_version(&self, kind: Kind, id: &str) -> u64 {
+        present_version(self.history(kind, id))
+    }
+
+    /// Returns true if a task holds the current versions of all its secrets and configs.
+    pub(crate) fn holds_current_versions(&self, task: &Task) -> bool {
+        // In most clusters, nothing has ever changed.
+        self.versioned.is_empty()
+            || objects_of(task)
+                .all(|(kind, id)| held_version(task, id) == self.current_version(kind, id))
+    }
+
+    /// Returns true if a task was ordered to have the current versions of all its objects.
+    pub(crate) fn has_current_order(&self, task: &Task) -> bool {
+        objects_of(task)
+            .all(|(kind, id)| wanted_version(task, id) == self.current_version(kind, id))
+    }
+
+    /// Returns true if a task gets the current versions only through a new order, and may get one.
+    pub(crate) fn needs_order(&self, task: &Task) -> bool {
+        if !self.records_version_history() {
+            return !self.has_current_order(task);
+        }
+        let completed = report_of(task).map_or(0, |report| report.changed);
+        let is_spent = order_number(task) <= completed || self.predates_gap(task);
+        let differs =
+            || objects_of(task).any(|(_, id)| held_version(task, id) != wanted_version(task, id));
+        let is_due =
+            !self.has_current_order(task) || self.is_unchecked(task) || is_spent && differs();
+        is_due && self.doubts(task).is_empty()
+    }
+
+    /// The versions of a secret or config that tasks hold or were ordered to have.
+    pub(crate) fn versions_in_use(&self, kind: Kind, id: &str) -> BTreeSet<u64> {
+        let tasks = || self.tasks_with(kind, id);
+        let held = tasks().filter(|_| self.records_version_history());
+        let held = held.map(|task| held_version(task, id));
+        tasks()
+            .map(|task| wanted_version(task, id))
+            .chain(held)
+            .collect()
+    }
+
+    /// The number of live tasks that don't hold the current versions of their secrets and configs.
+    pub fn tasks_with_earlier_contents(&self) -> usize {
+        let tasks = self
+            .versioned()
+            .flat_map(|(kind, id)| self.tasks_with(kind, id));
+        let behind = tasks.filter(|task| !self.holds_current_versions(task));
+        behind
+            .map(|task| task.id.as_str())
+            .collect::<BTreeSet<_>>()
+            .len()
+    }
+
+    /// What a new task starts with. The plan has put in `received` what its predecessor held.
+    pub(crate) fn first_order(&self, task: &Task) -> Option<Box<TaskContents>> {
+        let versions = list_versions(task, |kind, id| self.current_version(kind, id));
+        let planned = task
+            .contents
+            .iter()
+            .filter(|_| self.records_version_history());
+        let order = TaskContents {
+            received: planned
+                .flat_map(|planned| planned.received.clone())
+                .collect(),
+            versions,
+            ..TaskContents::default()
+        };
+        (order != TaskContents::default()).then(|| Box::new(order))
+    }
+
+    /// Orders the current versions for a task.
+    pub(crate) fn new_order(&self, task: &Task, signal: &str, stamp: &Stamp) -> TaskContents {
+        let mut order = task.contents.as_deref().cloned().unwrap_or_default();
+        let versions = list_versions(task, |kind, id| self.current_version(kind, id));
+        let ordered = std::mem::replace(&mut order.versions, versions);
+        if !self.records_version_history() {
+            if is_confirmed(task) {
+                order.before = ordered;
+            }
+            order.changed = stamp.version;
+        } else if observed_state(task) >= TaskState::Assigned {
+            order.before = list_versions(task, |_, id| held_version(task, id));
+            let latest = report_of(task).map_or(0, |report| report.changed);
+            let latest = latest.max(order.changed).max(self.check_number());
+            order.precedes_start = observed_state(task) < TaskState::Starting;
+            order.changed = micros(&stamp.time).max(latest.saturating_add(1));
+        } else {
+            // No node has seen the task, so there is nothing to confirm.
+            return order;
+        }
+        signal.clone_into(&mut order.signal);
+        order
+    }
+
+    /// Removes from a node's report what doesn't belong to the task or to the feature level.
+    pub(crate) fn sanitize_report(&self, task: &Task, status: &mut TaskStatus) {
+        let Some(report) = &mut status.contents else {
+            return;
+        };
+        if !self.records_version_history() {
+            (report.attempt, report.checked) = (0, 0);
+            (report.impossible, report.held, report.arriving) = (false, None, None);
+        }
+        for listed in [&mut report.held, &mut report.arriving]
+            .into_iter()
+            .flatten()
+        {
+            listed.versions = list_versions(task, |_, id| version_in(&listed.versions, id));
+        }
+    }
+
+    /// Records the changes that a report confirms, so that a failure can be traced to them.
+    pub(crate) fn record_received(&self, old: &Task, new: &mut Task, stamp: &Stamp) {
+        if new.contents.is_none() || !self.records_version_history() {
+            return;
+        }
+        let changed = objects_of(old).map(|(_, id)| (id, held_version(old, id)));
+        let changed = changed.filter(|(id, previous)| *previous != held_version(new, id));
+        let changed: BTreeSet<_> = changed.collect();
+        let confirms = is_confirmed(new) && !is_confirmed(old);
+        let order = new.contents.get_or_insert_default();
+        // For a task that starts with new versions, the change is relative to its predecessor.
+        let precedes_start = order.precedes_start;
+        for (id, previous) in changed.into_iter().filter(|_| !precedes_start) {
+            order.received.retain(|change| change.object_id != id);
+            order.received.push(ReceivedChange {
+                object_id: id.to_owned(),
+                previous,
+                at: Some(stamp.time),
+            });
+        }
+        if confirms {
+            order.confirmed_at = Some(stamp.time);
+        }
+    }
+}

@@ -1,0 +1,124 @@
+//! Remembers the file that `docker stack deploy` supplied last for a secret or config.
+//!
+//! Every deploy sends the file again. It creates a version only if the file itself has changed;
+//! otherwise it would undo a manual rotation or a rollback. The original file is version 1. Once
+//! that is pruned or another file is deployed, a keyed digest takes its place.
+
+use hmac::{Hmac, KeyInit, Mac};
+use sha2::Sha256;
+use subtle::ConstantTimeEq;
+use waxseal_secrets::Kind;
+use zeroize::{Zeroize, Zeroizing};
+
+use super::FIRST_VERSION;
+use crate::{
+    Refusal, State,
+    objects::{Annotations, UpdateConfigObject, UpdateSecret, command::Op},
+    state::contents::SealedContent,
+};
+
+/// The label that the Docker CLI puts on every object of a stack.
+pub const STACK_LABEL: &str = "com.docker.stack.namespace";
+
+/// The digest and its key are sealed and stored like the data of a version with this number.
+pub(crate) const DIGEST_SLOT: u64 = u64::MAX;
+/// Length of an HMAC-SHA-256 digest, which precedes its key in the slot.
+const DIGEST_BYTES: usize = 32;
+
+/// How a deployed file compares with the one that was deployed before.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum StackFile {
+    /// It has the same data.
+    Unchanged,
+    /// It has different data.
+    Changed,
+    /// The original file was pruned before digests were recorded.
+    Unknown,
+}
+
+/// The stack that an object belongs to.
+pub(crate) fn stack_of(annotations: Option<&Annotations>) -> Option<&String> {
+    annotations?.labels.get(STACK_LABEL)
+}
+
+fn digest(key: &[u8], data: &[u8]) -> [u8; DIGEST_BYTES] {
+    let mac = Hmac::<Sha256>::new_from_slice(key).expect("HMAC accepts keys of any length");
+    mac.chain_update(data).finalize().into_bytes().into()
+}
+
+impl State {
+    /// Checks a deployed file before its command is proposed. An unchanged file is left out, so that
+    /// data that was pruned doesn't return to the log with every deploy.
+    ///
+    /// # Errors
+    /// [`Refusal::Invalid`] if the file can't become a version.
+    pub fn prepare_deployment(&self, op: &mut Op) -> Result<(), Refusal> {
+        let (kind, id, key, data) = match op {
+            Op::UpdateSecret(UpdateSecret {
+                secret_id,
+                digest_key,
+                spec: Some(spec),
+                ..
+            }) => (Kind::Secret, secret_id, digest_key, &mut spec.data),
+            Op::UpdateConfig(UpdateConfigObject {
+                config_id,
+                digest_key,
+                spec: Some(spec),
+                ..
+            }) => (Kind::Config, config_id, digest_key, &mut spec.data),
+            _ => return Ok(()),
+        };
+        if key.is_empty() || data.is_empty() {
+            return Ok(());
+        }
+        if self.compare_stack_file(kind, id, data) == StackFile::Unchanged {
+            data.zeroize();
+            return Ok(());
+        }
+        self.check_new_data(kind, id, data)
+    }
+
+    /// Compares a file with the one that was deployed last for this object.
+    pub(crate) fn compare_stack_file(&self, kind: Kind, id: &str, data: &[u8]) -> StackFile {
+        let is_same = if let Some(stored) = self.content(kind, id, DIGEST_SLOT) {
+            let Some((known, key)) = stored.split_at_checked(DIGEST_BYTES) else {
+                return StackFile::Unknown;
+            };
+            known.ct_eq(&digest(key, data))
+        } else if let Some(original) = self.content(kind, id, FIRST_VERSION) {
+            original.as_slice().ct_eq(data)
+        } else {
+            return StackFile::Unknown;
+        };
+        if is_same.into() {
+            StackFile::Unchanged
+        } else {
+            StackFile::Changed
+        }
+    }
+
+    /// Records the file that was just deployed.
+    pub(crate) fn record_stack_file(&mut self, kind: Kind, id: &str, data: &[u8], key: &[u8]) {
+        if self.compare_stack_file(kind, id, data) != StackFile::Unchanged {
+            self.store_digest(id, data, key);
+        }
+    }
+
+    /// Keeps a digest of a stack's original file before its data is erased.
+    pub(crate) fn remember_original_file(&mut self, kind: Kind, id: &str, key: &[u8]) {
+        if self.records_version_history()
+            && !key.is_empty()
+            && stack_of(self.content_annotations(kind, id)).is_some()
+            && self.earlier_contents.get(id, DIGEST_SLOT).is_none()
+            && let Some(original) = self.content(kind, id, FIRST_VERSION)
+        {
+            self.store_digest(id, &original, key);
+        }
+    }
+
+    fn store_digest(&mut self, id: &str, data: &[u8], key: &[u8]) {
+        let stored = Zeroizing::new([&digest(key, data), key].concat());
+        let sealed = SealedContent::new(&*self.vault, &stored);
+        self.earlier_contents.insert(id, DIGEST_SLOT, sealed);
+    }
+}

@@ -1,0 +1,234 @@
+//! Cases that the model test doesn't reach: data and managers from before feature level 10, gaps
+//! without a restore, and files of other stacks.
+
+use waxseal_secrets::Kind;
+
+use super::*;
+use crate::{
+    Refusal, State,
+    objects::{
+        ChangeContents, Cluster, ContentChange, ContentsReport, CreateNode, FollowContents,
+        NodeRole, ReportTasks, SecretSpec, TaskReport, TaskState, TaskStatus, UpdateCluster,
+        UpdateSecret, command::Op, content_change::Change,
+    },
+    state::feature_level::{VERSION_HISTORY_LEVEL, VERSIONS_LEVEL},
+    testing::{annotations, at, command, node, report, run, status, with_running_service},
+    version_of,
+};
+
+fn set_level(state: &mut State, level: u32) {
+    let mut cluster = Cluster::clone(state.cluster().unwrap());
+    cluster.feature_level = level;
+    state.set_cluster(cluster);
+}
+
+/// Changes the secret `s1`, and returns its current version.
+fn change(state: &mut State, change: Change) -> Result<u64, Refusal> {
+    let change = ContentChange {
+        object_id: "s1".into(),
+        change: Some(change),
+        ..ContentChange::default()
+    };
+    let op = ChangeContents {
+        changes: vec![change],
+        digest_key: vec![1; 32],
+    };
+    run(state, Op::ChangeContents(op)).map(|applied| applied.content_versions[0])
+}
+
+fn update(state: &mut State, data: &str) -> u64 {
+    change(state, Change::Data(data.into())).unwrap()
+}
+
+/// Deploys a file for the secret `s1`, and returns its current version.
+fn deploy(state: &mut State, stack: &str, data: &str) -> Result<u64, Refusal> {
+    let mut annotations = annotations("db");
+    annotations
+        .as_mut()
+        .unwrap()
+        .labels
+        .insert(STACK_LABEL.into(), stack.into());
+    let op = UpdateSecret {
+        secret_id: "s1".into(),
+        expected_version: version_of(state.content_meta(Kind::Secret, "s1")),
+        spec: Some(SecretSpec {
+            annotations,
+            data: data.into(),
+            ..SecretSpec::default()
+        }),
+        digest_key: vec![2; 32],
+    };
+    let applied = run(state, Op::UpdateSecret(op))?;
+    assert_eq!(applied.changes.len(), 1, "one event");
+    Ok(state.current_version(Kind::Secret, "s1"))
+}
+
+fn order(state: &mut State) {
+    let op = FollowContents {
+        task_ids: vec!["t1".into()],
+        signal: String::new(),
+    };
+    run(state, Op::FollowContents(op)).unwrap();
+}
+
+fn send(state: &mut State, report: &ContentsReport) {
+    let status = TaskStatus {
+        contents: Some(Box::new(report.clone())),
+        ..status(TaskState::Running)
+    };
+    let reports = vec![TaskReport {
+        task_id: "t1".into(),
+        status: Some(status),
+    }];
+    run(
+        state,
+        Op::ReportTasks(ReportTasks {
+            node_id: "w1".into(),
+            reports,
+        }),
+    )
+    .unwrap();
+}
+
+/// Gives the running task `t1` the current versions, and returns its node's report.
+fn deliver(state: &mut State) -> ContentsReport {
+    run(state, report("w1", "t1", TaskState::Running)).unwrap();
+    order(state);
+    let mut report = ContentsReport::default();
+    report.confirm(state.task("t1").unwrap(), at(1000), String::new());
+    send(state, &report);
+    report
+}
+
+#[test]
+fn only_a_secrets_own_stack_can_change_it() {
+    let mut state = with_running_service();
+    let only_labels = |outcome: Result<u64, Refusal>| {
+        outcome
+            .unwrap_err()
+            .to_string()
+            .contains("only updates to Labels")
+    };
+    assert!(
+        only_labels(deploy(&mut state, "shop", "other")),
+        "it belongs to no stack"
+    );
+    assert_eq!(deploy(&mut state, "shop", "payload"), Ok(1));
+    assert!(only_labels(deploy(&mut state, "blog", "other")));
+    assert_eq!(deploy(&mut state, "shop", "other"), Ok(2));
+    // A second stack can share the name as long as it supplies the same file.
+    update(&mut state, "rotated");
+    assert_eq!(deploy(&mut state, "blog", "other"), Ok(3));
+}
+
+#[test]
+fn a_file_that_catches_up_with_a_rotation_is_remembered() {
+    let mut state = with_running_service();
+    deploy(&mut state, "shop", "payload").unwrap();
+    update(&mut state, "two");
+    assert_eq!(deploy(&mut state, "shop", "two"), Ok(2));
+    update(&mut state, "three");
+    assert_eq!(deploy(&mut state, "shop", "two"), Ok(3));
+}
+
+#[test]
+fn below_level_10_nothing_is_stored_that_earlier_releases_would_drop() {
+    let mut state = with_running_service();
+    set_level(&mut state, VERSIONS_LEVEL);
+    deploy(&mut state, "shop", "payload").unwrap();
+    assert!(deploy(&mut state, "shop", "changed").is_err());
+    update(&mut state, "two");
+    update(&mut state, "three");
+    assert_eq!(change(&mut state, Change::Rollback(0)), Ok(2));
+    deliver(&mut state);
+    change(&mut state, Change::Keep(1)).unwrap();
+    let history = state.history(Kind::Secret, "s1").unwrap();
+    assert!(
+        history.numbers().eq([2, 3]),
+        "the newest version and the current one"
+    );
+    assert_eq!((history.since, history.decided_at), (None, None));
+    assert!(
+        history
+            .versions
+            .iter()
+            .all(|kept| kept.last_current == 0 && kept.problem.is_empty())
+    );
+    assert!(state.earlier_contents.get("s1", DIGEST_SLOT).is_none());
+    let task = state.task("t1").unwrap();
+    let (order, report) = (task.contents.as_ref().unwrap(), report_of(task).unwrap());
+    assert!(
+        order.changed <= state.version()
+            && order.received.is_empty()
+            && order.confirmed_at.is_none()
+    );
+    assert_eq!((report.attempt, &report.held), (0, &None));
+    assert_eq!(held_version(task, "s1"), 2);
+}
+
+#[test]
+fn a_history_from_level_9_continues_at_level_10() {
+    let mut state = with_running_service();
+    set_level(&mut state, VERSIONS_LEVEL);
+    deploy(&mut state, "shop", "payload").unwrap();
+    for data in ["two", "three", "four"] {
+        update(&mut state, data);
+    }
+    change(&mut state, Change::Rollback(0)).unwrap();
+    deliver(&mut state);
+    change(&mut state, Change::Keep(3)).unwrap();
+    set_level(&mut state, VERSION_HISTORY_LEVEL);
+    // The original file was pruned, so the first deploy can't tell whether it has changed.
+    assert_eq!(deploy(&mut state, "shop", "payload"), Ok(3));
+    assert_eq!(deploy(&mut state, "shop", "edited"), Ok(5));
+    assert_eq!(change(&mut state, Change::Rollback(0)), Ok(3));
+    assert_eq!(
+        change(&mut state, Change::Rollback(0)),
+        Ok(2),
+        "4 was rolled back"
+    );
+    assert!(change(&mut state, Change::Rollback(0)).is_err());
+}
+
+#[test]
+fn forcing_a_new_cluster_leaves_a_gap_only_if_there_were_other_managers() {
+    let mut state = with_running_service();
+    let force = |state: &mut State| {
+        let mut cluster = Cluster::clone(state.cluster().unwrap());
+        cluster.incarnation += 1;
+        let op = UpdateCluster {
+            cluster: Some(cluster),
+            expected_version: 0,
+        };
+        // 2026-02-02 02:40:00 UTC
+        state
+            .apply(command(1_770_000_000, Op::UpdateCluster(op)))
+            .unwrap();
+    };
+    force(&mut state);
+    assert_eq!(update(&mut state, "two"), 2);
+    let node = Some(node("manager2", NodeRole::Manager));
+    run(&mut state, Op::CreateNode(CreateNode { node })).unwrap();
+    force(&mut state);
+    assert_eq!(update(&mut state, "three"), 26_020_202_400_001);
+    assert_eq!(update(&mut state, "four"), 26_020_202_400_002);
+}
+
+#[test]
+fn a_manager_that_runs_from_an_old_copy_doesnt_overwrite_newer_data() {
+    let mut state = with_running_service();
+    update(&mut state, "two");
+    deliver(&mut state);
+    let copy = state.snapshot();
+    update(&mut state, "three");
+    let report = deliver(&mut state);
+    let mut state = State::restore(copy, std::sync::Arc::new(crate::PlainVault)).unwrap();
+    assert_eq!(
+        report.due(&state.task_for_node(state.task("t1").unwrap())),
+        None
+    );
+    send(&mut state, &report);
+    let task = state.task("t1").unwrap();
+    assert_eq!(state.doubts(task), [(Kind::Secret, "s1", Doubt::Newer)]);
+    assert!(!state.needs_order(task));
+}

@@ -1,0 +1,72 @@
+//! `docker stack deploy` with changed and unchanged files.
+
+use std::fs;
+
+use anyhow::{Result, ensure};
+use waxseal_tests::scenario;
+
+use super::{has_said, running, update};
+
+/// The program reads its files only once.
+const STACK: &str = r#"
+version: "3.8"
+services:
+  web:
+    image: host
+    command: [sh, -c, "echo $$(cat /run/secrets/pw /app.conf); exec sleep 1000"]
+    stop_signal: KILL
+    networks: [host]
+    secrets: [pw]
+    configs: [{source: conf, target: /app.conf}]
+networks: {host: {external: true}}
+secrets: {pw: {file: ./pw}}
+configs: {conf: {file: ./conf}}
+"#;
+
+#[test]
+fn a_deploy_follows_changed_files_and_keeps_rotations() -> Result<()> {
+    scenario("versions-deploy", |scene| {
+        let node = scene.waxseal("node")?;
+        node.init(&[])?;
+        let stack = scene.dir().join("stack.yml").display().to_string();
+        fs::write(&stack, STACK)?;
+        let deploy = |pw: &str, conf: &str| {
+            fs::write(scene.dir().join("pw"), pw)?;
+            fs::write(scene.dir().join("conf"), conf)?;
+            node.docker.ok(&[
+                "stack",
+                "deploy",
+                "--resolve-image=never",
+                "-c",
+                &stack,
+                "s",
+            ])
+        };
+        deploy("a", "1")?;
+        has_said(&node.docker, "s_web", &["a1"])?;
+        // 1. Two changed files replace the task once.
+        deploy("b", "2")?;
+        has_said(&node.docker, "s_web", &["a1", "b2"])?;
+        // 2. A manual rotation happens in place, and survives pruning and the next deploy.
+        let tasks = running(&node.docker, "s_web")?;
+        update(&node.cli, "s_pw", b"rotated")?;
+        node.cli.ok(&["secret", "prune", "--keep=1", "s_pw"])?;
+        deploy("b", "2")?;
+        let history = node.cli.ok(&["secret", "history", "s_pw"])?;
+        let versions: Vec<_> = history
+            .lines()
+            .skip(1)
+            .filter_map(|row| row.split(' ').next())
+            .collect();
+        ensure!(versions == ["3"], "{history}");
+        ensure!(
+            running(&node.docker, "s_web")? == tasks,
+            "the task was replaced"
+        );
+        // 3. A changed file takes precedence again.
+        deploy("c", "2")?;
+        has_said(&node.docker, "s_web", &["a1", "b2", "c2"])?;
+        node.docker.ok(&["swarm", "leave", "--force"])?;
+        Ok(())
+    })
+}

@@ -1,0 +1,86 @@
+//! Tasks that hold newer data than a restored backup.
+
+use std::fs;
+
+use anyhow::{Result, ensure};
+use waxseal_tests::scenario;
+
+use super::{READ, create, has_said, update};
+
+#[test]
+fn a_task_keeps_data_that_is_newer_than_the_backup() -> Result<()> {
+    scenario("versions-restore", |scene| {
+        let (mut manager, mut worker) = (scene.waxseal("manager")?, scene.waxseal("worker")?);
+        manager.init(&[])?;
+        worker.join(&manager.worker_token()?, &manager.remote())?;
+        for name in ["key", "other"] {
+            manager
+                .docker
+                .ok_with_input(&["secret", "create", name, "-"], b"one")?;
+        }
+        let flags = [
+            "--secret=key",
+            "--secret=other",
+            "--constraint=node.role==worker",
+        ];
+        create(&manager.docker, "db", &flags, READ)?;
+        has_said(&manager.docker, "db", &["one"])?;
+        update(&manager.cli, "key", b"two")?;
+        let [pass, backup] =
+            ["pass", "backup"].map(|name| scene.dir().join(name).display().to_string());
+        fs::write(&pass, "correct horse battery staple")?;
+        manager
+            .cli
+            .ok(&["backup", "create", "--passphrase-file", &pass, &backup])?;
+        update(&manager.cli, "key", b"three")?;
+        has_said(&manager.docker, "db", &["one", "three", "two"])?;
+        // 1. The worker's daemon restarts too, so only the task's files have the newest data.
+        manager.kill()?;
+        worker.restart()?;
+        let new = scene.waxseal("new")?;
+        let addr = new.remote();
+        let restore = [
+            "backup",
+            "restore",
+            "--advertise-addr",
+            &addr,
+            "--listen-addr",
+            &addr,
+            "--passphrase-file",
+            &pass,
+            &backup,
+        ];
+        let said = new.cli.ok(&restore)?;
+        ensure!(
+            said.contains("may hold newer data") && said.contains("db.1."),
+            "{said}"
+        );
+        worker.cli.ok(&["manager", "peer", &addr])?;
+        let said = new.cli.ok(&["node", "approve", "--restored"])?;
+        ensure!(
+            said.contains("until you decide") && said.contains("secret key"),
+            "{said}"
+        );
+        ensure!(!said.contains("secret other"), "{said}");
+        let shown = new.cli.run(&["secret", "ps", "key"])?;
+        ensure!(
+            shown.out().contains("unknown") && shown.err().contains("rollback key --to 2"),
+            "{shown:?}"
+        );
+        // 2. A change of another secret doesn't overwrite it.
+        let said = new
+            .cli
+            .fails_with_input(&["secret", "update", "--wait", "other", "-"], b"x")?;
+        ensure!(said.contains("newer data for secret key"), "{said}");
+        has_said(&new.docker, "db", &["one", "three", "two"])?;
+        // 3. The operator's decision does, and the lost version's number isn't used again.
+        new.cli
+            .ok(&["secret", "rollback", "--wait", "key", "--to", "2"])?;
+        has_said(&new.docker, "db", &["one", "three", "two", "two"])?;
+        let said = update(&new.cli, "key", b"four")?;
+        ensure!(!said.contains("version 3\n"), "{said}");
+        has_said(&new.docker, "db", &["four", "one", "three", "two", "two"])?;
+        worker.docker.ok(&["swarm", "leave", "--force"])?;
+        Ok(())
+    })
+}
