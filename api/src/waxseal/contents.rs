@@ -238,11 +238,7 @@ async fn change<C: Cluster>(
                 .map(|id| state.current_version(kind, id))
                 .collect()
         });
-        versions = read.await.map_err(|_| {
-            ApiError::internal(format!(
-                "the change took effect, but its version is unknown; run `waxseal {kind} history` to see it"
-            ))
-        })?;
+        versions = read.await?;
     }
     let present = named.into_iter().zip(versions);
     let present = present.map(|((id, name), version)| Present { id, name, version });

@@ -11,6 +11,9 @@ use crate::{
     plan::can_change,
 };
 
+/// Limit on the version numbers that are skipped because a task holds a higher one.
+const MAX_LOST_VERSIONS: u64 = 1_000_000;
+
 /// Why the managers must not overwrite one of a task's files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Doubt {
@@ -65,7 +68,11 @@ impl State {
         let gap = self
             .history_gap()
             .filter(|_| is_older && self.records_version_history());
-        (last + 1).max(gap.as_ref().map_or(0, first_number_after))
+        // After a gap that nobody recorded, only the tasks know of higher numbers. A node's report
+        // must not be able to use up all numbers.
+        let in_use = self.versions_in_use(kind, id);
+        let highest = in_use.range(last..last + MAX_LOST_VERSIONS).next_back();
+        (highest.unwrap_or(&last) + 1).max(gap.as_ref().map_or(0, first_number_after))
     }
 
     /// The number of the check that follows the latest gap; 0 if there is no gap.
