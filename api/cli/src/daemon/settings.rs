@@ -134,8 +134,10 @@ fn group(given: Option<&String>) -> Option<String> {
 fn log(args: &Args, file: &FileSettings) -> Log {
     let debug = args.debug.or(file.debug).unwrap_or(false);
     let level = match (debug, args.log_level.or(file.log_level)) {
-        (_, Some(level)) => level,
-        (true, None) => Level::Debug,
+        // As in dockerd, --debug overrides a quieter --log-level.
+        (true, Some(Level::Trace)) => Level::Trace,
+        (true, _) => Level::Debug,
+        (false, Some(level)) => level,
         (false, None) => Level::Info,
     };
     let format = args.log_format.or(file.log_format).unwrap_or_default();
@@ -362,6 +364,16 @@ mod tests {
             "{}",
             failure.message
         );
+    }
+
+    #[test]
+    fn debug_overrides_a_quieter_log_level() {
+        let args = Args {
+            debug: Some(true),
+            log_level: Some(Level::Warn),
+            ..Args::default()
+        };
+        assert_eq!(log(&args, &FileSettings::default()).level, Level::Debug);
     }
 
     #[test]
