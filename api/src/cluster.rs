@@ -465,6 +465,22 @@ pub trait Cluster: Send + Sync + 'static {
     ) -> impl Future<Output = Result<ShareProgress, ClusterError>> + Send {
         async { Err(ClusterError::NotManager) }
     }
+    /// The shares that a locked manager has collected; `None` if it has none.
+    fn collected_shares(&self) -> Option<waxseal_autolock::ShareProgress> {
+        None
+    }
+    /// Waits until a new manager, or every reachable manager, would be unlocked as configured after
+    /// a restart.
+    fn wait_until_unlockable(
+        &self,
+        _new_manager: Option<String>,
+    ) -> impl Future<Output = Result<(), ClusterError>> + Send {
+        async { Ok(()) }
+    }
+    /// The cluster object as this node's manager has it, even without a leader. It may be outdated.
+    fn local_cluster_object(&self) -> Option<std::sync::Arc<ClusterObject>> {
+        None
+    }
     /// The times when this manager was unlocked, the latest last.
     fn unlocks(&self) -> Vec<Unlocked> {
         Vec::new()

@@ -309,21 +309,26 @@ impl CollectedShares {
     /// Adds a share; one that was entered before changes nothing. One that replaces another with the
     /// same number is kept beside it, as either may be false.
     pub fn add(&mut self, share: Share) -> ShareProgress {
-        let threshold = share.threshold();
-        let beside: Vec<u8> = self
-            .0
-            .iter()
-            .filter(|known| known.is_beside(&share) && **known != share)
-            .map(Share::number)
-            .chain([share.number()])
-            .collect();
-        let distinct: std::collections::BTreeSet<u8> = beside.into_iter().collect();
-        if !self.0.contains(&share) {
-            self.0.push(share);
-        }
+        // `find` starts from the last share, so a repeated one moves to the end.
+        self.0.retain(|known| *known != share);
+        let progress = self.progress_with(&share);
+        self.0.push(share);
+        progress
+    }
+
+    /// The progress of the split that needs the fewest additional shares; `None` without shares.
+    pub fn progress(&self) -> Option<ShareProgress> {
+        let splits = self.0.iter().map(|share| self.progress_with(share));
+        splits.min_by_key(|split| split.threshold.saturating_sub(split.collected))
+    }
+
+    fn progress_with(&self, share: &Share) -> ShareProgress {
+        let split = self.0.iter().filter(|known| known.is_beside(share));
+        let numbers: std::collections::BTreeSet<u8> =
+            split.chain([share]).map(Share::number).collect();
         ShareProgress {
-            collected: u8::try_from(distinct.len()).unwrap_or(u8::MAX),
-            threshold,
+            collected: u8::try_from(numbers.len()).unwrap_or(u8::MAX),
+            threshold: share.threshold(),
         }
     }
 

@@ -37,8 +37,17 @@ struct Status {
     group: Option<Group>,
     engine: Option<Engine>,
     unlock_ways: Vec<UnlockWay>,
+    unlock_shares: Option<CollectedShares>,
     warnings: Vec<String>,
     next: Vec<String>,
+}
+
+/// The shares that a locked manager has so far.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+struct CollectedShares {
+    collected: u8,
+    threshold: u8,
 }
 
 /// A way in which the manager is unlocked without a human.
@@ -123,6 +132,15 @@ fn print(status: &Status) -> Result<(), Failure> {
                     "does not work now, see below; "
                 };
                 format!("{}: {works}{}", way.from, way.protection)
+            }),
+        )
+        .add_all(
+            "Shares",
+            status.unlock_shares.as_ref().map(|shares| {
+                format!(
+                    "{} of {} required shares entered",
+                    shares.collected, shares.threshold
+                )
             }),
         )
         .add_all("Behind", behind.map(|lag| counted(lag, "entry")))

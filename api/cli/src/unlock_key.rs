@@ -11,7 +11,7 @@ use crate::{
     failure::Failure,
     output::{self, Format, Pairs, Table, ago, shown},
     payload::typed,
-    swarm::keys::{UnlockKeyArgs, unlock_key},
+    swarm::keys::{UnlockKeyArgs, unlock_key, warn_about_unlock},
 };
 
 /// Print, replace or split the unlock key, or let managers unlock each other
@@ -59,7 +59,7 @@ struct SplitArgs {
 For example: waxseal unlock-key peers --enable --max-absence 4h --per-day 3
 
 Protects from: a copied or stolen disk that is started at another address or on other hardware,
-while its manager runs, or later than --max-absence.
+while its manager runs, later than --max-absence, or after a rotation of the unlock key.
 Does not protect from: who takes the disk and its address within that time, and reaches the others.
 While more than half of the managers are down, a person or another way has to unlock some.")]
 struct PeersArgs {
@@ -165,10 +165,18 @@ async fn peers(client: &Client, args: PeersArgs) -> Result<(), Failure> {
         client.post_quietly(ROUTE, &body).await?;
     }
     let raw: serde_json::Value = client.get(ROUTE).await?;
-    if args.format == Format::Json {
-        return output::json(&raw);
+    let is_enabled = raw["enabled"] == true;
+    match args.format {
+        Format::Json => output::json(&raw)?,
+        Format::Table => print_policy(&typed(raw)?)?,
     }
-    let policy: Policy = typed(raw)?;
+    if is_enabled {
+        warn_about_unlock(client).await;
+    }
+    Ok(())
+}
+
+fn print_policy(policy: &Policy) -> Result<(), Failure> {
     if !policy.enabled {
         return output::line(
             "managers do not unlock each other; `waxseal unlock-key peers --enable` lets them",
@@ -195,7 +203,7 @@ async fn peers(client: &Client, args: PeersArgs) -> Result<(), Failure> {
         });
         let enrolled = ago(&machine.enrolled_at);
         format!(
-            "{} ({}), on record since {enrolled}{last}",
+            "{} ({}), enrolled {enrolled}{last}",
             machine.hostname, machine.node_id
         )
     });

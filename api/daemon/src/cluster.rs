@@ -19,6 +19,7 @@ use waxseal_cluster::{
     Applied, ChangeRecord, State, date_time,
     objects::{Actor, Cluster as ClusterObject, ContainerSpec, UpdateCluster, command::Op},
     timestamp,
+    trust::unlock_key,
 };
 use waxseal_manager::{LogsError, ProposeError, ReadError};
 use waxseal_native::check_spec;
@@ -137,6 +138,8 @@ impl Cluster for DaemonCluster {
         detached(&self.0, async move |daemon| {
             let node_id = daemon.create(request).await?;
             daemon.engine_joined().await;
+            // An error would keep the client from printing the unlock key. The status has a warning.
+            let _ = daemon.wait_until_self_unlockable().await;
             Ok(node_id)
         })
         .await
@@ -146,6 +149,8 @@ impl Cluster for DaemonCluster {
         detached(&self.0, async move |daemon| {
             let restored = daemon.restore(request).await?;
             daemon.engine_joined().await;
+            // As in `init`.
+            let _ = daemon.wait_until_self_unlockable().await;
             Ok(restored)
         })
         .await
@@ -154,7 +159,7 @@ impl Cluster for DaemonCluster {
     async fn join(&self, request: JoinRequest) -> Result<(), ClusterError> {
         self.0.join_cluster(request).await?;
         self.0.engine_joined().await;
-        Ok(())
+        self.0.wait_until_self_unlockable().await
     }
 
     async fn leave(&self, force: bool) -> Result<(), ClusterError> {
@@ -178,6 +183,21 @@ impl Cluster for DaemonCluster {
             daemon.unlock_with_share(share).await
         })
         .await
+    }
+
+    fn collected_shares(&self) -> Option<waxseal_autolock::ShareProgress> {
+        self.0.collected_shares.lock().progress()
+    }
+
+    async fn wait_until_unlockable(&self, new_manager: Option<String>) -> Result<(), ClusterError> {
+        self.0.wait_until_unlockable(new_manager.as_deref()).await
+    }
+
+    fn local_cluster_object(&self) -> Option<std::sync::Arc<ClusterObject>> {
+        self.0
+            .view()
+            .manager()?
+            .read(|state| state.cluster().cloned())
     }
 
     fn unlocks(&self) -> Vec<Unlocked> {
@@ -215,12 +235,23 @@ impl Cluster for DaemonCluster {
         cluster: ClusterObject,
         expected_version: u64,
     ) -> Result<Applied, ClusterError> {
+        let old_epoch = self
+            .local_cluster_object()
+            .map(|old| unlock_key::epoch(&old));
+        let changes_key = old_epoch != Some(unlock_key::epoch(&cluster));
         let update = UpdateCluster {
             cluster: Some(cluster),
             expected_version,
         };
         let applied = self.propose(actor, Op::UpdateCluster(update)).await?;
         detached(&self.0, async move |daemon| daemon.follow_key().await).await?;
+        if changes_key {
+            // An error would keep the client from printing the new key. The status has a warning.
+            let _ = self.0.wait_until_unlockable(None).await;
+            for warning in self.0.unlock_warnings() {
+                tracing::warn!("{warning}");
+            }
+        }
         Ok(applied)
     }
 

@@ -31,7 +31,7 @@ use crate::{
     status::LEFT_BEHIND,
     status::next_steps::StateCopy,
     status::view::View,
-    unlock::{WayStates, history::UnlockHistory, keeper::StoredKey},
+    unlock::{WayStates, history::UnlockHistory},
 };
 
 /// Changes that a slow subscriber may be behind before it gets an error for those that it missed.
@@ -53,7 +53,6 @@ pub(crate) struct Shared {
     pub(crate) info: DaemonInfo,
     /// The state of the ways to unlock this node's manager without a human.
     pub(crate) unlock_ways: WayStates,
-    pub(crate) stored_key: StoredKey,
     pub(crate) unlocks: UnlockHistory,
     /// Held while `node.pb` is read and replaced, as both the agent and the transitions write it.
     node_file: SyncMutex<()>,
@@ -185,7 +184,6 @@ impl Daemon {
             facts,
             info,
             unlock_ways: WayStates::default(),
-            stored_key: StoredKey::default(),
             unlocks,
             node_file: SyncMutex::default(),
         })
@@ -454,11 +452,6 @@ impl Daemon {
         }
     }
 
-    /// Returns true while this node's manager needs the unlock key.
-    pub(crate) fn is_locked(&self) -> bool {
-        self.view().state == LocalNodeState::Locked
-    }
-
     pub(crate) fn now(&self) -> OffsetDateTime {
         self.shared.clock.now()
     }
@@ -475,6 +468,10 @@ impl Daemon {
     }
 
     pub(crate) fn set_view(&self, view: View) {
+        // Shares are wiped however the lock ends. They survive a failed attempt, which is pending.
+        if !matches!(view.state, LocalNodeState::Locked | LocalNodeState::Pending) {
+            *self.collected_shares.lock() = CollectedShares::default();
+        }
         self.view.store(Arc::new(view));
     }
 

@@ -154,6 +154,11 @@ async fn update<C: Cluster>(
     let mut spec = spec.into_object()?;
     let node = found(lookup, KIND, &id)?;
     spec.membership = node.spec.as_ref().map_or(0, |spec| spec.membership);
+    let is_promotion = spec.desired_role() == NodeRole::Manager
+        && node
+            .spec
+            .as_ref()
+            .is_some_and(|old| old.desired_role() == NodeRole::Worker);
     let op = |expected_version| {
         Op::UpdateNode(UpdateNode {
             node_id: node.id.clone(),
@@ -165,6 +170,11 @@ async fn update<C: Cluster>(
     let id = node.id.clone();
     let present = move |state: &_, read| ClusterState::node_version_to_replace(state, &id, read);
     api.replace_spec(actor, read, present, op).await?;
+    if is_promotion {
+        api.cluster
+            .wait_until_unlockable(Some(node.id.clone()))
+            .await?;
+    }
     Ok(respond::empty(StatusCode::OK))
 }
 

@@ -354,23 +354,23 @@ impl Spec {
         }
     }
 
-    /// The settings merged into those of a new cluster: missing or zero fields keep their value
-    /// there.
+    /// The settings merged into existing ones, as init does. Missing fields keep their value, and so
+    /// do zero fields, except for the two limits for which zero is meaningful.
     pub(crate) fn merged_into(self, mut spec: objects::ClusterSpec) -> objects::ClusterSpec {
-        // Zero is a valid limit, so only a missing limit keeps the default.
-        let history_limit = self.orchestration.task_history_retention_limit;
+        if let Some(limit) = self.orchestration.task_history_retention_limit {
+            spec.orchestration
+                .get_or_insert_default()
+                .task_history_retention_limit = limit;
+        }
+        if let Some(count) = self.raft.keep_old_snapshots {
+            spec.raft.get_or_insert_default().keep_old_snapshots = count;
+        }
         let given = self.replacing();
-        let name = spec.annotations.take().unwrap_or_default().name;
-        spec.annotations = given.annotations.map(|mut annotations| {
-            annotations.name = name;
-            annotations
-        });
-        if history_limit.is_some() {
-            spec.orchestration = given.orchestration;
+        if let (Some(over), Some(under)) = (given.annotations, &mut spec.annotations) {
+            merge(&mut under.labels, over.labels);
         }
         if let (Some(over), Some(under)) = (given.raft, &mut spec.raft) {
             merge(&mut under.snapshot_interval, over.snapshot_interval);
-            merge(&mut under.keep_old_snapshots, over.keep_old_snapshots);
             merge(
                 &mut under.log_entries_for_slow_followers,
                 over.log_entries_for_slow_followers,
@@ -384,7 +384,6 @@ impl Spec {
         if let (Some(over), Some(under)) = (given.ca_config, &mut spec.ca_config) {
             merge(&mut under.node_cert_expiry, over.node_cert_expiry);
             merge(&mut under.force_rotate, over.force_rotate);
-            merge(&mut under.external_cas, over.external_cas);
         }
         if let (Some(over), Some(under)) = (given.task_defaults, &mut spec.task_defaults) {
             merge(&mut under.log_driver, over.log_driver);

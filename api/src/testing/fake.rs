@@ -530,6 +530,11 @@ impl Cluster for FakeCluster {
         Ok(node_id)
     }
 
+    fn local_cluster_object(&self) -> Option<Arc<objects::Cluster>> {
+        self.check_manager().ok()?;
+        self.look(|state| state.cluster().cloned())
+    }
+
     async fn join(&self, request: JoinRequest) -> Result<(), ClusterError> {
         Err(ClusterError::Unavailable(format!(
             "{} cannot be reached",

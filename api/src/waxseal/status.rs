@@ -75,6 +75,9 @@ struct Status<'a> {
     /// The ways in which this manager is unlocked without a human.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     unlock_ways: Vec<Way<'a>>,
+    /// On a locked manager: the shares that were entered so far.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    unlock_shares: Option<CollectedShares>,
     warnings: &'a [String],
     next: Vec<String>,
 }
@@ -105,6 +108,12 @@ struct Engine<'a> {
     connected: bool,
     problem: Option<&'a str>,
     authorization_plugins: &'a [String],
+}
+
+#[derive(Serialize)]
+struct CollectedShares {
+    collected: u8,
+    threshold: u8,
 }
 
 #[derive(Serialize)]
@@ -144,6 +153,13 @@ async fn status<C: Cluster>(State(api): State<Shared<C>>) -> Result<Response, Pr
     let steps = next_steps(&local, group.as_ref()).into_iter();
     let steps = warned_steps(&local).into_iter().chain(steps);
     let mut next: Vec<String> = steps.map(str::to_owned).collect();
+    let shares = api.cluster.collected_shares();
+    if shares.is_some() {
+        next.insert(
+            0,
+            "waxseal unlock --share, to enter another share".to_owned(),
+        );
+    }
     next.extend(health.into_iter().flat_map(|health| health.steps));
     let some = |text: &str| -> Option<String> { (!text.is_empty()).then(|| text.to_owned()) };
     let (node_id, node_addr) = (some(&local.node_id), some(&local.node_addr));
@@ -179,6 +195,10 @@ async fn status<C: Cluster>(State(api): State<Shared<C>>) -> Result<Response, Pr
                 works: way.problem.is_none(),
             })
             .collect(),
+        unlock_shares: shares.map(|shares| CollectedShares {
+            collected: shares.collected,
+            threshold: shares.threshold,
+        }),
         warnings: &local.warnings,
         next,
     })?)

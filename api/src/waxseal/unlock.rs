@@ -53,6 +53,12 @@ pub(crate) fn routes<C: Cluster>() -> Routes<C> {
             split_key,
         )
         .get(
+            "/waxseal/v1/unlock-key/warnings",
+            doc("List invalid shares, and managers that won't be unlocked as configured")
+                .answers("UnlockWarnings"),
+            warnings,
+        )
+        .get(
             "/waxseal/v1/unlock-key/peers",
             doc("Show when managers unlock each other").answers("PeerUnlock"),
             peers,
@@ -161,13 +167,20 @@ fn unlock_key(cluster: &ClusterObject) -> Result<(UnlockKey, u64), ApiError> {
     let record = record.filter(|record| !record.key.is_empty());
     let record = record.ok_or_else(|| {
         ApiError::bad_request(
-            "autolock is off, so there is no unlock key to split; turn it on with `waxseal swarm \
+            "autolock is off, so there is no unlock key; turn it on with `waxseal swarm \
              update --autolock true`",
         )
     })?;
     let key = UnlockKey::from_slice(&record.key);
     let key = key.map_err(|error| ApiError::internal(error.to_string()))?;
     Ok((key, record.epoch))
+}
+
+async fn warnings<C: Cluster>(State(api): State<Shared<C>>) -> Result<Response, Problem> {
+    let warnings = api
+        .read(waxseal_cluster::trust::unlock_key::warnings)
+        .await?;
+    Ok(respond::ok(&warnings)?)
 }
 
 #[derive(Serialize)]
@@ -205,7 +218,7 @@ async fn peers<C: Cluster>(State(api): State<Shared<C>>) -> Result<Response, Pro
             .max_absence
             .and_then(|time| Duration::try_from(time).ok());
         let machine = |node: &std::sync::Arc<Node>| {
-            let machine = node.machine.as_ref()?;
+            let machine = peer_unlock::enrollment(node)?;
             let unlocks = recent_unlocks(machine, &now).map(|unlock| PeerUnlocked {
                 at: Time::of(unlock.at.as_ref()),
                 addr: unlock.addr.clone(),
@@ -256,5 +269,9 @@ async fn set_peers<C: Cluster>(
     });
     api.propose(actor, Op::SetPeerUnlock(SetPeerUnlock { policy }))
         .await?;
+    if body.enabled {
+        let enrolled = api.cluster.wait_until_unlockable(None).await;
+        enrolled.map_err(ApiError::from)?;
+    }
     Ok(respond::empty(StatusCode::OK))
 }

@@ -8,8 +8,11 @@ use std::{
 };
 
 use tonic::{Code, Request, Response, Status};
-use waxseal_ca::machine::MachineStatement;
-use waxseal_cluster::objects::{MachineRecord, NodeState, UnlockMachine, command::Op};
+use waxseal_ca::machine::{MachineProofError, MachineStatement};
+use waxseal_cluster::{
+    objects::{MachineRecord, NodeState, UnlockMachine, command::Op},
+    trust::peer_unlock,
+};
 use waxseal_wire::{
     Peer,
     waxseal::{UnlockMachineRequest, UnlockMachineResponse, machines_server},
@@ -69,7 +72,12 @@ impl Machines {
             unix_seconds: request.unix_seconds,
         };
         let proof = statement.check(&request.signature, &public_key, self.core.clock.now());
-        proof.map_err(|error| Status::permission_denied(error.to_string()))?;
+        proof.map_err(|error| match error {
+            MachineProofError::Signature => Status::permission_denied(format!(
+                "{error}; this disk may be a copy from before the unlock key was rotated"
+            )),
+            _ => Status::permission_denied(error.to_string()),
+        })?;
         Ok(public_key)
     }
 
@@ -109,7 +117,7 @@ impl Machines {
         let allowed = self.core.propose_as("machines", op).await;
         allowed.map_err(|error| propose_status(&error))?;
         let secret = self.core.read(|state| {
-            let machine = state.node(&node_id)?.machine.as_ref();
+            let machine = peer_unlock::enrollment(state.node(&node_id)?);
             let is_its = |machine: &&MachineRecord| machine.public_key == public_key;
             machine.filter(is_its).map(|machine| machine.secret.clone())
         });

@@ -9,6 +9,7 @@ use crate::{
         feature_level::{ENGINES_LEVEL, SPEC_CHANGES_LEVEL},
         meta::Stamp,
     },
+    trust::unlock_key,
 };
 
 /// Limit on the recorded past roots, and thus on the length of a chain from one to the present
@@ -77,7 +78,12 @@ impl State {
             since => since,
         };
         let connects = old.feature_level < ENGINES_LEVEL && new.feature_level >= ENGINES_LEVEL;
+        let rotates =
+            unlock_key::is_tracked(&new) && unlock_key::epoch(&new) != unlock_key::epoch(old);
         let mut changes = vec![self.set_cluster(new)];
+        if rotates {
+            changes.extend(self.invalidate_enrollments());
+        }
         if connects {
             changes.extend(self.connect_all_to_ingress());
         }

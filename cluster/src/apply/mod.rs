@@ -170,6 +170,8 @@ impl State {
             Op::SetPeerUnlock(op) => self.set_peer_unlock(op, stamp),
             Op::EnrolMachine(op) => self.enrol_machine(op, stamp),
             Op::UnlockMachine(op) => self.unlock_machine(op, stamp),
+            Op::ConfirmUnlockKey(op) => self.confirm_unlock_key(&op),
+            Op::ConfirmMachine(op) => self.confirm_machine(&op, stamp),
         }
     }
 }

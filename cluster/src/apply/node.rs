@@ -284,6 +284,7 @@ fn set_role(node: &mut Node, role: NodeRole) -> Result<(), Refusal> {
             node.manager_status = None;
             node.parted_at = None;
             node.machine = None;
+            node.unlock_key_epoch = 0;
         }
     }
     node.role = role.into();

@@ -2,19 +2,24 @@
 
 use std::{net::IpAddr, sync::Arc, time::Duration};
 
+use zeroize::Zeroize;
+
 use super::Effect;
 use crate::{
     objects::{
-        Cluster, EnrolMachine, MachineUnlock, Node, NodeRole, NoteUnlockShares, PeerUnlockPolicy,
-        SetPeerUnlock, UnlockMachine, UnlockShares, cidr::Cidr,
+        Cluster, ConfirmMachine, ConfirmUnlockKey, EnrolMachine, MachineUnlock, Node, NodeRole,
+        NoteUnlockShares, PeerUnlockPolicy, SetPeerUnlock, UnlockMachine, UnlockShares, cidr::Cidr,
     },
     state::{
         State,
         change::{Change, Refusal},
-        feature_level::{UNLOCK_LEVEL, check_feature},
+        feature_level::{UNLOCK_LEVEL, UNLOCK_ROTATION_LEVEL, check_feature},
         meta::Stamp,
     },
-    trust::peer_unlock::{self, MAX_ABSENCE, MAX_NETWORKS, MAX_PER_DAY, recent_unlocks},
+    trust::{
+        peer_unlock::{self, MAX_ABSENCE, MAX_NETWORKS, MAX_PER_DAY, recent_unlocks},
+        unlock_key,
+    },
 };
 
 /// Bytes of the secret that opens a machine's copy of the unlock key.
@@ -85,10 +90,68 @@ impl State {
         enrolled.into_iter().map(forget).collect()
     }
 
+    /// Erases the secrets that open earlier unlock keys. The records remain, so that the daily limit
+    /// still applies and a manager that was offline learns why it stays locked.
+    pub(super) fn invalidate_enrollments(&mut self) -> Vec<Change> {
+        let enrolled = self
+            .nodes
+            .values()
+            .filter(|node| peer_unlock::enrollment(node).is_some());
+        let enrolled: Vec<Arc<Node>> = enrolled.cloned().collect();
+        let invalidate = |node: Arc<Node>| {
+            let mut new = Node::clone(&node);
+            if let Some(machine) = &mut new.machine {
+                machine.secret.zeroize();
+            }
+            self.set_node(&node.id, Some(new))
+        };
+        enrolled.into_iter().map(invalidate).collect()
+    }
+
+    /// Records that a manager uses the current unlock key.
+    ///
+    /// # Errors
+    /// [`Refusal::Stale`] if the key changed or the node was demoted in the meantime.
+    pub(super) fn confirm_unlock_key(&mut self, op: &ConfirmUnlockKey) -> Result<Effect, Refusal> {
+        check_feature(self, UNLOCK_ROTATION_LEVEL, "confirming the unlock key")?;
+        let node = self.existing_node(&op.node_id)?;
+        let epoch = self.cluster.as_deref().map(unlock_key::epoch);
+        if epoch != Some(op.epoch) || node.role() != NodeRole::Manager {
+            return Err(Refusal::Stale);
+        }
+        let mut new = Node::clone(&node);
+        new.unlock_key_epoch = op.epoch;
+        Ok(self.set_node(&op.node_id, Some(new)).into())
+    }
+
+    /// Records that an enrolled manager is running.
+    ///
+    /// # Errors
+    /// [`Refusal::Stale`] if it is no longer enrolled.
+    pub(super) fn confirm_machine(
+        &mut self,
+        op: &ConfirmMachine,
+        stamp: &Stamp,
+    ) -> Result<Effect, Refusal> {
+        check_feature(
+            self,
+            UNLOCK_ROTATION_LEVEL,
+            "confirming a manager's presence",
+        )?;
+        let node = self.existing_node(&op.node_id)?;
+        peer_unlock::enrollment(&node).ok_or(Refusal::Stale)?;
+        let mut new = Node::clone(&node);
+        if let Some(machine) = &mut new.machine {
+            machine.seen_at = Some(stamp.time);
+        }
+        Ok(self.set_node(&op.node_id, Some(new)).into())
+    }
+
     /// Records the machine of a manager that runs.
     ///
     /// # Errors
-    /// [`Refusal::Precondition`] if managers do not unlock each other, or the node is none.
+    /// [`Refusal::Precondition`] if managers do not unlock each other, or the node is not a manager.
+    /// [`Refusal::Stale`] if the unlock key changed in the meantime.
     pub(super) fn enrol_machine(
         &mut self,
         op: EnrolMachine,
@@ -108,7 +171,13 @@ impl State {
         if !is_whole {
             return Err(Refusal::invalid("the record of a machine is incomplete"));
         }
+        let cluster = self.cluster.as_deref().ok_or(Refusal::Stale)?;
+        let is_tracked = unlock_key::is_tracked(cluster);
+        if is_tracked && op.key_epoch != unlock_key::epoch(cluster) {
+            return Err(Refusal::Stale);
+        }
         machine.enrolled_at = Some(stamp.time);
+        machine.seen_at = is_tracked.then_some(stamp.time);
         // A new record does not give new tries.
         let known = node.machine.as_ref();
         machine.unlocks = known.map_or_else(Vec::new, |known| {
@@ -234,6 +303,7 @@ mod tests {
                 secret: vec![1; 32],
                 ..MachineRecord::default()
             }),
+            key_epoch: 0,
         })
     }
 
@@ -289,6 +359,7 @@ mod tests {
         let hollow = Op::EnrolMachine(EnrolMachine {
             node_id: MANAGER.into(),
             machine: Some(MachineRecord::default()),
+            key_epoch: 0,
         });
         assert!(matches!(
             run(&mut state, hollow),

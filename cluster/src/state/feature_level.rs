@@ -79,6 +79,10 @@ pub const UNLOCK_LEVEL: u32 = 9;
 /// The level from which the state records the time of the last backup.
 pub(crate) const LAST_BACKUP_LEVEL: u32 = 10;
 
+/// The level from which a new unlock key invalidates peer unlock enrollments, and managers confirm
+/// their unlock key and their presence.
+pub(crate) const UNLOCK_ROTATION_LEVEL: u32 = 10;
+
 /// The level of Waxseal nodes that do not report one.
 const DEFAULT_LEVEL: u32 = 1;
 /// Prefix of the plugin name that reports a node's feature level.

@@ -98,6 +98,8 @@ impl Op {
             Op::SetPeerUnlock(_) => "set_peer_unlock",
             Op::EnrolMachine(_) => "enrol_machine",
             Op::UnlockMachine(_) => "unlock_machine",
+            Op::ConfirmUnlockKey(_) => "confirm_unlock_key",
+            Op::ConfirmMachine(_) => "confirm_machine",
         }
     }
 }

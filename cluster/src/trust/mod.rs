@@ -7,3 +7,6 @@ pub mod peer_unlock;
 pub mod reclaim;
 pub(crate) mod removed_nodes;
 pub(crate) mod root;
+pub mod unlock_key;
+#[cfg(test)]
+mod unlock_model;

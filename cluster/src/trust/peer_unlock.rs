@@ -3,6 +3,10 @@
 //! The state has, for each manager, a secret that opens the unlock key on its disk. The policy
 //! decides who gets it; that the caller has the machine's key, and that no other process runs as the
 //! node, is checked before (`waxseal_manager`).
+//!
+//! A new unlock key erases every secret, because a manager that was offline can't be told apart from
+//! a copy of its disk. Running managers then enroll again. They also confirm their presence at
+//! intervals, because nobody records that a node is down while the cluster has no leader.
 
 use std::{net::IpAddr, time::Duration};
 
@@ -15,6 +19,7 @@ use crate::{
     },
     plan::is_revoked,
     state::{State, feature_level::UNLOCK_LEVEL},
+    trust::unlock_key,
 };
 
 /// A manager enrols its machine again at this interval while it runs.
@@ -25,6 +30,12 @@ pub const MAX_ABSENCE: Duration = Duration::from_secs(365 * DAY_SECS);
 pub const MAX_PER_DAY: u32 = 100;
 /// Most networks in a policy.
 pub const MAX_NETWORKS: usize = 32;
+
+/// Confirmations per `max_absence`. An absence is measured from the last confirmation, so it can be
+/// overestimated by this fraction of the limit.
+const CONFIRMATIONS_PER_ABSENCE: u32 = 20;
+const MIN_CONFIRMATION_INTERVAL: Duration = Duration::from_secs(1);
+const MAX_CONFIRMATION_INTERVAL: Duration = Duration::from_secs(60 * 60);
 
 const DAY_SECS: u64 = 24 * 60 * 60;
 
@@ -40,6 +51,12 @@ pub enum PeerUnlockRefusal {
     /// The node is no manager, was removed, or never ran under the policy.
     #[error("this machine is not on record as that of a manager")]
     Unknown,
+    /// The unlock key changed after the manager enrolled.
+    #[error(
+        "the unlock key changed while this manager was offline; run `waxseal unlock` here with the \
+         previous unlock key, or leave the cluster and join again"
+    )]
+    KeyChanged,
     /// The node is to become a worker.
     #[error("this node is no longer a manager of the cluster")]
     Demoted,
@@ -57,16 +74,90 @@ pub enum PeerUnlockRefusal {
     Address(IpAddr),
 }
 
+/// What a running manager must do so that the others can unlock it after a restart.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum EnrollmentStep {
+    /// Peer unlock is off; the manager removes its machine file.
+    Forget,
+    /// The manager registers a new secret.
+    Enroll,
+    /// The manager confirms that it is running.
+    Confirm,
+    /// The enrollment is up to date.
+    Nothing,
+}
+
+/// A running manager's knowledge of its enrollment. The ages come from its monotonic clock, because
+/// its wall clock may differ from the leader's.
+#[derive(Clone, Copy, Debug)]
+pub struct OwnEnrollment {
+    /// Time since this process enrolled.
+    pub enrolled_ago: Duration,
+    /// Time since this process last enrolled or confirmed its presence.
+    pub confirmed_ago: Duration,
+}
+
+/// Returns the next step for a running manager. `own` is `None` unless this process enrolled, and the
+/// recorded secret opens the current unlock key on its disk.
+pub fn next_step(state: &State, node_id: &str, own: Option<OwnEnrollment>) -> EnrollmentStep {
+    let Some(policy) = policy(state) else {
+        return EnrollmentStep::Forget;
+    };
+    let machine = state.node(node_id).and_then(|node| enrollment(node));
+    let (Some(machine), Some(own)) = (machine, own) else {
+        return EnrollmentStep::Enroll;
+    };
+    let instant = |time: Option<Timestamp>| time.map(|time| (time.seconds, time.nanos));
+    let last_unlock = machine.unlocks.last().and_then(|unlock| unlock.at);
+    let was_disclosed = instant(last_unlock) > instant(machine.enrolled_at);
+    if was_disclosed || own.enrolled_ago >= ENROLMENT_INTERVAL {
+        return EnrollmentStep::Enroll;
+    }
+    let interval = confirmation_interval(policy);
+    let is_tracked = state.cluster().is_some_and(|it| unlock_key::is_tracked(it));
+    if is_tracked && (own.confirmed_ago >= interval || is_unseen_for(state, machine, interval)) {
+        EnrollmentStep::Confirm
+    } else {
+        EnrollmentStep::Nothing
+    }
+}
+
+/// The policy, if managers unlock each other.
+pub fn policy(state: &State) -> Option<&PeerUnlockPolicy> {
+    let cluster = state.cluster().filter(|cluster| is_on(cluster))?;
+    cluster.peer_unlock.as_ref()
+}
+
+/// The node's machine record, unless a new unlock key invalidated it.
+pub fn enrollment(node: &Node) -> Option<&MachineRecord> {
+    node.machine
+        .as_ref()
+        .filter(|machine| !machine.secret.is_empty())
+}
+
+/// The interval at which a running manager confirms its presence.
+pub fn confirmation_interval(policy: &PeerUnlockPolicy) -> Duration {
+    (max_absence(policy) / CONFIRMATIONS_PER_ABSENCE)
+        .clamp(MIN_CONFIRMATION_INTERVAL, MAX_CONFIRMATION_INTERVAL)
+}
+
+/// Returns true if the last confirmation is more than `limit` older than the latest command.
+pub(super) fn is_unseen_for(state: &State, machine: &MachineRecord, limit: Duration) -> bool {
+    let now = state.last_time();
+    now.is_some_and(|now| is_older(machine.seen_at.as_ref(), limit, now))
+}
+
+/// Returns true if the policy's networks exclude every known address of the node.
+pub(super) fn is_outside_networks(policy: &PeerUnlockPolicy, node: &Node) -> bool {
+    !policy.cidrs.is_empty()
+        && !known_addresses(node).any(|addr| is_allowed_address(policy, node, addr))
+}
+
 /// Returns true if managers unlock each other.
 pub fn is_on(cluster: &Cluster) -> bool {
     cluster.feature_level >= UNLOCK_LEVEL
         && cluster.peer_unlock.is_some()
-        && has_unlock_key(cluster)
-}
-
-fn has_unlock_key(cluster: &Cluster) -> bool {
-    let key = cluster.unlock_key.as_ref();
-    key.is_some_and(|record| !record.key.is_empty())
+        && unlock_key::is_on(cluster)
 }
 
 /// Checks whether the managers unlock this one at `now`, for a caller with this machine key.
@@ -80,9 +171,7 @@ pub fn check(
     addr: IpAddr,
     now: &Timestamp,
 ) -> Result<(), PeerUnlockRefusal> {
-    let cluster = state.cluster().filter(|cluster| is_on(cluster));
-    let policy = cluster.and_then(|cluster| cluster.peer_unlock.as_ref());
-    let policy = policy.ok_or(PeerUnlockRefusal::Off)?;
+    let policy = policy(state).ok_or(PeerUnlockRefusal::Off)?;
     let node = state.node(node_id).ok_or(PeerUnlockRefusal::Unknown)?;
     let machine = node.machine.as_ref();
     let machine = machine.filter(|machine| machine.public_key == public_key);
@@ -97,10 +186,10 @@ pub fn check(
     if date_time(now).is_none_or(|now| is_revoked(state, node, now)) {
         return Err(PeerUnlockRefusal::Revoked);
     }
-    let max_absence = policy
-        .max_absence
-        .and_then(|time| Duration::try_from(time).ok());
-    let max_absence = max_absence.unwrap_or_default();
+    if enrollment(node).is_none() {
+        return Err(PeerUnlockRefusal::KeyChanged);
+    }
+    let max_absence = max_absence(policy);
     if is_away_longer(node, machine, max_absence, now) {
         return Err(PeerUnlockRefusal::Away(max_absence));
     }
@@ -124,23 +213,34 @@ pub fn recent_unlocks<'m>(
     unlocks.filter(move |unlock| unlock.at.is_some_and(|at| at.seconds > since))
 }
 
-/// The node was down for longer, or did not enrol for so long that it must have been off: while all
-/// managers are off, nobody notes that a node is down.
+fn max_absence(policy: &PeerUnlockPolicy) -> Duration {
+    let limit = policy
+        .max_absence
+        .and_then(|time| Duration::try_from(time).ok());
+    limit.unwrap_or_default()
+}
+
+/// Returns true if the manager may have been offline for longer than `max_absence`.
 fn is_away_longer(
     node: &Node,
     machine: &MachineRecord,
     max_absence: Duration,
     now: &Timestamp,
 ) -> bool {
-    let is_longer = |since: Option<&Timestamp>, limit: Duration| {
-        since.is_none_or(|since| now.seconds.saturating_sub(since.seconds) > seconds(limit))
-    };
+    if machine.seen_at.is_some() {
+        return is_older(machine.seen_at.as_ref(), max_absence, now);
+    }
+    // Without confirmations, only the node's state and its daily enrollment show an absence. The
+    // enrollment may be a few minutes late.
     let status = node.status.as_ref();
     let is_down = status.is_some_and(|status| status.state() == NodeState::Down);
-    // It enrols every day, and may be a few minutes late.
     let unseen = max_absence + ENROLMENT_INTERVAL + ENROLMENT_INTERVAL / 24;
-    (is_down && is_longer(node.state_since.as_ref(), max_absence))
-        || is_longer(machine.enrolled_at.as_ref(), unseen)
+    (is_down && is_older(node.state_since.as_ref(), max_absence, now))
+        || is_older(machine.enrolled_at.as_ref(), unseen, now)
+}
+
+fn is_older(time: Option<&Timestamp>, limit: Duration, now: &Timestamp) -> bool {
+    time.is_none_or(|time| now.seconds.saturating_sub(time.seconds) > seconds(limit))
 }
 
 fn is_allowed_address(policy: &PeerUnlockPolicy, node: &Node, addr: IpAddr) -> bool {
@@ -150,13 +250,16 @@ fn is_allowed_address(policy: &PeerUnlockPolicy, node: &Node, addr: IpAddr) -> b
             .into_iter()
             .any(|network: Cidr| network.contains(addr));
     }
+    known_addresses(node).any(|known| known.to_canonical() == addr.to_canonical())
+}
+
+fn known_addresses(node: &Node) -> impl Iterator<Item = IpAddr> {
     let seen = node.status.as_ref().map(|status| status.addr.as_str());
     let advertised = node.manager_status.as_ref();
     let advertised = advertised.and_then(|status| status.addr.rsplit_once(':'));
     let advertised = advertised.map(|(host, _port)| host.trim_matches(['[', ']']));
     let known = [seen, advertised].into_iter().flatten();
-    let mut known = known.filter_map(|text| text.parse::<IpAddr>().ok());
-    known.any(|known| known.to_canonical() == addr.to_canonical())
+    known.filter_map(|text| text.parse().ok())
 }
 
 fn seconds(time: Duration) -> i64 {
@@ -165,8 +268,9 @@ fn seconds(time: Duration) -> i64 {
 
 fn text(time: Duration) -> String {
     let seconds = time.as_secs();
-    match (seconds / 3600, seconds / 60) {
-        (0, minutes) => format!("{minutes} min"),
-        (hours, _) => format!("{hours} h"),
+    match (seconds % 3600, seconds % 60) {
+        (0, _) => format!("{} h", seconds / 3600),
+        (_, 0) => format!("{} min", seconds / 60),
+        _ => format!("{seconds} s"),
     }
 }

@@ -24,8 +24,9 @@ pub(crate) struct Args {
     #[arg(long)]
     autolock: bool,
     /// Whether this node runs tasks; those of root beside a manager can read its secrets
-    #[arg(long, value_parser = ["active", "pause", "drain"], default_value = "active")]
-    availability: String,
+    /// [default: active; unchanged with --force-new-cluster]
+    #[arg(long, value_parser = ["active", "pause", "drain"])]
+    availability: Option<String>,
     #[command(flatten)]
     settings: SettingFlags,
     /// Your own root certificate, to sign with instead of a new one; or an intermediate with its
@@ -65,14 +66,14 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
         spec["CAConfig"]["SigningCACert"] = pair.cert_pem.into();
         spec["CAConfig"]["SigningCAKey"] = pair.key_pem.as_str().into();
     }
-    let is_drained = args.availability == "drain";
+    let is_drained = args.availability.as_deref() == Some("drain");
     let init = Init {
         listen_addr: args.addresses.listen_addr,
         advertise_addr: args.addresses.advertise_addr,
         force_new_cluster: args.force_new_cluster,
         spec,
         auto_lock_managers: args.autolock,
-        availability: args.availability,
+        availability: args.availability.unwrap_or_default(),
     };
     let node_id = create(client, &init).await.map_err(|failure| {
         let addresses = [

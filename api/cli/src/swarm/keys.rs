@@ -35,7 +35,8 @@ enum Role {
 /// Print the unlock key, or replace it
 #[derive(Debug, clap::Args)]
 pub(crate) struct UnlockKeyArgs {
-    /// Replace the key; managers ask for the new one after their next restart
+    /// Replace the key, which invalidates its shares; a manager that is offline needs the previous
+    /// key once more
     #[arg(long)]
     rotate: bool,
     /// Print only the key
@@ -121,9 +122,37 @@ pub(crate) async fn unlock_key(client: &Client, args: UnlockKeyArgs) -> Result<(
         );
     }
     if args.quiet {
-        return output::line(&*key);
+        output::line(&*key)?;
+    } else {
+        print_unlock_key(&key, args.rotate)?;
     }
     if args.rotate {
+        warn_about_unlock(client).await;
+    }
+    Ok(())
+}
+
+/// Prints warnings about invalid shares and managers that are behind. The change before has taken
+/// effect, so a failure to get them is not an error.
+pub(crate) async fn warn_about_unlock(client: &Client) {
+    match client
+        .get::<Vec<String>>("/waxseal/v1/unlock-key/warnings")
+        .await
+    {
+        Ok(warnings) => {
+            for warning in warnings {
+                output::note(format!("warning: {}", shown(&warning)));
+            }
+        }
+        Err(failure) => output::note(format!(
+            "warning: could not check shares and other managers ({}); run `waxseal status`",
+            shown(&failure.message)
+        )),
+    }
+}
+
+fn print_unlock_key(key: &str, is_new: bool) -> Result<(), Failure> {
+    if is_new {
         output::line(
             "the unlock key was replaced; managers ask for the new one after their next restart\n",
         )?;
@@ -131,7 +160,7 @@ pub(crate) async fn unlock_key(client: &Client, args: UnlockKeyArgs) -> Result<(
     output::line(
         "`waxseal unlock` asks for this key after a restart of a manager; keep it off the managers' disks:\n",
     )?;
-    output::line(format!("    {}", &*key))
+    output::line(format!("    {key}"))
 }
 
 /// The cluster's unlock key; empty while autolock is off.

@@ -31,5 +31,8 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
         )?;
         output::line(format!("    {}", &*keys::read_unlock_key(client).await?))?;
     }
+    if swarm.is_auto_locked() != was_locked {
+        keys::warn_about_unlock(client).await;
+    }
     Ok(())
 }

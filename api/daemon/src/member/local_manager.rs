@@ -24,6 +24,7 @@ use crate::{
         node_file::{NodeFile, NodeFileError, Phase},
     },
     member::error::MemberError,
+    unlock::{enrollment::EnrollmentTimes, stores::StoreHistory},
 };
 
 /// The manager on this node, or none.
@@ -35,6 +36,11 @@ pub(crate) struct LocalManager {
     /// Held while saved unlock keys and the key that seals the key file are replaced together; taken
     /// before `keys`.
     pub(crate) saving: Mutex<()>,
+    pub(crate) stores: StoreHistory,
+    /// Held while the machine file and its record are replaced; taken after `saving`.
+    pub(crate) enrollment: Mutex<Option<EnrollmentTimes>>,
+    /// Notified after the key file was compared with the cluster's unlock key.
+    pub(crate) key_followed: watch::Sender<()>,
     /// The running manager, for readers.
     manager: ArcSwapOption<Manager>,
     /// Notified when a manager has started.
@@ -77,6 +83,9 @@ impl LocalManager {
             tls,
             keys: Mutex::new(keys),
             saving: Mutex::default(),
+            stores: StoreHistory::default(),
+            enrollment: Mutex::default(),
+            key_followed: watch::Sender::new(()),
             manager: ArcSwapOption::empty(),
             started: Notify::new(),
             turn: Mutex::default(),

@@ -75,6 +75,7 @@ impl Member {
             local_manager: Arc::clone(&local_manager),
         };
         tasks.spawn(keeper.run());
+        tasks.spawn(Arc::clone(&local_manager).run_enrollment());
         let follower = EngineAddressFollower {
             local_manager: Arc::clone(&local_manager),
         };

@@ -15,6 +15,7 @@ use crate::{
     error_text::chain_text,
     files::node_file::NodeFile,
     member::{error::MemberError, local_manager::LocalManager},
+    unlock::stores::NotStored,
 };
 
 /// Attempts to get the unlock key from the known managers, as the leader may be changing.
@@ -113,7 +114,7 @@ fn unlock_state(key: &[u8], epoch: u64) -> Result<UnlockState, ParseUnlockKeyErr
 
 /// The unlock key in the cluster's state. Returns `None` without a cluster and for a malformed key;
 /// then nothing is rewritten.
-fn cluster_unlock_state(state: &State) -> Option<UnlockState> {
+pub(crate) fn cluster_unlock_state(state: &State) -> Option<UnlockState> {
     match &state.cluster()?.unlock_key {
         None => Some(UnlockState::default()),
         Some(record) => unlock_state(&record.key, record.epoch).ok(),
@@ -124,11 +125,29 @@ impl LocalManager {
     /// Applies the unlock key in the cluster's state to the key file. [`UnlockKeyFollower`] does
     /// the rest.
     pub(crate) async fn apply_unlock_key(&self, manager: &Manager) -> Result<(), MemberError> {
+        let applied = self.switch_unlock_key(manager).await;
+        self.key_followed.send_replace(());
+        applied
+    }
+
+    async fn switch_unlock_key(&self, manager: &Manager) -> Result<(), MemberError> {
         let _turn = self.saving.lock().await;
-        let Some(unlock) = manager.read(cluster_unlock_state) else {
-            return Ok(());
+        let unlock = loop {
+            let Some(unlock) = manager.read(cluster_unlock_state) else {
+                return Ok(());
+            };
+            let keys = self.keys.lock().await;
+            if keys.file().raft.is_none() || !keys.due(unlock.as_ref())?.rewrites_file() {
+                return Ok(());
+            }
+            drop(keys);
+            match self.store_next_key(manager, &unlock).await {
+                Ok(()) => break unlock,
+                Err(NotStored::Superseded) => {}
+                // The stores can't get the new key yet, so the key file keeps the one they have.
+                Err(_) => return Ok(()),
+            }
         };
-        self.store_next_key(&unlock).await;
         let mut keys = self.keys.lock().await;
         // A worker's file is never sealed, and this manager may have just been demoted.
         if keys.file().raft.is_none() {
@@ -140,7 +159,13 @@ impl LocalManager {
             self.shared
                 .change_node_file(|file| file.renewal_due = true)?;
         }
+        let former = keys.unlock_key().map(UnlockKey::duplicate);
         keys.follow(unlock)?;
+        // Without a store to remove it from, the former key is wiped now.
+        let has_stores = self.shared.config.live.borrow().unlock.ways().count() > 0;
+        if let Some(former) = former.filter(|_| has_stores) {
+            self.stores.retire(former);
+        }
         let is_sealed = keys.unlock_key().is_some();
         self.shared.unlock_ways.set_sealed(is_sealed);
         Ok(())

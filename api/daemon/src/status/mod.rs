@@ -9,7 +9,12 @@ pub(crate) mod view;
 use waxseal_agent::{AgentStatus, SessionStatus};
 use waxseal_api::{HostEngine, LocalNode, ManagerGroup, UnlockWay};
 use waxseal_autolock::LocalNodeState;
-use waxseal_cluster::{State, hostname, objects::Node, timestamp, trust::reclaim};
+use waxseal_cluster::{
+    State, hostname,
+    objects::Node,
+    timestamp,
+    trust::{reclaim, unlock_key},
+};
 use waxseal_engine::EngineStatus;
 use waxseal_manager::{Leader, Manager};
 
@@ -68,6 +73,7 @@ impl Daemon {
         warnings.extend(disk_space::warning(&self.shared.config.data_root));
         let unlock_ways = self.unlock_ways(view.state);
         warnings.extend(unlock_ways.iter().filter_map(|way| way.problem.clone()));
+        warnings.extend(self.unlock_warnings());
         let engine = self.shared.gate.as_ref().map(|gate| gate.status());
         let engine = engine.map(|status| status.borrow().clone());
         warnings.extend(engine.as_ref().and_then(|engine| engine.problem.clone()));
@@ -189,6 +195,12 @@ impl Daemon {
 }
 
 impl Daemon {
+    /// Warnings about invalid shares, and about managers that won't be unlocked as configured.
+    pub(crate) fn unlock_warnings(&self) -> Vec<String> {
+        let manager = self.view().manager();
+        manager.map_or_else(Vec::new, |manager| manager.read(unlock_key::warnings))
+    }
+
     /// The ways that are on, if there is anything to unlock.
     fn unlock_ways(&self, state: LocalNodeState) -> Vec<UnlockWay> {
         let states = &self.shared.unlock_ways;
@@ -217,12 +229,8 @@ impl Daemon {
         });
         let shares = self.manager().ok().and_then(|manager| {
             manager.read(|state| {
-                let cluster = state.cluster()?;
-                let (shares, key) = (
-                    cluster.unlock_shares.as_ref()?,
-                    cluster.unlock_key.as_ref()?,
-                );
-                (shares.epoch == key.epoch).then_some((shares.threshold, shares.shares))
+                let shares = unlock_key::valid_shares(state.cluster()?)?;
+                Some((shares.threshold, shares.shares))
             })
         });
         let shares = shares.map(|(threshold, shares)| UnlockWay {

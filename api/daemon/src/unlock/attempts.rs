@@ -6,7 +6,10 @@ use waxseal_api::ClusterError;
 use waxseal_autolock::{SavedKeys, UnlockKey};
 
 use super::{UnlockSettings, Way};
-use crate::{daemon::Daemon, error_text::chain_text};
+use crate::{
+    daemon::{Control, Daemon},
+    error_text::chain_text,
+};
 
 /// Pause after the first round that failed; it doubles with each further one.
 const FIRST_PAUSE: Duration = Duration::from_secs(2);
@@ -27,7 +30,8 @@ impl Daemon {
                     let Some(daemon) = daemon.upgrade() else {
                         return;
                     };
-                    if !daemon.is_locked() {
+                    // The view is pending during an operator's attempt, which may still fail.
+                    if !matches!(*daemon.control.lock().await, Control::Locked { .. }) {
                         return;
                     }
                     let round = daemon.try_all_ways(&settings);

@@ -1,51 +1,40 @@
-//! Keeps the saved unlock keys of a running manager up to date, so that its next start needs nobody.
-//!
-//! When the key is rotated, the new one is stored beside the former one before the manager's own key
-//! file is sealed with it. An interruption at any point leaves a key that opens the file.
+//! Checks that the key file and the key command of a running manager have the current unlock key,
+//! repairs them where it can, and then tells the cluster that this manager uses that key.
 
 use std::{
     pin::pin,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
+    sync::Arc,
     time::{Duration, Instant},
 };
 
-use parking_lot::Mutex;
-use tokio::{sync::MutexGuard, time::timeout};
-use waxseal_autolock::{SavedKeys, UnlockKey, UnlockState};
+use tokio::time::timeout;
+use waxseal_autolock::{UnlockKey, UnlockState};
+use waxseal_cluster::{
+    objects::{ConfirmUnlockKey, command::Op},
+    trust::unlock_key::{self, Pending},
+};
 
-use super::{KeyPlace, UnlockSettings, Way};
-use crate::{error_text::chain_text, member::local_manager::LocalManager};
+use super::{
+    KeyPlace, UnlockSettings, Way,
+    enrollment::record,
+    stores::{NotStored, Store, catch_up, plan_keys},
+};
+use crate::member::{local_manager::LocalManager, unlock_key::cluster_unlock_state};
 
 /// Interval between looks at the key file.
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
+/// Interval between attempts while this manager is behind.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval between runs of the operator's command, which may cost something, while it works.
 const COMMAND_INTERVAL: Duration = Duration::from_secs(60 * 60);
 /// The same while it does not.
 const FAILED_COMMAND_INTERVAL: Duration = Duration::from_secs(5 * 60);
+/// Delay before the second check after a rotation. By then, any save command that another manager
+/// started with the previous key has finished or was killed.
+const FOLLOW_UP_DELAY: Duration = Duration::from_secs(45);
 
 /// Time for a save command that runs while the daemon stops. The next start may need the key.
 const LAST_SAVE_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// The operator's save command, as others see it.
-#[derive(Default)]
-pub(crate) struct StoredKey {
-    /// The key that it took last.
-    last: Mutex<Option<UnlockKey>>,
-    is_running: AtomicBool,
-}
-
-impl StoredKey {
-    fn is(&self, key: &UnlockKey) -> bool {
-        self.last.lock().as_ref() == Some(key)
-    }
-
-    fn set(&self, key: &UnlockKey) {
-        *self.last.lock() = Some(key.duplicate());
-    }
-}
 
 impl UnlockSettings {
     /// What an operator does so that a way has the present key.
@@ -74,90 +63,6 @@ impl UnlockSettings {
     }
 }
 
-impl LocalManager {
-    fn unlock_settings(&self) -> UnlockSettings {
-        self.shared.config.live.borrow().unlock.clone()
-    }
-
-    /// The key that the key file is sealed with now.
-    async fn held_key(&self) -> Option<UnlockKey> {
-        let keys = self.keys.lock().await;
-        keys.unlock_key().map(UnlockKey::duplicate)
-    }
-
-    /// Stores the cluster's new unlock key beside the present one, before this manager's keys are
-    /// sealed with it. A failure delays nothing: the key may be rotated because others know it.
-    pub(crate) async fn store_next_key(&self, cluster: &UnlockState) {
-        let Some(next) = &cluster.key else { return };
-        let held = {
-            let keys = self.keys.lock().await;
-            let is_due = keys.due(cluster.as_ref());
-            if keys.file().raft.is_none() || !is_due.is_ok_and(|change| change.rewrites_file()) {
-                return;
-            }
-            keys.unlock_key().map(UnlockKey::duplicate)
-        };
-        let settings = self.unlock_settings();
-        let both: Vec<&UnlockKey> = [Some(next), held.as_ref()].into_iter().flatten().collect();
-        if let Err(error) = self.seal_for_machine(&both) {
-            self.note(Way::Peers, Some(chain_text(&error)));
-        }
-        if let Some(place) = &settings.key_file {
-            self.note(Way::KeyFile, self.write_key_file(place, &both).await.err());
-        }
-        if settings.save_command.is_some() {
-            let stored = self.run_save_command(&settings, next, &both).await;
-            let way = match settings.command {
-                Some(_) => Way::Command,
-                None => Way::KeyFile,
-            };
-            self.note(way, stored.err());
-        }
-    }
-
-    /// Returns false if the place is not written by this daemon.
-    async fn write_key_file(&self, place: &KeyPlace, keys: &[&UnlockKey]) -> Result<bool, String> {
-        let (disk, place) = (Arc::clone(&self.shared.config.disk), place.clone());
-        let keys: Vec<UnlockKey> = keys.iter().map(|key| key.duplicate()).collect();
-        let writing = tokio::task::spawn_blocking(move || {
-            let keys: Vec<&UnlockKey> = keys.iter().collect();
-            place.replace(&*disk, &keys)
-        });
-        let written = writing.await.map_err(|error| error.to_string())?;
-        written.map_err(|error| chain_text(&error))
-    }
-
-    async fn run_save_command(
-        &self,
-        settings: &UnlockSettings,
-        newest: &UnlockKey,
-        keys: &[&UnlockKey],
-    ) -> Result<(), String> {
-        let Some(command) = &settings.save_command else {
-            return Ok(());
-        };
-        if self.shared.stored_key.is(newest) {
-            return Ok(());
-        }
-        let is_running = &self.shared.stored_key.is_running;
-        is_running.store(true, Ordering::Relaxed);
-        let saved = command.save(&SavedKeys::encode(keys)).await;
-        is_running.store(false, Ordering::Relaxed);
-        saved.map_err(|error| format!("the unlock key is not stored: {}", chain_text(&error)))?;
-        self.shared.stored_key.set(newest);
-        tracing::info!(%command, "the unlock key was stored");
-        Ok(())
-    }
-
-    /// Sets or clears a way's problem, and logs a new one.
-    fn note(&self, way: Way, problem: Option<String>) {
-        let is_news = self.shared.unlock_ways.set(way, problem.clone());
-        if let Some(problem) = problem.filter(|_| is_news) {
-            tracing::warn!(way = way.name(), "{problem}");
-        }
-    }
-}
-
 /// Checks the saved keys at intervals.
 pub(crate) struct SavedKeyKeeper {
     pub(crate) local_manager: Arc<LocalManager>,
@@ -165,139 +70,224 @@ pub(crate) struct SavedKeyKeeper {
 
 /// The last run of the operator's command.
 struct CommandCheck {
-    at: Instant,
+    next_at: Instant,
     /// The key that it should print.
     key: UnlockKey,
-    is_good: bool,
+    /// The number of keys that it should no longer print.
+    obsolete: usize,
 }
+
+/// This manager is behind, so the check must be repeated once it has caught up.
+struct Behind;
 
 impl SavedKeyKeeper {
     pub(crate) async fn run(self) {
         let mut live = self.local_manager.shared.config.live.clone();
+        let mut followed = self.local_manager.key_followed.subscribe();
+        let stopped = &self.local_manager.stopped;
         let mut checked = None;
+        let mut is_behind = false;
         loop {
             live.mark_unchanged();
-            let stopped = &self.local_manager.stopped;
+            followed.mark_unchanged();
             {
-                let mut check = pin!(self.check(&mut checked));
-                if stopped.run_until_cancelled(check.as_mut()).await.is_none() {
-                    if self
-                        .local_manager
-                        .shared
-                        .stored_key
-                        .is_running
-                        .load(Ordering::Relaxed)
-                    {
+                let mut check = pin!(self.check(&mut checked, is_behind));
+                let Some(result) = stopped.run_until_cancelled(check.as_mut()).await else {
+                    if self.local_manager.stores.is_saving() {
                         let _ = timeout(LAST_SAVE_TIMEOUT, check).await;
                     }
                     return;
-                }
+                };
+                is_behind = result.is_err();
             }
+            let pause = if is_behind {
+                RETRY_INTERVAL
+            } else {
+                POLL_INTERVAL
+            };
             tokio::select! {
-                () = tokio::time::sleep(POLL_INTERVAL) => {}
-                Ok(()) = live.changed() => checked = None,
+                () = tokio::time::sleep(pause) => {}
+                Ok(()) = followed.changed() => {}
+                Ok(()) = live.changed() => (checked, is_behind) = (None, false),
                 () = stopped.cancelled() => return,
             }
         }
     }
 
-    async fn check(&self, checked: &mut Option<CommandCheck>) {
-        // Without this turn a rotation could seal the key file with a key that is overwritten here.
-        let turn = self.local_manager.saving.lock().await;
-        let held = self.local_manager.held_key().await;
-        let is_sealed = held.is_some();
-        match held {
-            Some(held) => self.check_ways(held, turn, checked).await,
-            None => self.local_manager.shared.remove_machine_file(),
-        }
-        // Only now is it known whether each way works.
-        let unlock_ways = &self.local_manager.shared.unlock_ways;
-        unlock_ways.set_sealed(is_sealed);
+    async fn check(
+        &self,
+        checked: &mut Option<CommandCheck>,
+        was_behind: bool,
+    ) -> Result<(), Behind> {
+        let local_manager = &self.local_manager;
+        let is_behind = match local_manager.manager() {
+            Some(manager) => was_behind && !catch_up(&manager).await,
+            None => was_behind,
+        };
+        let held = local_manager.held_key().await;
+        let result = match &held.key {
+            // Without a quorum, running the operator's command again would not help.
+            Some(key) => {
+                self.check_ways(key, held.epoch, (!is_behind).then_some(checked))
+                    .await
+            }
+            None => Ok(()),
+        };
+        // Only now is it known whether each method works.
+        let is_sealed = local_manager.held_key().await.key.is_some();
+        local_manager.shared.unlock_ways.set_sealed(is_sealed);
+        result?;
+        self.confirm(&held).await
     }
 
+    /// Checks the key file, and the command if `checked` is given and a run is due.
     async fn check_ways(
         &self,
-        held: UnlockKey,
-        turn: MutexGuard<'_, ()>,
-        checked: &mut Option<CommandCheck>,
-    ) {
-        let local_manager = &self.local_manager;
-        let settings = local_manager.unlock_settings();
-        let enrolled = local_manager.keep_enrolled(&held).await;
-        let is_enrolled = !matches!(enrolled, Ok(false));
-        local_manager.shared.unlock_ways.set_peers(is_enrolled);
-        local_manager.note(Way::Peers, enrolled.err().map(|error| chain_text(&error)));
-        if let Some(place) = &settings.key_file {
-            let problem = self.check_key_file(&settings, place, &held).await;
-            local_manager.note(Way::KeyFile, problem.err());
-        }
-        drop(turn);
-        if settings.command.is_none() {
-            return;
-        }
-        let is_due = checked.as_ref().is_none_or(|last| {
-            let interval = match last.is_good {
-                true => COMMAND_INTERVAL,
-                false => FAILED_COMMAND_INTERVAL,
-            };
-            last.key != held || last.at.elapsed() >= interval
-        });
-        if is_due {
-            let result = self.check_command(&settings, &held).await;
-            *checked = Some(CommandCheck {
-                at: Instant::now(),
-                key: held,
-                is_good: result.is_ok(),
-            });
-            local_manager.note(Way::Command, result.err());
-        }
-    }
-
-    async fn check_key_file(
-        &self,
-        settings: &UnlockSettings,
-        place: &KeyPlace,
         held: &UnlockKey,
-    ) -> Result<(), String> {
-        let found = settings.fetch(Way::KeyFile).await;
-        if found.as_ref().is_ok_and(|found| found.contains(held)) {
-            return Ok(());
-        }
-        if self.local_manager.write_key_file(place, &[held]).await? {
-            tracing::info!(file = %place, "the present unlock key was written");
-            return Ok(());
-        }
-        // A running process does not see a credential that was replaced.
-        if !settings.is_file(Way::KeyFile) && settings.save_command.is_some() {
-            let local_manager = &self.local_manager;
-            return local_manager
-                .run_save_command(settings, held, &[held])
+        epoch: u64,
+        checked: Option<&mut Option<CommandCheck>>,
+    ) -> Result<(), Behind> {
+        let settings = self.local_manager.unlock_settings();
+        let obsolete = self.local_manager.obsolete_keys(epoch);
+        let mut result = Ok(());
+        if settings.key_file.is_some() {
+            result = self
+                .check_way(&settings, Way::KeyFile, held, &obsolete)
                 .await;
         }
-        found?;
-        Err(settings.outdated(Way::KeyFile, false))
+        let checked = checked.ok_or(Behind)?;
+        let is_changed = |last: &CommandCheck| last.key != *held || last.obsolete != obsolete.len();
+        let is_due = checked
+            .as_ref()
+            .is_none_or(|last| is_changed(last) || Instant::now() >= last.next_at);
+        if settings.command.is_some() && is_due {
+            self.check_way(&settings, Way::Command, held, &obsolete)
+                .await?;
+            let interval = if checked.as_ref().is_some_and(is_changed) {
+                FOLLOW_UP_DELAY
+            } else if self
+                .local_manager
+                .shared
+                .unlock_ways
+                .problem(Way::Command)
+                .is_some()
+            {
+                FAILED_COMMAND_INTERVAL
+            } else {
+                COMMAND_INTERVAL
+            };
+            *checked = Some(CommandCheck {
+                next_at: Instant::now() + interval,
+                key: held.duplicate(),
+                obsolete: obsolete.len(),
+            });
+        }
+        result
     }
 
-    async fn check_command(
+    /// Checks one method, updates its store if necessary, and reports the result in the status.
+    async fn check_way(
         &self,
         settings: &UnlockSettings,
+        way: Way,
         held: &UnlockKey,
-    ) -> Result<(), String> {
-        let found = settings.fetch(Way::Command).await;
-        if found.as_ref().is_ok_and(|found| found.contains(held)) {
-            return Ok(());
-        }
-        if settings.save_command.is_some() && !self.local_manager.shared.stored_key.is(held) {
-            let local_manager = &self.local_manager;
-            local_manager
-                .run_save_command(settings, held, &[held])
-                .await?;
-            let found = settings.fetch(Way::Command).await?;
-            if found.contains(held) {
-                return Ok(());
+        obsolete: &[UnlockKey],
+    ) -> Result<(), Behind> {
+        let local_manager = &self.local_manager;
+        let mut found = local_manager.read_store(settings, way).await;
+        let updated = match settings.store(way) {
+            Some(store) => {
+                self.update(store, held, found.as_deref().ok(), obsolete)
+                    .await
             }
+            None => Ok(false),
+        };
+        if updated == Ok(true) {
+            found = local_manager.read_store(settings, way).await;
         }
-        found?;
-        Err(settings.outdated(Way::Command, false))
+        let is_behind = matches!(updated, Err(NotStored::Unconfirmed | NotStored::Superseded));
+        let problem = match (found, updated) {
+            (_, Err(NotStored::Failed(problem))) | (Err(problem), _) => Some(problem),
+            (Ok(found), _) if found.contains(held) => None,
+            (Ok(_), Ok(_)) => Some(settings.outdated(way, false)),
+            (Ok(_), Err(_)) => Some(format!(
+                "{} does not open this manager, which has not caught up with the others and \
+                 therefore leaves the stored key unchanged; keep this manager running until it \
+                 reaches the leader",
+                settings
+                    .describe(way)
+                    .map_or_else(String::new, |(from, _)| from)
+            )),
+        };
+        local_manager.note(way, problem);
+        if is_behind { Err(Behind) } else { Ok(()) }
+    }
+
+    /// Adds the held key to a store and removes obsolete ones. `found` is `None` if the store could
+    /// not be read. Returns true if it was written.
+    async fn update(
+        &self,
+        store: Store<'_>,
+        held: &UnlockKey,
+        found: Option<&[UnlockKey]>,
+        obsolete: &[UnlockKey],
+    ) -> Result<bool, NotStored> {
+        let last_saved = self.local_manager.stores.last_saved();
+        let keys = match (found, store) {
+            (Some(found), _) => plan_keys(held, found, obsolete),
+            (None, Store::File(_)) => Some(vec![held]),
+            // A failing command may mean an empty store, but also one that holds a key that an
+            // offline manager needs.
+            (None, Store::Command(_)) if self.is_previous_key_needed() => None,
+            (None, Store::Command(_)) => plan_keys(held, &last_saved, &[]),
+        };
+        let Some(keys) = keys else {
+            return Ok(false);
+        };
+        // A store that keeps every key it was ever given is asked only once to drop some.
+        let has_key = found.is_some_and(|found| found.contains(held));
+        let was_asked = last_saved.first() == Some(held)
+            && !last_saved.iter().any(|key| obsolete.contains(key));
+        if matches!(store, Store::Command(_)) && has_key && was_asked {
+            return Ok(false);
+        }
+        let _turn = self.local_manager.saving.lock().await;
+        self.local_manager.write_store(store, held, &keys).await
+    }
+
+    fn is_previous_key_needed(&self) -> bool {
+        let Some((manager, identity)) = self
+            .local_manager
+            .manager()
+            .zip(self.local_manager.tls.identity())
+        else {
+            return false;
+        };
+        manager.read(|state| {
+            let mut others = unlock_key::managers(state).filter(|node| node.id != identity.node_id);
+            others.any(|node| unlock_key::pending(state, node) == Some(Pending::PreviousKey))
+        })
+    }
+
+    /// Tells the cluster that this manager uses the current key, unless it already knows.
+    async fn confirm(&self, held: &UnlockState) -> Result<(), Behind> {
+        let Some((manager, identity)) = self
+            .local_manager
+            .manager()
+            .zip(self.local_manager.tls.identity())
+        else {
+            return Ok(());
+        };
+        let node_id = identity.node_id.clone();
+        let due = manager.read(|state| {
+            let cluster = cluster_unlock_state(state)?;
+            let is_due = unlock_key::is_tracked(state.cluster()?)
+                && cluster.key == held.key
+                && state.node(&node_id)?.unlock_key_epoch != cluster.epoch;
+            is_due.then_some(cluster.epoch)
+        });
+        let Some(epoch) = due else { return Ok(()) };
+        let op = Op::ConfirmUnlockKey(ConfirmUnlockKey { node_id, epoch });
+        record(&manager, op).await.map_err(|_| Behind)
     }
 }

@@ -1,15 +1,19 @@
 //! Unlocking this manager without a human, in the ways that its operator allowed.
 //!
 //! While the manager is locked, [`attempts`] fetches the key from each way in turn. While it runs,
-//! [`keeper`] checks that each way has the present key, and stores a new one where it can.
+//! [`keeper`] checks that each method has the current key, [`stores`] saves the key where it can, and
+//! [`enrollment`] lets the other managers unlock this one.
 
 pub(crate) mod attempts;
 mod command;
+pub(crate) mod enrollment;
 pub(crate) mod history;
 pub(crate) mod keeper;
 mod key_file;
 mod peers;
+mod readiness;
 mod shares;
+pub(crate) mod stores;
 mod ways;
 
 use std::path::PathBuf;

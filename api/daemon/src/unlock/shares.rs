@@ -69,7 +69,6 @@ impl Daemon {
         let from = format!("{threshold} shares");
         self.open_locked(&mut control, key, Way::Shares, from)
             .await?;
-        *self.collected_shares.lock() = waxseal_autolock::CollectedShares::default();
         Ok(ShareProgress {
             number,
             collected: threshold,

@@ -11,6 +11,7 @@ use waxseal_cluster::{
 
 use super::address::{not_empty, remote};
 use super::ca::refused;
+use super::forced::ForcedSettings;
 use super::overlay;
 use super::signer::{check_addresses, external_cas};
 use crate::{
@@ -42,8 +43,17 @@ pub(super) async fn init<C: Cluster>(
         true => std::mem::take(&mut ca.signing_ca_cert),
         false => String::new(),
     };
-    let request = init_request(body)?;
+    let request = init_request(&body)?;
+    let existing = api
+        .cluster
+        .local_cluster_object()
+        .filter(|_| body.force_new_cluster);
+    let forced = existing.map(|cluster| ForcedSettings::new(body, &request, &cluster));
+    let forced = forced.transpose()?;
     let node_id = api.cluster.init(request).await?;
+    if let Some(settings) = forced {
+        settings.apply(&api, &actor, &node_id).await?;
+    }
     if !external_root.is_empty()
         && let Err(error) = rotate_to(&api, actor, external_root).await
     {
@@ -75,7 +85,7 @@ fn settings_error(error: &ApiError) -> ApiError {
     ))
 }
 
-fn init_request(body: InitBody) -> Result<InitRequest, ApiError> {
+fn init_request(body: &InitBody) -> Result<InitRequest, ApiError> {
     not_empty("ListenAddr", &body.listen_addr)?;
     if !matches!(body.spec.name.as_str(), "" | "default") {
         return Err(ApiError::bad_request(
@@ -83,10 +93,10 @@ fn init_request(body: InitBody) -> Result<InitRequest, ApiError> {
         ));
     }
     let signer = signing_ca(&body.spec)?;
-    let networks = overlay::settings(&body)?;
+    let networks = overlay::settings(body)?;
     let availability = availability(&body.availability)?;
     let auto_lock = body.auto_lock_managers || body.spec.encryption_config.auto_lock_managers;
-    let mut spec = body.spec.merged_into(default_cluster_spec());
+    let mut spec = body.spec.clone().merged_into(default_cluster_spec());
     if let Some(encryption) = &mut spec.encryption_config {
         encryption.auto_lock_managers = auto_lock;
     }
@@ -97,9 +107,9 @@ fn init_request(body: InitBody) -> Result<InitRequest, ApiError> {
     }
     validate_cluster_spec(&spec).map_err(|refusal| settings_error(&refusal.into()))?;
     Ok(InitRequest {
-        listen_addr: body.listen_addr,
-        advertise_addr: body.advertise_addr,
-        data_path_addr: body.data_path_addr,
+        listen_addr: body.listen_addr.clone(),
+        advertise_addr: body.advertise_addr.clone(),
+        data_path_addr: body.data_path_addr.clone(),
         force_new_cluster: body.force_new_cluster,
         spec,
         auto_lock_managers: auto_lock,

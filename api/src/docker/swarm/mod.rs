@@ -2,6 +2,7 @@
 
 mod address;
 pub(crate) mod ca;
+mod forced;
 mod join;
 mod overlay;
 mod signer;

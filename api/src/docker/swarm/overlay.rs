@@ -4,6 +4,7 @@
 use std::ops::RangeInclusive;
 
 use ipnet::{IpNet, Ipv4Net};
+use waxseal_cluster::objects::Cluster;
 
 use crate::{http::error::ApiError, json::swarm::InitBody};
 
@@ -52,6 +53,31 @@ pub(super) fn settings(body: &InitBody) -> Result<Settings, ApiError> {
         )));
     }
     Ok(settings)
+}
+
+/// Rejects settings that differ from an existing cluster's, because its networks already use those.
+///
+/// # Errors
+/// 400 with the flag to leave out.
+pub(super) fn check_unchanged(body: &InitBody, cluster: &Cluster) -> Result<(), ApiError> {
+    let pools = body.default_addr_pool.as_deref().unwrap_or_default();
+    let has_default_pool = cluster.default_addr_pool.is_empty() && pools == [DEFAULT_POOL];
+    // The Docker CLI sends the default subnet size even if the flag is absent.
+    let has_size =
+        body.subnet_size != 0 && (body.subnet_size != DEFAULT_SUBNET_SIZE || !pools.is_empty());
+    let flag = if !pools.is_empty() && pools != cluster.default_addr_pool && !has_default_pool {
+        "--default-addr-pool"
+    } else if has_size && body.subnet_size != cluster.subnet_size {
+        "--default-addr-pool-mask-length"
+    } else if body.data_path_port != 0 && body.data_path_port != cluster.data_path_port {
+        "--data-path-port"
+    } else {
+        return Ok(());
+    };
+    Err(ApiError::bad_request(format!(
+        "--force-new-cluster can't change {flag}, because existing networks depend on it; leave out \
+         the address pool and port flags to keep the cluster's values"
+    )))
 }
 
 /// Refuses pools that are not networks, or are smaller than the requested subnets.

@@ -3,10 +3,10 @@
 use axum::{extract::State, response::Response};
 use http::StatusCode;
 use waxseal_autolock::UnlockKey;
-use waxseal_ca::{BundleDigest, JoinToken, token::TOKEN_SECRET_BYTES};
+use waxseal_ca::{BundleDigest, JoinToken, rotation::RequestedCa, token::TOKEN_SECRET_BYTES};
 use waxseal_cluster::{
     Refusal, RotationOptions,
-    objects::{Cluster as ClusterObject, JoinTokens, UnlockKeyRecord},
+    objects::{Cluster as ClusterObject, ClusterSpec, JoinTokens, UnlockKeyRecord},
     validate_cluster_spec, version_of,
 };
 use zeroize::Zeroizing;
@@ -28,8 +28,8 @@ use crate::{
 };
 
 /// Tokens and keys to replace besides the settings.
-#[derive(Clone, Copy, Debug)]
-struct Rotate {
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Rotate {
     worker_token: bool,
     manager_token: bool,
     unlock_key: bool,
@@ -92,25 +92,37 @@ pub(super) async fn update<C: Cluster>(
     if is_outdated || present.await? != Some(expected_version) {
         return Err(Refusal::Stale.into());
     }
-    let mut new = ClusterObject::clone(&old);
+    let wanted = wanted(&cert, &key, forced)?;
+    let new = with_settings(&api, &old, spec, &wanted, rotate).await?;
+    api.update_cluster(actor, new, expected_version).await?;
+    Ok(respond::empty(StatusCode::OK))
+}
+
+/// The cluster object with new settings, and with the root, tokens, and unlock key that they imply.
+pub(super) async fn with_settings<C: Cluster>(
+    api: &Shared<C>,
+    old: &ClusterObject,
+    spec: ClusterSpec,
+    wanted: &RequestedCa,
+    rotate: Rotate,
+) -> Result<ClusterObject, ApiError> {
+    let mut new = old.clone();
     let auto_lock = spec
         .encryption_config
         .as_ref()
         .is_some_and(|encryption| encryption.auto_lock_managers);
     new.spec = Some(spec);
     // The key is stored once, with the root, and never with the settings.
-    let wanted = wanted(&cert, &key, forced)?;
-    change_root(&api, &mut new, &wanted, RotationOptions::default()).await?;
+    change_root(api, &mut new, wanted, RotationOptions::default()).await?;
     let cas = external_cas_of(&new);
     check_addresses(&cas)?;
-    if cas != external_cas_of(&old) {
+    if cas != external_cas_of(old) {
         // The new external CAs have no error yet.
         new.signer_trouble = None;
     }
     rotate_tokens(&mut new, rotate)?;
     change_unlock_key(&mut new, auto_lock, rotate.unlock_key)?;
-    api.update_cluster(actor, new, expected_version).await?;
-    Ok(respond::empty(StatusCode::OK))
+    Ok(new)
 }
 
 /// Replaces the secret part of tokens; the digest stays.

@@ -256,6 +256,8 @@ fn session_message(
             engine_move: None,
             addresses: Vec::new(),
             network_keys_seen: 0,
+            machine: None,
+            unlock_key_epoch: 0,
             ..Node::clone(stored)
         };
         let rules = issuer_rules(cluster);

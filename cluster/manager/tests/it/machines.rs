@@ -55,6 +55,7 @@ async fn locked_world() -> (World, Manager, NodeKey) {
     let enrol = EnrolMachine {
         node_id: NODE.into(),
         machine: Some(machine),
+        key_epoch: 1,
     };
     propose(&manager, Op::EnrolMachine(enrol)).await;
     let down = NodeObservation {

@@ -3,7 +3,7 @@
 use std::fs;
 
 use anyhow::{Result, ensure};
-use waxseal_tests::{Waxseal, eventually, scenario};
+use waxseal_tests::{DaemonOptions, Managers, Switch, Waxseal, eventually, scenario};
 
 use super::{SOON, options, warns, works, write};
 
@@ -52,5 +52,61 @@ fn a_manager_unlocks_itself_with_a_command() -> Result<()> {
         ensure!(!log.contains(&key), "a key in the log");
         node.docker.ok(&["swarm", "leave", "--force"])?;
         Ok(())
+    })
+}
+
+#[test]
+fn a_shared_store_holds_exactly_the_keys_that_managers_need() -> Result<()> {
+    scenario("unlock-shared-store", |scene| {
+        let path = |name: &str| scene.dir().join(name);
+        let (vault, fetch, store) = (path("vault"), path("fetch"), path("store"));
+        write(
+            &fetch,
+            &format!("#!/bin/sh\nexec cat {}\n", vault.display()),
+            0o700,
+        )?;
+        let stored = format!("#!/bin/sh\ncat >{0}.$$ && mv {0}.$$ {0}\n", vault.display());
+        write(&store, &stored, 0o700)?;
+        let switch = Switch::new(scene, 3)?;
+        let with_vault = |host| DaemonOptions {
+            arguments: vec![
+                format!("--unlock-key-command={}", fetch.display()),
+                format!("--unlock-key-save-command={}", store.display()),
+            ],
+            quiet: true,
+            ..switch.options(host)
+        };
+        let mut group = Managers::with(scene, (0..3).map(with_vault).collect(), &["--autolock"])?;
+        let first = group.nodes[0].unlock_key()?;
+        // 1. The key of an offline manager survives two rotations.
+        group.nodes[2].stop()?;
+        for _ in 0..2 {
+            eventually("the key is rotated", SOON, || {
+                group.nodes[0]
+                    .docker
+                    .ok(&["swarm", "unlock-key", "--rotate"])
+            })?;
+        }
+        let current = group.nodes[0].unlock_key()?;
+        let keys = fs::read_to_string(&vault)?;
+        ensure!(keys.starts_with(&current) && keys.contains(&first));
+        // 2. While it is cut off, it leaves the store alone, even if its key is missing there.
+        switch.isolate(2)?;
+        fs::write(&vault, &current)?;
+        group.nodes[2].up()?;
+        group.nodes[2].reaches("locked")?;
+        group.nodes[2].unlock(&first)?;
+        warns(&group.nodes[2], "leaves the stored key unchanged")?;
+        ensure!(fs::read_to_string(&vault)? == current);
+        // 3. Once it has caught up, the earlier keys are removed.
+        fs::write(&vault, &keys)?;
+        switch.heal()?;
+        eventually("only the current key is stored", SOON, || {
+            ensure!(
+                fs::read_to_string(&vault)?.trim() == current,
+                "there are earlier keys"
+            );
+            Ok(())
+        })
     })
 }

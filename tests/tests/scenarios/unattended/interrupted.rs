@@ -63,15 +63,15 @@ fn a_rotation_that_is_killed_locks_nobody_out_with_a_command() -> Result<()> {
 fn a_rotation_that_is_killed_locks_nobody_out_with_other_managers() -> Result<()> {
     scenario("unlock-killed-peers", |scene| {
         let (_switch, mut group) = peers::helpful(scene)?;
-        let follower = group.followers()?[0];
-        let other = group.nodes[(follower + 1) % 3].docker.clone();
-        let sealed = [
-            ("swarm/machine.key.tmp", Op::Write),
-            ("swarm/machine.key", Op::Rename),
-        ];
-        let steps: Vec<_> = sealed.iter().chain(&STEPS[2..6]).copied().collect();
-        killed_at_each_step(&mut group.nodes[follower], &other, &steps)?;
-        group.settled()
+        let leader = group.nodes[group.leader(0)?].docker.clone();
+        // One follower is killed before its key file is replaced, and the other afterward. A
+        // manager that is still finishing an earlier rotation would hit the fault before it has
+        // enrolled for this one, and would count as offline.
+        for (follower, step) in group.followers()?.into_iter().zip([STEPS[2], STEPS[5]]) {
+            killed_at_each_step(&mut group.nodes[follower], &leader, &[step])?;
+            group.settled()?;
+        }
+        Ok(())
     })
 }
 

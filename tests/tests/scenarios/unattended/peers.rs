@@ -5,7 +5,8 @@ use std::{fs, path::Path, process::Command};
 use anyhow::{Result, ensure};
 use base64::{Engine as _, engine::general_purpose::STANDARD_NO_PAD};
 use waxseal_tests::{
-    DaemonOptions, Managers, Scene, Switch, Waxseal, Workload, eventually, run, scenario,
+    DaemonOptions, Managers, Scene, Switch, Waxseal, Workload, eventually, manager_token, run,
+    scenario,
 };
 
 use super::{SOON, warns, works};
@@ -35,7 +36,9 @@ fn helpful_with(scene: &Scene, third: &[String]) -> Result<(Switch, Managers)> {
         "20",
     ];
     group.nodes[1].cli.ok(&enable)?;
-    group.nodes.iter().try_for_each(works)?;
+    // The command returns only when every manager has enrolled.
+    let policy = group.nodes[1].engine.get("/waxseal/v1/unlock-key/peers")?;
+    ensure!(policy["managers"][2].is_object(), "{policy}");
     Ok((switch, group))
 }
 
@@ -74,13 +77,28 @@ fn a_restart_of_any_minority_needs_nobody() -> Result<()> {
             group.settled()?;
             works(&group.nodes[index])?;
         }
-        // One that missed a rotation of the key has its former key on its disk.
+        // A disk from before a rotation needs the previous key, because it could be a copy.
+        let previous = group.nodes[0].unlock_key()?;
         group.nodes[2].kill()?;
-        let rotate = ["swarm", "unlock-key", "--rotate"];
-        eventually("the key is rotated", SOON, || {
-            group.nodes[0].docker.ok(&rotate)
+        let rotated = eventually("the key is rotated", SOON, || {
+            let rotated = group.nodes[0].cli.run(&["unlock-key", "--rotate", "-q"])?;
+            ensure!(rotated.code == 0, "{}", rotated.err());
+            Ok(rotated)
         })?;
+        ensure!(
+            rotated.err().contains("keep the previous key"),
+            "{}",
+            rotated.err()
+        );
         group.nodes[2].up()?;
+        warns(&group.nodes[2], "changed while this manager was offline")?;
+        group.nodes[2].unlock(&previous)?;
+        group.settled()?;
+        // A rotation returns only when a restart is safe.
+        group.nodes[0]
+            .docker
+            .ok(&["swarm", "unlock-key", "--rotate"])?;
+        group.nodes[2].restart()?;
         unlocks_itself(&group.nodes[2])?;
         group.settled()?;
         load.finish(&all, scene.dir())?;
@@ -158,5 +176,36 @@ fn a_disk_in_other_hardware_stays_shut() -> Result<()> {
         works(&group.nodes[2])?;
         group.nodes[2].restart()?;
         unlocks_itself(&group.nodes[2])
+    })
+}
+
+#[test]
+fn a_new_manager_can_be_restarted_immediately() -> Result<()> {
+    scenario("unlock-new-manager", |scene| {
+        let (switch, group) = helpful(scene)?;
+        let first = &group.nodes[0];
+        let mut new = Waxseal::start(scene, "new", &quiet(&switch, 3))?;
+        new.join(&manager_token(first)?, &first.remote())?;
+        new.kill()?;
+        new.up()?;
+        unlocks_itself(&new)?;
+        let id = new.docker.ok(&["info", "--format", "{{.Swarm.NodeID}}"])?;
+        eventually("it is demoted", SOON, || {
+            first.docker.ok(&["node", "demote", &id])
+        })?;
+        eventually("it is a worker", SOON, || {
+            let status = new.engine.get("/waxseal/v1/status")?;
+            ensure!(status["role"] == "worker", "{status}");
+            let state =
+                first
+                    .docker
+                    .ok(&["node", "inspect", "--format", "{{.Status.State}}", &id])?;
+            ensure!(state == "ready", "{state}");
+            Ok(())
+        })?;
+        first.docker.ok(&["node", "promote", &id])?;
+        new.kill()?;
+        new.up()?;
+        unlocks_itself(&new)
     })
 }

@@ -3,7 +3,7 @@
 use anyhow::{Result, ensure};
 use waxseal_tests::{Waxseal, scenario};
 
-use super::options;
+use super::{options, warns};
 
 fn split(node: &Waxseal) -> Result<Vec<String>> {
     let words = [
@@ -54,6 +54,9 @@ fn shares_unlock_a_manager_together_until_the_key_is_rotated() -> Result<()> {
         ensure!(node.cli.ok(&["status"])?.contains("3 of 5 shares"));
         node.docker.ok(&["swarm", "unlock-key", "--rotate"])?;
         ensure!(!node.cli.ok(&["status"])?.contains("3 of 5 shares"));
+        warns(&node, "its 5 shares are invalid")?;
+        let said = node.cli.run(&["unlock-key", "--rotate", "-q"])?.err();
+        ensure!(said.contains("its 5 shares are invalid"), "{said}");
         let (new, other) = (split(&node)?, split(&node)?);
         ensure!(new.len() == 5 && new != other, "{} shares", new.len());
         node.restart()?;
@@ -69,10 +72,20 @@ fn shares_unlock_a_manager_together_until_the_key_is_rotated() -> Result<()> {
         ensure!(enter(&node, &new[4])?.contains("2 more are needed"));
         ensure!(enter(&node, &other[0])?.contains("2 more are needed"));
         ensure!(enter(&node, &new[1])?.contains("1 more is needed"));
+        let said = node.cli.run(&["status"])?.out();
+        ensure!(said.contains("2 of 3 required shares"), "{said}");
         ensure!(enter(&node, &new[2])?.contains("unlocked"));
         node.reaches("active")?;
         let log = node.cli.ok(&["unlock-key", "log"])?;
         ensure!(log.contains("shares") && log.contains("3 shares"), "{log}");
+        // An unlock by another method also wipes the shares.
+        let key = node.unlock_key()?;
+        node.restart()?;
+        node.reaches("locked")?;
+        enter(&node, &new[0])?;
+        node.unlock(&key)?;
+        let status = node.engine.get("/waxseal/v1/status")?;
+        ensure!(status["unlock_shares"].is_null(), "{status}");
         let text = std::fs::read_to_string(node.log())?;
         for share in old.iter().chain(&new).chain(&other) {
             ensure!(!text.contains(share.as_str()), "a share in the log");

@@ -1,0 +1,228 @@
+//! Keeps a running manager enrolled for peer unlock. [`peer_unlock::next_step`] decides what is due.
+
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use waxseal_autolock::{MachineFile, SALT_LEN, UnlockKey};
+use waxseal_ca::NodeKey;
+use waxseal_cluster::{
+    Refusal,
+    objects::{ConfirmMachine, EnrolMachine, MachineRecord, command::Op},
+    trust::{
+        peer_unlock::{self, EnrollmentStep, OwnEnrollment},
+        unlock_key,
+    },
+};
+use waxseal_manager::{Manager, ProposeError, component};
+
+use super::{
+    Way,
+    peers::{PeersError, hardware, owner, read, write},
+    stores::{QUORUM_TIMEOUT, catch_up},
+};
+use crate::{
+    error_text::chain_text,
+    files::node_file::NodeFile,
+    member::{local_manager::LocalManager, unlock_key::cluster_unlock_state},
+};
+
+/// Longest interval between checks.
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// Interval between attempts while there is no quorum, or enrollment fails.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// When this process enrolled, and when it last confirmed its presence. A new process has no such
+/// times, so every unlock replaces the secret.
+#[derive(Clone, Copy)]
+pub(crate) struct EnrollmentTimes {
+    enrolled: Instant,
+    confirmed: Instant,
+}
+
+/// The valid enrollment of this manager in the cluster's state.
+struct Record {
+    public_key: Vec<u8>,
+    secret: UnlockKey,
+}
+
+impl LocalManager {
+    /// Keeps the enrollment up to date until the member stops.
+    pub(crate) async fn run_enrollment(self: Arc<Self>) {
+        let mut followed = self.key_followed.subscribe();
+        let keeping = async {
+            loop {
+                followed.mark_unchanged();
+                let pause = self.check_enrollment().await;
+                let _ = tokio::time::timeout(pause, followed.changed()).await;
+            }
+        };
+        self.stopped.run_until_cancelled(keeping).await;
+    }
+
+    /// Returns the time until the next check.
+    async fn check_enrollment(&self) -> Duration {
+        let is_sealed = self.held_key().await.key.is_some();
+        let pause = match self.manager() {
+            Some(manager) if is_sealed || self.shared.has_machine_file() => {
+                self.keep_enrolled(&manager).await
+            }
+            None if !is_sealed => {
+                self.shared.remove_machine_file();
+                CHECK_INTERVAL
+            }
+            _ => CHECK_INTERVAL,
+        };
+        let ways = &self.shared.unlock_ways;
+        ways.set_peers(self.shared.has_machine_file() || ways.problem(Way::Peers).is_some());
+        pause
+    }
+
+    /// Does what is due, and reports a failure in the status. Returns the time until the next step.
+    pub(super) async fn keep_enrolled(&self, manager: &Manager) -> Duration {
+        // An outdated state could have a former secret or policy.
+        if !catch_up(manager).await {
+            return RETRY_INTERVAL;
+        }
+        let mut times = self.enrollment.lock().await;
+        match self.enrollment_step(manager, &mut times).await {
+            Ok(()) => self.note(Way::Peers, None),
+            Err(PeersError::Enrolment(ProposeError::Refused(Refusal::Stale))) => {
+                return RETRY_INTERVAL;
+            }
+            Err(error) => {
+                self.note(Way::Peers, Some(chain_text(&error)));
+                return RETRY_INTERVAL;
+            }
+        }
+        let interval = manager.read(|state| {
+            state
+                .cluster()
+                .filter(|cluster| unlock_key::is_tracked(cluster))?;
+            peer_unlock::policy(state).map(peer_unlock::confirmation_interval)
+        });
+        interval
+            .zip(*times)
+            .map_or(CHECK_INTERVAL, |(interval, times)| {
+                interval
+                    .saturating_sub(times.confirmed.elapsed())
+                    .min(CHECK_INTERVAL)
+            })
+    }
+
+    async fn enrollment_step(
+        &self,
+        manager: &Manager,
+        times: &mut Option<EnrollmentTimes>,
+    ) -> Result<(), PeersError> {
+        let node = self.shared.node_file()?;
+        let held = self.held_key().await;
+        let cluster = manager.read(cluster_unlock_state).unwrap_or_default();
+        // During a rotation, the key file is sealed with either of these.
+        let mut keys: Vec<&UnlockKey> = cluster.key.iter().chain(&held.key).collect();
+        keys.dedup();
+        let file = read(&self.shared.machine_file()).ok();
+        let known = file.zip(Record::of_node(manager, &node.node_id));
+        let known = known.filter(|(file, record)| record.belongs_to(file));
+        let opened = known
+            .as_ref()
+            .and_then(|(file, record)| file.open(&record.secret, owner(&node)));
+        let is_usable = opened.is_some_and(|opened| keys.iter().all(|key| opened.contains(key)));
+        let own = times.filter(|_| is_usable).map(|times| OwnEnrollment {
+            enrolled_ago: times.enrolled.elapsed(),
+            confirmed_ago: times.confirmed.elapsed(),
+        });
+        let now = Instant::now();
+        match manager.read(|state| peer_unlock::next_step(state, &node.node_id, own)) {
+            EnrollmentStep::Nothing => {}
+            EnrollmentStep::Forget => self.shared.remove_machine_file(),
+            EnrollmentStep::Confirm => {
+                let node_id = node.node_id.clone();
+                record(manager, Op::ConfirmMachine(ConfirmMachine { node_id })).await?;
+                *times = times.map(|times| EnrollmentTimes {
+                    confirmed: now,
+                    ..times
+                });
+            }
+            EnrollmentStep::Enroll => {
+                self.enroll(manager, &node, known, &keys, cluster.epoch)
+                    .await?;
+                *times = Some(EnrollmentTimes {
+                    enrolled: now,
+                    confirmed: now,
+                });
+            }
+        }
+        Ok(())
+    }
+
+    /// Registers a new secret. Until it is recorded, the file also keeps its copy under the old one.
+    async fn enroll(
+        &self,
+        manager: &Manager,
+        node: &NodeFile,
+        known: Option<(MachineFile, Record)>,
+        keys: &[&UnlockKey],
+        epoch: u64,
+    ) -> Result<(), PeersError> {
+        let owner = owner(node);
+        let path = self.shared.machine_file();
+        let disk = &*self.shared.config.disk;
+        let mut file = match known {
+            Some((mut file, record)) => {
+                file.keep_only(&record.secret, owner);
+                file
+            }
+            // With a new machine key, an earlier copy of the disk can't even ask for the secret.
+            None => MachineFile::new(NodeKey::generate()?.pkcs8_pem().as_bytes().to_vec().into()),
+        };
+        let secret = UnlockKey::generate(|bytes| getrandom::fill(bytes));
+        let secret = secret.map_err(|_| PeersError::Random)?;
+        let mut salt = [0; SALT_LEN];
+        getrandom::fill(&mut salt).map_err(|_| PeersError::Random)?;
+        file.seal(&secret, owner, salt, keys);
+        write(disk, &path, &file)?;
+        let machine = MachineRecord {
+            public_key: NodeKey::from_pkcs8_pem(file.key())?.spki_der().to_vec(),
+            secret: secret.expose_bytes().to_vec(),
+            hardware: hardware(),
+            ..MachineRecord::default()
+        };
+        let is_tracked =
+            manager.read(|state| state.cluster().is_some_and(|it| unlock_key::is_tracked(it)));
+        let op = Op::EnrolMachine(EnrolMachine {
+            node_id: node.node_id.clone(),
+            machine: Some(machine),
+            key_epoch: if is_tracked { epoch } else { 0 },
+        });
+        // After a timeout the command may still be applied, so both copies stay.
+        record(manager, op).await?;
+        file.keep_only(&secret, owner);
+        write(disk, &path, &file)
+    }
+}
+
+/// Proposes a command about how this manager is unlocked.
+pub(super) async fn record(manager: &Manager, op: Op) -> Result<(), PeersError> {
+    let recording = manager.propose(component("unlock"), op);
+    let recorded = tokio::time::timeout(QUORUM_TIMEOUT, recording).await;
+    recorded.map_err(|_| PeersError::Late)??;
+    Ok(())
+}
+
+impl Record {
+    fn of_node(manager: &Manager, node_id: &str) -> Option<Record> {
+        manager.read(|state| {
+            let machine = peer_unlock::enrollment(state.node(node_id)?)?;
+            Some(Record {
+                public_key: machine.public_key.clone(),
+                secret: UnlockKey::from_slice(&machine.secret).ok()?,
+            })
+        })
+    }
+
+    fn belongs_to(&self, file: &MachineFile) -> bool {
+        NodeKey::from_pkcs8_pem(file.key()).is_ok_and(|key| key.spki_der() == self.public_key)
+    }
+}

@@ -1,0 +1,93 @@
+//! Waits until managers can be restarted after a change to how they are unlocked.
+
+use std::time::Duration;
+
+use waxseal_api::ClusterError;
+use waxseal_cluster::{
+    State,
+    objects::{Node, NodeState},
+    trust::{peer_unlock, unlock_key},
+};
+
+use super::stores::catch_up;
+use crate::daemon::Daemon;
+
+/// Managers need a few log entries; older versions check for a new policy every 10 seconds.
+const TIMEOUT: Duration = Duration::from_secs(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+impl Daemon {
+    /// Waits until a new manager, or every reachable manager, has stored the current unlock key and
+    /// enrolled for peer unlock. It doesn't wait for nodes that are offline.
+    ///
+    /// # Errors
+    /// [`ClusterError::Unavailable`] after a timeout, if peer unlock is on.
+    pub(crate) async fn wait_until_unlockable(
+        &self,
+        new_manager: Option<&str>,
+    ) -> Result<(), ClusterError> {
+        let deadline = tokio::time::Instant::now() + TIMEOUT;
+        loop {
+            let Some(manager) = self.view().manager() else {
+                return Ok(());
+            };
+            let (names, has_peers) = manager.read(|state| {
+                (
+                    unready(state, new_manager),
+                    peer_unlock::policy(state).is_some(),
+                )
+            });
+            let is_late = tokio::time::Instant::now() >= deadline || self.stopped.is_cancelled();
+            if names.is_empty() || (is_late && !has_peers) {
+                return Ok(());
+            }
+            if is_late {
+                return Err(ClusterError::Unavailable(format!(
+                    "the change took effect, but the other managers can't unlock {} yet; check \
+                     `waxseal status` there, and don't restart a manager until `waxseal unlock-key \
+                     peers` lists it",
+                    names.join(", ")
+                )));
+            }
+            drop(manager);
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// The same for this node, if it has just become a manager with autolock on.
+    pub(crate) async fn wait_until_self_unlockable(&self) -> Result<(), ClusterError> {
+        let view = self.view();
+        let Some((local_manager, manager)) = view.local_manager.as_ref().zip(view.manager()) else {
+            return Ok(());
+        };
+        if local_manager.held_key().await.key.is_none() {
+            return Ok(());
+        }
+        catch_up(&manager).await;
+        drop(manager);
+        self.wait_until_unlockable(Some(&view.node_id)).await
+    }
+}
+
+/// The names of the running managers that can't be restarted yet.
+fn unready(state: &State, new_manager: Option<&str>) -> Vec<String> {
+    let is_pending = |node: &Node| unlock_key::pending(state, node).is_some();
+    let Some(id) = new_manager else {
+        let reachable = unlock_key::managers(state).filter(|node| unlock_key::is_reachable(node));
+        let pending = reachable.filter(|node| is_pending(node));
+        return pending
+            .map(|node| unlock_key::name_or_id(node).to_owned())
+            .collect();
+    };
+    let has_autolock = state
+        .cluster()
+        .is_some_and(|cluster| unlock_key::is_on(cluster));
+    let node = state.node(id).filter(|node| {
+        let status = node.status.as_ref();
+        let is_down = status.is_some_and(|status| status.state() == NodeState::Down);
+        has_autolock && !is_down && (node.manager_status.is_none() || is_pending(node))
+    });
+    node.map(|node| unlock_key::name_or_id(node).to_owned())
+        .into_iter()
+        .collect()
+}

@@ -1,0 +1,322 @@
+//! Writes unlock keys to the key file and through the save command.
+//!
+//! Other managers may share either store, so three rules apply:
+//!
+//! 1. Immediately before each write, a quorum confirms that the key is the cluster's current one.
+//! 2. A new key is stored before this manager's key file is sealed with it. An interruption at any
+//!    point leaves a stored key that opens the file.
+//! 3. An earlier key stays until every manager has confirmed a later one. Then it is removed, because
+//!    it would still open an earlier copy of a disk.
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::{Duration, Instant},
+};
+
+use parking_lot::Mutex;
+use waxseal_autolock::{SavedKeys, UnlockKey, UnlockState};
+use waxseal_cluster::trust::{peer_unlock, unlock_key};
+use waxseal_manager::Manager;
+
+use super::{CommandLine, KeyPlace, UnlockSettings, Way};
+use crate::{
+    error_text::chain_text,
+    member::{local_manager::LocalManager, unlock_key::cluster_unlock_state},
+};
+
+/// Timeout for a response from a majority of the managers.
+pub(super) const QUORUM_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum number of keys in a store; [`SavedKeys::parse`] rejects more.
+const MAX_STORED_KEYS: usize = 8;
+/// Minimum time that a replaced key stays in a store, so that its removal doesn't race with the
+/// writes of a second rotation.
+const REMOVAL_DELAY: Duration = Duration::from_secs(10);
+
+/// A place to which this daemon writes unlock keys.
+#[derive(Clone, Copy)]
+pub(super) enum Store<'a> {
+    File(&'a KeyPlace),
+    Command(&'a CommandLine),
+}
+
+/// Reasons why a key was not stored.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum NotStored {
+    /// No quorum confirmed that the key is current.
+    Unconfirmed,
+    /// The cluster has a newer key.
+    Superseded,
+    /// The write failed with this message.
+    Failed(String),
+}
+
+/// What this process remembers about the stores.
+#[derive(Default)]
+pub(crate) struct StoreHistory {
+    /// The keys that the save command accepted last.
+    last_saved: Mutex<Vec<UnlockKey>>,
+    /// Keys that sealed this manager's key file earlier, with the time they were replaced.
+    retired: Mutex<Vec<(UnlockKey, Instant)>>,
+    is_saving: AtomicBool,
+}
+
+impl StoreHistory {
+    /// Records that the key file is no longer sealed with this key.
+    pub(crate) fn retire(&self, key: UnlockKey) {
+        let mut retired = self.retired.lock();
+        retired.insert(0, (key, Instant::now()));
+        retired.truncate(MAX_STORED_KEYS);
+    }
+
+    pub(super) fn last_saved(&self) -> Vec<UnlockKey> {
+        self.last_saved
+            .lock()
+            .iter()
+            .map(UnlockKey::duplicate)
+            .collect()
+    }
+
+    pub(super) fn is_saving(&self) -> bool {
+        self.is_saving.load(Ordering::Relaxed)
+    }
+}
+
+impl UnlockSettings {
+    /// The store from which a method reads the key, if this daemon can write to it.
+    pub(super) fn store(&self, way: Way) -> Option<Store<'_>> {
+        match (way, &self.key_file) {
+            (Way::KeyFile, Some(place @ KeyPlace::File(_))) => Some(Store::File(place)),
+            _ => self.save_command.as_ref().map(Store::Command),
+        }
+    }
+}
+
+impl LocalManager {
+    pub(super) fn unlock_settings(&self) -> UnlockSettings {
+        self.shared.config.live.borrow().unlock.clone()
+    }
+
+    /// The key that the key file is sealed with now.
+    pub(crate) async fn held_key(&self) -> UnlockState {
+        let keys = self.keys.lock().await;
+        UnlockState {
+            key: keys.unlock_key().map(UnlockKey::duplicate),
+            epoch: keys.file().header.kek_epoch,
+        }
+    }
+
+    /// Gives every unlock method the cluster's new key, before the key file is sealed with it. A
+    /// failed write is only reported, because the old key may be compromised.
+    ///
+    /// # Errors
+    /// [`NotStored::Unconfirmed`] or [`NotStored::Superseded`]; the key file must keep its key then.
+    pub(crate) async fn store_next_key(
+        &self,
+        manager: &Manager,
+        cluster: &UnlockState,
+    ) -> Result<(), NotStored> {
+        let Some(next) = &cluster.key else {
+            return Ok(());
+        };
+        if manager.read(|state| peer_unlock::policy(state).is_some()) {
+            self.confirm_current(next).await?;
+            self.keep_enrolled(manager).await;
+        }
+        let held = self.held_key().await;
+        let replaces_all = held.key.is_some()
+            && cluster.epoch == held.epoch + 1
+            && !self.others_need_older_keys(held.epoch);
+        let settings = self.unlock_settings();
+        // The command comes first: if a credential shares the save command, only the command can
+        // tell what that store holds.
+        for way in settings.ways().collect::<Vec<_>>().into_iter().rev() {
+            let Some(store) = settings.store(way) else {
+                continue;
+            };
+            let last_saved = self.stores.last_saved();
+            if matches!(store, Store::Command(_)) && last_saved.contains(next) {
+                continue;
+            }
+            let found = if replaces_all {
+                None
+            } else {
+                self.read_store(&settings, way).await.ok()
+            };
+            let keys = match &found {
+                Some(found) => plan_keys(next, found, &[]),
+                None if replaces_all => Some(newest_first(next, &held.key)),
+                None => Some(newest_first(next, held.key.iter().chain(&last_saved))),
+            };
+            let Some(keys) = keys else { continue };
+            match self.write_store(store, next, &keys).await {
+                Ok(_) => self.note(way, None),
+                Err(NotStored::Failed(problem)) => self.note(way, Some(problem)),
+                Err(behind) => return Err(behind),
+            }
+        }
+        Ok(())
+    }
+
+    /// The keys that a method would provide at the next start.
+    pub(super) async fn read_store(
+        &self,
+        settings: &UnlockSettings,
+        way: Way,
+    ) -> Result<Vec<UnlockKey>, String> {
+        // A running process doesn't see that its credential was replaced.
+        if way == Way::KeyFile && matches!(settings.store(way), Some(Store::Command(_))) {
+            let saved = self.stores.last_saved();
+            if !saved.is_empty() {
+                return Ok(saved);
+            }
+        }
+        settings.fetch(way).await
+    }
+
+    /// Replaces a store's keys if `current` is still the cluster's key. The caller holds `saving`.
+    /// Returns false if the file holds other text, which this daemon doesn't change.
+    pub(super) async fn write_store(
+        &self,
+        store: Store<'_>,
+        current: &UnlockKey,
+        keys: &[&UnlockKey],
+    ) -> Result<bool, NotStored> {
+        self.confirm_current(current).await?;
+        let owned: Vec<UnlockKey> = keys.iter().map(|key| key.duplicate()).collect();
+        match store {
+            Store::File(place) => {
+                let (disk, place) = (Arc::clone(&self.shared.config.disk), place.clone());
+                let writing = tokio::task::spawn_blocking(move || {
+                    place.replace(&*disk, &owned.iter().collect::<Vec<_>>())
+                });
+                let written = writing
+                    .await
+                    .map_err(|error| NotStored::Failed(error.to_string()))?;
+                written.map_err(|error| NotStored::Failed(chain_text(&error)))
+            }
+            Store::Command(command) => {
+                self.stores.is_saving.store(true, Ordering::Relaxed);
+                let saved = command.save(&SavedKeys::encode(keys)).await;
+                self.stores.is_saving.store(false, Ordering::Relaxed);
+                saved.map_err(|error| {
+                    NotStored::Failed(format!(
+                        "the unlock key is not stored: {}",
+                        chain_text(&error)
+                    ))
+                })?;
+                *self.stores.last_saved.lock() = owned;
+                tracing::info!(%command, "the unlock key was stored");
+                Ok(true)
+            }
+        }
+    }
+
+    async fn confirm_current(&self, key: &UnlockKey) -> Result<(), NotStored> {
+        let manager = self.manager().ok_or(NotStored::Unconfirmed)?;
+        if !catch_up(&manager).await {
+            return Err(NotStored::Unconfirmed);
+        }
+        let cluster = manager.read(cluster_unlock_state);
+        let cluster = cluster.ok_or(NotStored::Unconfirmed)?;
+        if cluster.key.as_ref() == Some(key) {
+            Ok(())
+        } else {
+            Err(NotStored::Superseded)
+        }
+    }
+
+    /// Keys that this manager used earlier, and that no manager needs anymore.
+    pub(super) fn obsolete_keys(&self, held_epoch: u64) -> Vec<UnlockKey> {
+        if self.others_need_older_keys(held_epoch) {
+            return Vec::new();
+        }
+        let retired = self.stores.retired.lock();
+        let due = retired
+            .iter()
+            .filter(|(_, since)| since.elapsed() >= REMOVAL_DELAY);
+        due.map(|(key, _)| key.duplicate()).collect()
+    }
+
+    fn others_need_older_keys(&self, held_epoch: u64) -> bool {
+        let Some((manager, identity)) = self.manager().zip(self.tls.identity()) else {
+            return true;
+        };
+        manager
+            .read(|state| unlock_key::others_need_older_keys(state, &identity.node_id, held_epoch))
+    }
+
+    /// Sets or clears a method's problem, and logs a new one.
+    pub(super) fn note(&self, way: Way, problem: Option<String>) {
+        let is_news = self.shared.unlock_ways.set(way, problem.clone());
+        if let Some(problem) = problem.filter(|_| is_news) {
+            tracing::warn!(way = way.name(), "{problem}");
+        }
+    }
+}
+
+/// Returns true once the manager's state includes everything that the cluster acknowledged.
+pub(super) async fn catch_up(manager: &Manager) -> bool {
+    let caught_up = tokio::time::timeout(QUORUM_TIMEOUT, manager.linearize()).await;
+    matches!(caught_up, Ok(Ok(())))
+}
+
+/// The keys to write to a store that holds `found`; `None` if it needs no change. Unknown keys stay,
+/// because an offline manager or another cluster may need them.
+pub(super) fn plan_keys<'k>(
+    current: &'k UnlockKey,
+    found: &'k [UnlockKey],
+    obsolete: &[UnlockKey],
+) -> Option<Vec<&'k UnlockKey>> {
+    let is_obsolete = |key: &UnlockKey| key != current && obsolete.contains(key);
+    let is_due = !found.contains(current) || found.iter().any(is_obsolete);
+    is_due.then(|| newest_first(current, found.iter().filter(|key| !is_obsolete(key))))
+}
+
+fn newest_first<'k>(
+    current: &'k UnlockKey,
+    earlier: impl IntoIterator<Item = &'k UnlockKey>,
+) -> Vec<&'k UnlockKey> {
+    let mut keys = vec![current];
+    for key in earlier {
+        if keys.len() < MAX_STORED_KEYS && !keys.contains(&key) {
+            keys.push(key);
+        }
+    }
+    keys
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn keys(bytes: &[u8]) -> Vec<UnlockKey> {
+        let key = |byte: &u8| UnlockKey::from_slice(&[*byte; 32]).unwrap();
+        bytes.iter().map(key).collect()
+    }
+
+    fn plan(current: u8, found: &[u8], obsolete: &[u8]) -> Option<Vec<u8>> {
+        let (current, found) = (keys(&[current]), keys(found));
+        let planned = plan_keys(&current[0], &found, &keys(obsolete))?;
+        Some(planned.iter().map(|key| key.expose_bytes()[0]).collect())
+    }
+
+    #[test]
+    fn a_store_loses_only_keys_that_are_known_to_be_obsolete() {
+        assert_eq!(plan(3, &[3, 2], &[]), None);
+        assert_eq!(plan(3, &[3], &[2, 3]), None);
+        assert_eq!(plan(3, &[], &[]), Some(vec![3]));
+        assert_eq!(plan(3, &[9, 2], &[]), Some(vec![3, 9, 2]));
+        assert_eq!(plan(3, &[3, 2, 9, 1], &[1, 2]), Some(vec![3, 9]));
+    }
+
+    #[test]
+    fn a_full_store_stays_readable() {
+        let (current, found) = (keys(&[9]), keys(&[8, 7, 6, 5, 4, 3, 2, 1]));
+        let planned = plan_keys(&current[0], &found, &[]).unwrap();
+        let read = SavedKeys::parse(SavedKeys::encode(&planned).as_bytes()).unwrap();
+        assert_eq!(read.keys(), keys(&[9, 8, 7, 6, 5, 4, 3, 2]));
+    }
+}

@@ -1,0 +1,229 @@
+//! The settings of `swarm init --force-new-cluster`, which are merged into the existing cluster's.
+
+use waxseal_ca::rotation::RequestedCa;
+use waxseal_cluster::{
+    Refusal,
+    objects::{
+        Actor, Availability, Cluster as ClusterObject, ClusterSpec, ExternalCa, UpdateNode,
+        command::Op,
+    },
+    validate_cluster_spec, version_of,
+};
+
+use super::{
+    ca::wanted,
+    cluster_object, overlay,
+    update::{Rotate, with_settings},
+};
+use crate::{
+    cluster::{Cluster, ClusterError, InitRequest},
+    http::{error::ApiError, shared::Shared},
+    json::swarm::{InitBody, Spec},
+};
+
+/// Attempts to update the cluster object, which the new leader also changes.
+const MAX_ATTEMPTS: usize = 10;
+
+/// The settings that a request names.
+pub(super) struct ForcedSettings {
+    spec: Spec,
+    external_cas: Vec<ExternalCa>,
+    availability: Option<Availability>,
+}
+
+impl ForcedSettings {
+    /// Checks the request against the existing cluster, before anything is changed.
+    pub(super) fn new(
+        mut body: InitBody,
+        request: &InitRequest,
+        cluster: &ClusterObject,
+    ) -> Result<ForcedSettings, ApiError> {
+        overlay::check_unchanged(&body, cluster)?;
+        // A missing --autolock can't be told from --autolock=false. It leaves autolock as it is, so
+        // that a recovery never decrypts a manager's keys by accident.
+        body.spec.encryption_config.auto_lock_managers = request.auto_lock_managers;
+        let ca = request.spec.ca_config.as_ref();
+        let settings = ForcedSettings {
+            spec: body.spec,
+            external_cas: ca.map(|ca| ca.external_cas.clone()).unwrap_or_default(),
+            availability: (!body.availability.is_empty()).then_some(request.availability),
+        };
+        settings.merged(cluster)?;
+        Ok(settings)
+    }
+
+    /// Applies the settings once this manager leads the cluster alone.
+    pub(super) async fn apply<C: Cluster>(
+        &self,
+        api: &Shared<C>,
+        actor: &Actor,
+        node_id: &str,
+    ) -> Result<(), ApiError> {
+        let applying = async {
+            self.update_cluster(api, actor).await?;
+            self.update_node(api, actor, node_id).await
+        };
+        applying.await.map_err(|error| {
+            ApiError::internal(format!(
+                "this node is now the only manager, but applying the requested settings failed: {}; \
+                 set them with `docker swarm update` and `docker node update`",
+                error.message
+            ))
+        })
+    }
+
+    /// The new settings and the requested root; `None` if the request changes nothing.
+    fn merged(
+        &self,
+        cluster: &ClusterObject,
+    ) -> Result<Option<(ClusterSpec, RequestedCa)>, ApiError> {
+        let old = cluster.spec.clone().unwrap_or_default();
+        let mut spec = self.spec.clone().merged_into(old.clone());
+        for added in &self.external_cas {
+            let known = &mut spec.ca_config.get_or_insert_default().external_cas;
+            known.retain(|ca| ca.url != added.url);
+            known.push(added.clone());
+        }
+        let ca = &self.spec.ca_config;
+        if spec == old && ca.signing_ca_cert.is_empty() {
+            return Ok(None);
+        }
+        validate_cluster_spec(&spec)?;
+        let forced = spec.ca_config.as_ref().map_or(0, |ca| ca.force_rotate);
+        Ok(Some((
+            spec,
+            wanted(&ca.signing_ca_cert, &ca.signing_ca_key, forced)?,
+        )))
+    }
+
+    async fn update_cluster<C: Cluster>(
+        &self,
+        api: &Shared<C>,
+        actor: &Actor,
+    ) -> Result<(), ApiError> {
+        for _ in 0..MAX_ATTEMPTS {
+            let old = cluster_object(api).await?;
+            let Some((spec, root)) = self.merged(&old)? else {
+                return Ok(());
+            };
+            let new = with_settings(api, &old, spec, &root, Rotate::default()).await?;
+            let version = version_of(old.meta.as_ref());
+            match api
+                .cluster
+                .update_cluster(actor.clone(), new, version)
+                .await
+            {
+                Err(ClusterError::Refused(Refusal::Stale)) => {}
+                outcome => return Ok(outcome.map(drop)?),
+            }
+        }
+        Err(Refusal::Stale.into())
+    }
+
+    async fn update_node<C: Cluster>(
+        &self,
+        api: &Shared<C>,
+        actor: &Actor,
+        node_id: &str,
+    ) -> Result<(), ApiError> {
+        let Some(availability) = self.availability else {
+            return Ok(());
+        };
+        let id = node_id.to_owned();
+        let spec = api.read(move |state| state.node(&id)?.spec.clone()).await?;
+        let mut spec = spec.ok_or_else(|| ApiError::not_found("node", node_id))?;
+        spec.set_availability(availability);
+        let update = UpdateNode {
+            node_id: node_id.to_owned(),
+            spec: Some(spec),
+            ..UpdateNode::default()
+        };
+        api.propose(actor.clone(), Op::UpdateNode(update))
+            .await
+            .map(drop)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use crate::testing::{Client, FakeCluster};
+
+    /// The request of the Docker CLI with these additional fields.
+    fn forced(fields: Value) -> Value {
+        let mut body = json!({
+            "ListenAddr": "0.0.0.0:2377",
+            "ForceNewCluster": true,
+            "DefaultAddrPool": [],
+            "SubnetSize": 24,
+        });
+        let Value::Object(fields) = fields else {
+            panic!("not an object");
+        };
+        body.as_object_mut().unwrap().extend(fields);
+        body
+    }
+
+    #[tokio::test]
+    async fn named_settings_apply_and_the_others_stay() {
+        let cluster = FakeCluster::manager().await;
+        let client = Client::of(&cluster);
+        let first = forced(json!({
+            "AutoLockManagers": true,
+            "Availability": "drain",
+            "Spec": {
+                "Labels": {"site": "a"},
+                "Orchestration": {"TaskHistoryRetentionLimit": 0},
+            },
+        }));
+        let id = client.post("/swarm/init", &first).await.json();
+        let key = client.get("/swarm/unlockkey").await.json();
+        assert!(key["UnlockKey"].as_str().unwrap().starts_with("SWMKEY-1-"));
+        let second =
+            forced(json!({"Spec": {"Dispatcher": {"HeartbeatPeriod": 7_000_000_000_i64}}}));
+        assert_eq!(client.post("/swarm/init", &second).await.json(), id);
+        let spec = &client.get("/swarm").await.json()["Spec"];
+        assert_eq!(spec["Dispatcher"]["HeartbeatPeriod"], 7_000_000_000_i64);
+        assert_eq!(spec["Orchestration"]["TaskHistoryRetentionLimit"], 0);
+        assert_eq!(spec["Labels"], json!({"site": "a"}));
+        assert_eq!(spec["EncryptionConfig"]["AutoLockManagers"], true);
+        assert_eq!(client.get("/swarm/unlockkey").await.json(), key);
+        let node = client
+            .get(&format!("/nodes/{}", id.as_str().unwrap()))
+            .await;
+        assert_eq!(node.json()["Spec"]["Availability"], "drain");
+    }
+
+    #[tokio::test]
+    async fn network_settings_that_would_be_ignored_are_rejected() {
+        let cluster = FakeCluster::inactive();
+        let client = Client::of(&cluster);
+        let own = forced(json!({"DefaultAddrPool": ["10.20.0.0/16"], "SubnetSize": 26}));
+        for accepted in [&own, &own, &forced(json!({"DataPathPort": 4789}))] {
+            assert_eq!(client.post("/swarm/init", accepted).await.status, 200);
+        }
+        for (fields, flag) in [
+            (
+                json!({"DefaultAddrPool": ["10.30.0.0/16"]}),
+                "--default-addr-pool,",
+            ),
+            (json!({"SubnetSize": 25}), "--default-addr-pool-mask-length"),
+            (json!({"DataPathPort": 5000}), "--data-path-port"),
+        ] {
+            let answer = client.post("/swarm/init", &forced(fields)).await;
+            assert_eq!(answer.status, 400);
+            assert!(answer.message().contains(flag), "{}", answer.message());
+        }
+    }
+
+    #[tokio::test]
+    async fn a_new_cluster_accepts_a_task_history_of_zero() {
+        let client = Client::of(&FakeCluster::inactive());
+        let spec = json!({"Orchestration": {"TaskHistoryRetentionLimit": 0}});
+        let body = json!({"ListenAddr": "0.0.0.0:2377", "Spec": spec});
+        assert_eq!(client.post("/swarm/init", &body).await.status, 200);
+        let shown = client.get("/swarm").await.json();
+        assert_eq!(shown["Spec"]["Orchestration"], spec["Orchestration"]);
+    }
+}

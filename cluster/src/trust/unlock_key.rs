@@ -1,0 +1,168 @@
+//! Which managers have caught up with the unlock key, and what an operator must know after it changed.
+
+use std::sync::Arc;
+
+use crate::{
+    objects::{Cluster, Node, NodeRole, Reachability, UnlockShares, names::node_name},
+    state::{State, feature_level::UNLOCK_ROTATION_LEVEL},
+    trust::peer_unlock,
+};
+
+/// The smallest group that still has a quorum while one manager restarts.
+const MIN_MANAGERS_FOR_PEER_UNLOCK: usize = 3;
+
+/// The reason why a manager that restarts now would not be unlocked as configured.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Pending {
+    /// It confirmed an earlier unlock key, but not the current one.
+    PreviousKey,
+    /// Peer unlock is on, and the manager is not enrolled.
+    Enrollment,
+    /// It has not confirmed any unlock key, or has not confirmed its presence recently.
+    Confirmation,
+}
+
+/// The epoch of the unlock key; 0 if autolock was never on.
+pub fn epoch(cluster: &Cluster) -> u64 {
+    cluster.unlock_key.as_ref().map_or(0, |record| record.epoch)
+}
+
+/// Returns true if all managers are recent enough to confirm their unlock key and their presence.
+pub fn is_tracked(cluster: &Cluster) -> bool {
+    cluster.feature_level >= UNLOCK_ROTATION_LEVEL
+}
+
+/// Returns true if autolock is on.
+pub fn is_on(cluster: &Cluster) -> bool {
+    let key = cluster.unlock_key.as_ref();
+    key.is_some_and(|record| !record.key.is_empty())
+}
+
+/// The managers in the Raft group.
+pub fn managers(state: &State) -> impl Iterator<Item = &Arc<Node>> {
+    let nodes = state.nodes();
+    nodes.filter(|node| node.role() == NodeRole::Manager && node.manager_status.is_some())
+}
+
+/// Returns true if the leader reaches this manager.
+pub fn is_reachable(node: &Node) -> bool {
+    let status = node.manager_status.as_ref();
+    status.is_some_and(|status| status.leader || status.reachability() == Reachability::Reachable)
+}
+
+/// Returns what a manager still has to do before a restart is safe, if anything.
+pub fn pending(state: &State, node: &Node) -> Option<Pending> {
+    let cluster = state.cluster()?;
+    let is_tracked = is_tracked(cluster);
+    let lacks_key = is_tracked && node.unlock_key_epoch != epoch(cluster);
+    if lacks_key && node.unlock_key_epoch != 0 {
+        return Some(Pending::PreviousKey);
+    }
+    if let Some(policy) = peer_unlock::policy(state) {
+        let Some(machine) = peer_unlock::enrollment(node) else {
+            return Some(Pending::Enrollment);
+        };
+        let overdue = 2 * peer_unlock::confirmation_interval(policy);
+        if is_tracked && peer_unlock::is_unseen_for(state, machine, overdue) {
+            return Some(Pending::Confirmation);
+        }
+    }
+    lacks_key.then_some(Pending::Confirmation)
+}
+
+/// Returns true if a manager other than `node_id` may still need a key other than the current one
+/// and the one with `held_epoch`.
+pub fn others_need_older_keys(state: &State, node_id: &str, held_epoch: u64) -> bool {
+    let Some(cluster) = state.cluster() else {
+        return true;
+    };
+    let is_covered = |node: &Arc<Node>| {
+        let confirmed = node.unlock_key_epoch;
+        confirmed != 0 && (confirmed == epoch(cluster) || confirmed == held_epoch)
+    };
+    !managers(state)
+        .filter(|node| node.id != node_id)
+        .all(is_covered)
+}
+
+/// The shares that open the current unlock key, if it was split.
+pub fn valid_shares(cluster: &Cluster) -> Option<&UnlockShares> {
+    // A restore generates a new key, whose epoch can repeat an earlier one.
+    let restored_at = cluster
+        .restoration
+        .as_ref()
+        .and_then(|restoration| restoration.at);
+    let instant = |time: Option<prost_types::Timestamp>| time.map(|it| (it.seconds, it.nanos));
+    cluster.unlock_shares.as_ref().filter(|shares| {
+        shares.epoch == epoch(cluster) && instant(shares.made_at) >= instant(restored_at)
+    })
+}
+
+/// Warnings about shares and managers that can't be used or unlocked as an operator would expect.
+pub fn warnings(state: &State) -> Vec<String> {
+    let Some(cluster) = state.cluster() else {
+        return Vec::new();
+    };
+    let mut warnings = Vec::new();
+    if let Some(shares) = &cluster.unlock_shares
+        && is_on(cluster)
+        && valid_shares(cluster).is_none()
+    {
+        warnings.push(format!(
+            "the unlock key changed, so its {0} shares are invalid; create new shares with \
+             `waxseal unlock-key split --shares {0} --threshold {1}`",
+            shares.shares, shares.threshold
+        ));
+    }
+    warnings.extend(managers(state).filter_map(|node| manager_warning(state, node)));
+    if peer_unlock::is_on(cluster) {
+        if managers(state).count() < MIN_MANAGERS_FOR_PEER_UNLOCK {
+            warnings.push(
+                "peer unlock can't work with fewer than three managers, because a majority must \
+                 keep running; add managers with `waxseal swarm join-token manager`"
+                    .to_owned(),
+            );
+        }
+        if !is_tracked(cluster) {
+            warnings.push(
+                "until all managers are upgraded, peer unlock may accept a disk that was copied \
+                 before a key rotation; upgrade them, then rotate the unlock key"
+                    .to_owned(),
+            );
+        }
+    }
+    warnings
+}
+
+/// The name of a manager in messages.
+pub fn name_or_id(node: &Node) -> &str {
+    match node_name(node) {
+        "" => &node.id,
+        name => name,
+    }
+}
+
+fn manager_warning(state: &State, node: &Node) -> Option<String> {
+    let name = name_or_id(node);
+    let policy = peer_unlock::policy(state);
+    match pending(state, node) {
+        Some(Pending::PreviousKey) => Some(format!(
+            "manager {name} has not caught up with the last change of the unlock key{}; keep the \
+             previous key until it has, because you may need that key to unlock it",
+            policy.map_or("", |_| ", so the other managers won't unlock it")
+        )),
+        Some(Pending::Enrollment) => Some(format!(
+            "manager {name} is not yet enrolled for peer unlock; it enrolls when it is unlocked \
+             and reaches the leader"
+        )),
+        Some(Pending::Confirmation) | None => {
+            peer_unlock::is_outside_networks(policy?, node).then(|| {
+                format!(
+                    "the other managers won't unlock manager {name}, because its address is outside \
+                     the allowed networks; add its network with `waxseal unlock-key peers --enable \
+                     --network`"
+                )
+            })
+        }
+    }
+}
