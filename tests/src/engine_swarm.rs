@@ -169,7 +169,7 @@ impl EngineSwarm {
     /// When an engine does not confirm them.
     pub fn rotate_keys(&self) -> Result<()> {
         eventually("the keys change", START, || {
-            let words = ["network", "rotate-keys"];
+            let words = ["network", "rotate-keys", "--once"];
             self.managers.nodes[0].cli.ok(&words).map(drop)
         })
     }

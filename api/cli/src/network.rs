@@ -1,5 +1,7 @@
 //! `waxseal network`: the cluster's networks, and the keys that protect their traffic.
 
+mod keys;
+
 use std::collections::BTreeMap;
 
 use clap::Subcommand;
@@ -17,7 +19,6 @@ use crate::{
 
 const ROUTE: &str = "/networks";
 const MTU: &str = "/waxseal/v1/networks/mtu";
-const ROTATE_KEYS: &str = "/waxseal/v1/networks/keys/rotate";
 
 /// Show the cluster's networks, or give their engines new keys
 #[derive(Debug, Subcommand)]
@@ -33,11 +34,14 @@ pub(crate) enum Verb {
     Ls(ListArgs),
     /// Show the subnets, free addresses, services and nodes of networks
     Inspect(InspectArgs),
-    /// Give the Docker Engines new keys for their gossip and for encrypted networks
+    /// Replace the keys that protect gossip and encrypted networks
     #[command(after_help = "\
-The managers do this every 12 hours. A new key encrypts from the rotation after this one on, so \
-rotate twice to be rid of the present key. Traffic is not interrupted.")]
-    RotateKeys,
+Engines hold three keys at a time, so replacing all of them takes three rotations. This command \
+starts them and waits until every connected engine has confirmed the last one. Traffic is not \
+interrupted. If a node was lost, remove it first with `docker node rm --force`.
+
+The managers also rotate once every 12 hours.")]
+    RotateKeys(keys::RotateArgs),
     /// Show or set the MTU between nodes, for new overlay networks
     #[command(after_help = "\
 Where packets between nodes are smaller than 1500 bytes (VPNs, some clouds), large answers hang. \
@@ -181,7 +185,7 @@ pub(crate) async fn run(client: &Client, verb: Verb) -> Result<(), Failure> {
     match verb {
         Verb::Ls(args) => list(client, args).await,
         Verb::Inspect(args) => inspect(client, args).await,
-        Verb::RotateKeys => rotate_keys(client).await,
+        Verb::RotateKeys(args) => keys::rotate(client, args).await,
         Verb::Mtu { mtu } => show_or_set_mtu(client, mtu).await,
     }
 }
@@ -229,11 +233,6 @@ fn print(raw: Value) -> Result<(), Failure> {
         .add_all("Services", services)
         .add_all("Nodes", network.peers.iter().map(|peer| peer.ip.as_str()));
     pairs.print()
-}
-
-async fn rotate_keys(client: &Client) -> Result<(), Failure> {
-    client.post_empty(ROTATE_KEYS).await?;
-    output::line("the engines get new keys; traffic is not interrupted")
 }
 
 async fn show_or_set_mtu(client: &Client, mtu: Option<u32>) -> Result<(), Failure> {

@@ -266,7 +266,7 @@ impl FakeCluster {
             keys: Some(objects::NetworkKeys {
                 gossip: keys(1),
                 ipsec: keys(4),
-                rotated_at: None,
+                ..objects::NetworkKeys::default()
             }),
             ingress: Some(new_ingress(self.next_id())),
         };

@@ -1,21 +1,20 @@
-//! `POST /waxseal/v1/networks/keys/rotate` gives the engines new keys for their gossip and for
-//! encrypted networks. The leader does the same every 12 hours. `/waxseal/v1/networks/mtu` is the MTU
-//! for new networks.
+//! Routes for the keys that protect gossip and encrypted networks, and for the default MTU of new
+//! networks.
 
 use axum::{extract::State, response::Response};
 use http::StatusCode;
 use serde::{Deserialize, Serialize};
 use waxseal_cluster::{
     Refusal,
-    objects::{SetNetworkMtu, command::Op},
-    plan::{key_rotation, nodes_without_newest_keys},
+    objects::{RetireNetworkKeys, SetNetworkMtu, command::Op},
+    plan::{key_rotation, nodes_without_newest_keys, offline_nodes_with_old_keys},
 };
 
 use crate::{
     cluster::Cluster,
     http::{
         error::ApiError,
-        extract::{Caller, Json},
+        extract::{Caller, Json, Params},
         respond,
         routes::{Routes, doc},
         shared::Shared,
@@ -30,9 +29,15 @@ const KEY_BYTES: usize = 16;
 /// The routes of this module.
 pub(crate) fn routes<C: Cluster>() -> Routes<C> {
     Routes::new()
+        .get(
+            "/waxseal/v1/networks/keys",
+            doc("Show the progress of a network key rotation").answers("NetworkKeyProgress"),
+            progress::<C>,
+        )
         .post(
             "/waxseal/v1/networks/keys/rotate",
             doc("Give the engines new keys for overlay networks")
+                .query(&["all"])
                 .success(StatusCode::OK)
                 .answers("NetworkKeys"),
             rotate::<C>,
@@ -78,17 +83,62 @@ async fn set_mtu<C: Cluster>(
     Ok(respond::empty(StatusCode::OK))
 }
 
+/// How far the engines are from holding only the newest keys.
+#[derive(Serialize)]
+struct KeyProgress {
+    /// Rotations until no retired key is in use.
+    rotations_left: usize,
+    /// Nodes that the next rotation waits for.
+    waiting: Vec<String>,
+    /// Offline nodes that haven't confirmed the newest keys.
+    offline: Vec<String>,
+}
+
+async fn progress<C: Cluster>(State(api): State<Shared<C>>) -> Result<Response, Problem> {
+    let progress = api.read(|state| {
+        let cluster = state.cluster();
+        let keys = cluster.and_then(|cluster| cluster.network_keys.as_ref());
+        let owned = |names: Vec<&str>| names.into_iter().map(str::to_owned).collect();
+        KeyProgress {
+            rotations_left: keys.map_or(0, |keys| keys.rotations_left()),
+            waiting: owned(nodes_without_newest_keys(state)),
+            offline: owned(offline_nodes_with_old_keys(state)),
+        }
+    });
+    Ok(respond::ok(&progress.await?)?)
+}
+
 /// The result of a rotation.
 #[derive(Serialize)]
 struct Rotated {
     rotated_at: Time,
+    /// True if the leader keeps rotating until all keys are replaced.
+    all: bool,
 }
 
-/// An engine follows one rotation at a time, so the next one waits for all that are connected.
+/// Rotates once, or with `all` retires every key in use. A cluster whose feature level doesn't
+/// support `all` rotates once, and the response shows that.
 async fn rotate<C: Cluster>(
     State(api): State<Shared<C>>,
     Caller(actor): Caller,
+    params: Params,
 ) -> Result<Response, Problem> {
+    let all = params.loose("all") && api.read(|state| state.can_retire_network_keys()).await?;
+    let op = if all {
+        Op::RetireNetworkKeys(RetireNetworkKeys {})
+    } else {
+        single_rotation(&api).await?
+    };
+    api.propose(actor, op).await?;
+    let rotated = Rotated {
+        rotated_at: api.cluster.now().into(),
+        all,
+    };
+    Ok(respond::ok(&rotated)?)
+}
+
+/// An engine follows one rotation at a time, so all connected engines must have confirmed the last.
+async fn single_rotation<C: Cluster>(api: &Shared<C>) -> Result<Op, Problem> {
     let random: [u8; 2 * KEY_BYTES] = random_bytes()?;
     let (gossip, ipsec) = random.split_at(KEY_BYTES);
     let keys = [gossip.to_vec(), ipsec.to_vec()];
@@ -106,10 +156,5 @@ async fn rotate<C: Cluster>(
             )
         })
     };
-    let op = api.read(plan).await?.map_err(ApiError::from)?;
-    api.propose(actor, op).await?;
-    let rotated = Rotated {
-        rotated_at: api.cluster.now().into(),
-    };
-    Ok(respond::ok(&rotated)?)
+    Ok(api.read(plan).await?.map_err(ApiError::from)?)
 }

@@ -7,7 +7,7 @@ use std::{
 
 use waxseal_cluster::{
     objects::{Config, ConfigSpec, Driver, Secret, SecretSpec, Task, TaskState},
-    plan::check_outgoing_task,
+    plan::{check_outgoing_task, is_attachment},
 };
 use waxseal_wire::{
     assignments::{AssignedSet, AssignmentMessages, Payload, TaskGroup, remove, update},
@@ -62,6 +62,11 @@ impl SentTasks {
         let mut groups = Vec::new();
         for (task, status) in tasks {
             let state = status.state();
+            // When an engine drops an attachment, it deletes the network unless a container is
+            // already connected. That would break a container that is just starting.
+            if is_attachment(task) && state > TaskState::Running {
+                continue;
+            }
             let is_new = self.tasks.get(&task.id) != Some(&task.desired_state);
             let outgoing = is_new.then(|| Task {
                 status: Some(status),
@@ -176,5 +181,47 @@ fn config(id: &str, payload: &Arc<Payload>) -> Config {
             ..ConfigSpec::default()
         }),
         ..Config::default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use waxseal_cluster::objects::{ContainerAttachmentSpec, TaskSpec, TaskStatus};
+
+    use super::*;
+
+    fn attachments(tasks: &[(&str, TaskState)]) -> AssignedSet {
+        let spec = TaskSpec {
+            attachment: Some(ContainerAttachmentSpec::default()),
+            ..TaskSpec::default()
+        };
+        let task = |(id, state): &(&str, TaskState)| Task {
+            id: (*id).to_owned(),
+            spec: Some(spec.clone().into()),
+            status: Some(TaskStatus {
+                state: (*state).into(),
+                ..TaskStatus::default()
+            }),
+            ..Task::default()
+        };
+        let tasks = tasks.iter().map(task);
+        AssignedSet {
+            tasks: tasks
+                .map(|task| (task.id.clone(), Arc::new(task)))
+                .collect(),
+            ..AssignedSet::default()
+        }
+    }
+
+    #[test]
+    fn a_restarted_engine_does_not_get_the_attachments_of_its_earlier_process() {
+        let assigned = attachments(&[("new", TaskState::Assigned), ("old", TaskState::Running)]);
+        let statuses = Statuses::default();
+        let sent = || SentTasks::first(&assigned, &statuses).0.tasks.into_keys();
+        assert!(sent().eq(["new", "old"]));
+        statuses.end_started_attachments(&assigned);
+        assert!(sent().eq(["new"]));
+        let old = statuses.of(&assigned.tasks["old"]);
+        assert_eq!(old.state(), TaskState::Complete);
     }
 }

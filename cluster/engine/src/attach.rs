@@ -1,10 +1,13 @@
 //! Places of single containers in the cluster's networks (`docker run --network NAME`): the engine
 //! asks the gate, and the gate the cluster.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 
 use tokio::time::timeout;
-use tonic::{Request, Response, Status};
+use tonic::{Code, Request, Response, Status};
 use waxseal_wire::{
     ManagerChannel,
     swarmkit::{
@@ -23,17 +26,21 @@ const MANAGER_TIMEOUT: Duration = Duration::from_secs(15);
 pub(crate) struct Attachments(pub(crate) Arc<Shared>);
 
 impl Attachments {
+    /// Only the first requests wait for a missing manager. A starting engine attaches its
+    /// containers one by one, and doesn't serve its API until it has tried them all.
     async fn manager(&self) -> Result<ManagerChannel, Status> {
         let mut manager = self.0.manager.subscribe();
-        let connected = timeout(MANAGER_TIMEOUT, manager.wait_for(Option::is_some)).await;
-        let connected = connected.ok().and_then(Result::ok);
-        connected
-            .and_then(|manager| manager.clone())
-            .ok_or_else(|| {
-                Status::unavailable(
-                    "this node has no connection to a manager; `waxseal status` says why",
-                )
-            })
+        if !self.0.manager_overdue.load(Ordering::Relaxed) {
+            let connected = timeout(MANAGER_TIMEOUT, manager.wait_for(Option::is_some));
+            let is_overdue = connected.await.is_err();
+            self.0.manager_overdue.store(is_overdue, Ordering::Relaxed);
+        }
+        let manager = manager.borrow().clone();
+        manager.ok_or_else(|| {
+            Status::unavailable(
+                "this node has no connection to a manager; run `waxseal status` to see the cause",
+            )
+        })
     }
 }
 
@@ -46,7 +53,14 @@ impl resource_allocator_server::ResourceAllocator for Attachments {
         self.0.check_engine(&request)?;
         let manager = self.manager().await?;
         let request = request.into_inner();
-        manager.resource_allocator().attach_network(request).await
+        let attached = manager.resource_allocator().attach_network(request).await;
+        let is_rejection =
+            |status: &Status| matches!(status.code(), Code::NotFound | Code::PermissionDenied);
+        // The session can outlast a failure such as an election.
+        if attached.as_ref().is_err_and(|status| !is_rejection(status)) {
+            self.0.restart_due.notify_one();
+        }
+        attached
     }
 
     async fn detach_network(

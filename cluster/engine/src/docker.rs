@@ -139,8 +139,7 @@ impl DockerSocket {
     }
 
     pub(crate) async fn info(&self) -> Result<Info, DockerError> {
-        let body = self.call(Method::GET, "/info", Bytes::new()).await?;
-        self.parse(&body)
+        self.get("/info").await
     }
 
     pub(crate) async fn join(&self, join: &Join<'_>) -> Result<(), DockerError> {
@@ -175,6 +174,15 @@ impl DockerSocket {
         })
     }
 
+    pub(crate) async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, DockerError> {
+        self.parse(&self.call(Method::GET, path, Bytes::new()).await?)
+    }
+
+    pub(crate) async fn start_container(&self, id: &str) -> Result<(), DockerError> {
+        let path = format!("/containers/{id}/start");
+        self.call(Method::POST, &path, Bytes::new()).await.map(drop)
+    }
+
     fn parse<T: DeserializeOwned>(&self, body: &[u8]) -> Result<T, DockerError> {
         serde_json::from_slice(body).map_err(|error| self.unreachable(&error))
     }
@@ -189,7 +197,8 @@ impl DockerSocket {
     async fn call(&self, method: Method, path: &str, body: Bytes) -> Result<Bytes, DockerError> {
         let exchange = async {
             let (status, body) = self.exchange(method, path, body).await?;
-            if status.is_success() {
+            // Starting a container that is already running returns 304.
+            if status.is_success() || status == StatusCode::NOT_MODIFIED {
                 return Ok(body);
             }
             let message = match serde_json::from_slice::<ErrorBody>(&body) {

@@ -21,6 +21,7 @@ mod membership;
 mod messages;
 mod presence;
 mod record;
+mod restart;
 mod session;
 mod shared;
 mod statuses;
@@ -29,7 +30,7 @@ mod takeover;
 use std::{
     net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener},
     path::{Path, PathBuf},
-    sync::Arc,
+    sync::{Arc, atomic::Ordering},
     time::Duration,
 };
 
@@ -142,6 +143,7 @@ impl Gate {
             tokio::spawn(serve(acceptor, address)),
             tokio::spawn(gossip::introduce_engine(Arc::clone(&shared))),
             tokio::spawn(presence::watch(Arc::clone(&shared), clock)),
+            tokio::spawn(restart::keep(Arc::clone(&shared), docker.clone())),
             tokio::spawn(membership::keep(Arc::clone(&shared), docker)),
         ];
         Ok(Gate {
@@ -256,6 +258,10 @@ impl Gate {
 
     /// Sets the connection to a manager, for questions of the engine.
     pub fn set_manager(&self, manager: Option<ManagerChannel>) {
+        if manager.is_some() {
+            self.shared.manager_overdue.store(false, Ordering::Relaxed);
+            self.shared.restart_due.notify_one();
+        }
         self.shared.manager.send_replace(manager);
     }
 

@@ -44,6 +44,8 @@ const BACKLOG: usize = 4;
 pub(crate) struct Session {
     id: String,
     certified: Certified,
+    /// True if this is the first session of the engine's process.
+    is_first: bool,
     /// How the engine describes itself, until that is passed on.
     description: Mutex<Option<NodeDescription>>,
     /// True once the engine knows its node, with its networks and keys: tasks come after that.
@@ -63,13 +65,14 @@ fn stream_of<T: Send + 'static>(receiver: mpsc::Receiver<Result<T, Status>>) -> 
 }
 
 impl Session {
-    fn new(certified: Certified, description: Option<NodeDescription>) -> Result<Session, Status> {
+    fn new(certified: Certified, request: SessionRequest) -> Result<Session, Status> {
         let mut random = [0u8; 17];
         getrandom::fill(&mut random).map_err(|_| Status::internal("no random bytes"))?;
         Ok(Session {
             id: new_id(random),
             certified,
-            description: Mutex::new(description),
+            is_first: request.session_id.is_empty(),
+            description: Mutex::new(request.description),
             knows_node: watch::Sender::default(),
             has_reported: watch::Sender::default(),
             ended: CancellationToken::new(),
@@ -99,13 +102,14 @@ impl Dispatcher {
     }
 
     fn open(&self, request: SessionRequest, certified: Certified) -> Result<Arc<Session>, Status> {
-        let session = Arc::new(Session::new(certified, request.description)?);
+        let session = Arc::new(Session::new(certified, request)?);
         // A new process of the engine has no keys, and takes the newest.
-        if request.session_id.is_empty() {
+        if session.is_first {
             *self.0.keys_given.lock() = None;
             self.0.engine_is_new.store(true, Ordering::Relaxed);
         }
         self.0.heard_now();
+        self.0.restart_due.notify_one();
         if certified == Certified::Here {
             self.0.end_takeover();
         }
@@ -294,6 +298,9 @@ async fn send_assignments(
             let messages = match &mut sent {
                 Some(sent) => sent.next(&assigned, &shared.statuses),
                 None => {
+                    if session.is_first {
+                        shared.statuses.end_started_attachments(&assigned);
+                    }
                     let (first, messages) = SentTasks::first(&assigned, &shared.statuses);
                     sent = Some(first);
                     messages

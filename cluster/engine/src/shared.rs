@@ -9,7 +9,10 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use tokio::{sync::watch, time::Instant};
+use tokio::{
+    sync::{Notify, watch},
+    time::Instant,
+};
 use tonic::{Request, Status};
 use waxseal_ca::{JoinToken, Role};
 use waxseal_cluster::objects::{Node, NodeDescription};
@@ -38,6 +41,10 @@ pub(crate) struct Shared {
     pub(crate) cluster: watch::Sender<FromCluster>,
     /// The connection to this node's manager, while there is one.
     pub(crate) manager: watch::Sender<Option<ManagerChannel>>,
+    /// True if a request already waited in vain for that connection.
+    pub(crate) manager_overdue: AtomicBool,
+    /// Signals that standalone containers may have failed to attach to their networks.
+    pub(crate) restart_due: Notify,
     /// The membership that the engine should have.
     pub(crate) wanted: watch::Sender<Wanted>,
     pub(crate) status: watch::Sender<EngineStatus>,
@@ -115,6 +122,8 @@ impl Shared {
             record: Mutex::new(record),
             cluster: watch::Sender::default(),
             manager: watch::Sender::default(),
+            manager_overdue: AtomicBool::new(false),
+            restart_due: Notify::new(),
             wanted: watch::Sender::default(),
             status: watch::Sender::new(status),
             statuses: Statuses::default(),

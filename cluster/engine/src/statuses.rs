@@ -131,6 +131,22 @@ impl Statuses {
         }
     }
 
+    /// Completes the attachments that an earlier engine process started. Their containers stopped
+    /// with that process.
+    pub(crate) fn end_started_attachments(&self, assigned: &AssignedSet) {
+        for task in assigned.tasks.values().filter(|task| is_attachment(task)) {
+            let state = self.of(task).state();
+            if TaskState::Assigned < state && state <= TaskState::Running {
+                let ended = TaskStatus {
+                    state: TaskState::Complete.into(),
+                    message: "the Docker Engine restarted".to_owned(),
+                    ..TaskStatus::default()
+                };
+                self.note(&task.id, ended);
+            }
+        }
+    }
+
     /// Fails all tasks that have not ended, as their engine is away. A container of a user's own may run
     /// on, so its address stays taken.
     pub(crate) fn fail_all(&self, status: &TaskStatus) {

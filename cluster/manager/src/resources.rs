@@ -3,8 +3,9 @@
 //! An engine that does not know the network of `docker run --network NAME` asks a manager, and
 //! shows the answer to the user.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
+use tokio::time::{sleep, timeout};
 use tonic::{Request, Response, Status};
 use waxseal_cluster::{
     Lookup, Refusal, network_name,
@@ -23,6 +24,12 @@ use crate::{
     context::{Core, random_id},
     error::{ProposeError, propose_status},
 };
+
+/// How long a request for a fixed address waits for another container on the node to release it. An
+/// engine releases the address in the background, so `docker rm` can return before that.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(3);
+/// Interval between checks during that wait.
+const RELEASE_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Serves swarmkit's `ResourceAllocator`, on any manager.
 pub(crate) struct ResourceAllocator(pub(crate) Arc<Core>);
@@ -51,13 +58,21 @@ impl resource_allocator_server::ResourceAllocator for ResourceAllocator {
         }
         asked.target.clone_from(&network.id);
         let task_id = random_id().map_err(|_| Status::internal("no random bytes"))?;
-        let op = Op::AttachContainer(AttachContainer {
+        let op = AttachContainer {
             task_id: task_id.clone(),
             node_id: identity.node_id.clone(),
             container_id: request.container_id,
             network: Some(asked),
-        });
-        self.propose(identity.node_id, op).await?;
+        };
+        let released = async {
+            while self.0.read(|state| state.is_address_held_on_node(&op)) {
+                sleep(RELEASE_INTERVAL).await;
+            }
+        };
+        // If the address is still in use, the command is rejected with that reason.
+        let _ = timeout(RELEASE_TIMEOUT, released).await;
+        self.propose(identity.node_id, Op::AttachContainer(op))
+            .await?;
         Ok(Response::new(AttachNetworkResponse {
             attachment_id: task_id,
         }))

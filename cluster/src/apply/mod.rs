@@ -5,6 +5,7 @@
 //! Commands with many independent parts (task changes, task reports, node observations) are never
 //! refused for one of them: an outdated part is skipped and counted.
 
+mod attachment;
 mod backup;
 mod certificate;
 mod cluster;
@@ -156,6 +157,7 @@ impl State {
             Op::CreateNetwork(op) => self.create_network(op, stamp),
             Op::RemoveNetwork(op) => self.remove_network(&op),
             Op::RotateNetworkKeys(op) => self.rotate_network_keys(op, stamp),
+            Op::RetireNetworkKeys(_) => self.retire_network_keys(),
             Op::AttachContainer(op) => self.attach_container(op, stamp),
             Op::DetachContainer(op) => self.detach_container(&op),
             Op::SetNetworkMtu(op) => self.set_network_mtu(op, stamp),

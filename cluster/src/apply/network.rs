@@ -1,29 +1,23 @@
-//! Networks, their keys, and containers that users attach to them.
+//! Networks and their keys.
 
 use std::{ops::RangeInclusive, sync::Arc};
 
-use prost::Message;
-
 use super::Effect;
 use crate::{
-    networks::{allocation::check_single_ingress, is_ingress, is_overlay, subnet},
+    networks::{allocation::check_single_ingress, attachment::attached_container, is_ingress},
     objects::{
-        AttachContainer, Cluster, ContainerAttachmentSpec, CreateNetwork, DetachContainer, Network,
-        NetworkAddress, RemoveNetwork, RotateNetworkKeys, SetNetworkMtu, StartNetworks, Task,
-        TaskSpec, TaskState, TaskStatus, names, references,
+        Cluster, CreateNetwork, Network, RemoveNetwork, RotateNetworkKeys, SetNetworkMtu,
+        StartNetworks, Task, TaskState, names, references,
     },
     state::{
         State,
         change::{Change, Refusal},
-        feature_level::{NETWORKS_LEVEL, check_feature},
+        feature_level::{NETWORKS_LEVEL, RETIRED_KEYS_LEVEL, check_feature},
         meta::Stamp,
     },
     validate::validate_network_spec,
 };
 
-/// Limits for what an engine sends about a container, as every manager keeps it.
-const MAX_CONTAINER_ID_BYTES: usize = 128;
-const MAX_ATTACHMENT_BYTES: usize = 4096;
 /// MTUs between hosts: the least of IPv4 (RFC 791) to what a packet can hold.
 const MTUS: RangeInclusive<u32> = 576..=65_535;
 
@@ -93,7 +87,7 @@ impl State {
             .ok_or(Refusal::missing("network spec"))?;
         validate_network_spec(spec)?;
         let name = names::network_name(network);
-        if self.network_names.id_of(name).is_some() {
+        if self.is_network_name_taken(name) {
             return Err(Refusal::NameTaken {
                 kind: "network",
                 name: name.to_owned(),
@@ -101,6 +95,11 @@ impl State {
         }
         check_single_ingress(self, network)?;
         self.allocate_network(&mut network.clone()).map(drop)
+    }
+
+    /// Returns true if a network has this name, ignoring case.
+    pub fn is_network_name_taken(&self, name: &str) -> bool {
+        self.network_names.id_of(name).is_some()
     }
 
     /// A removed network stays on record, without its name, until the last tasks in it have
@@ -177,6 +176,21 @@ impl State {
         Ok(self.set_cluster(cluster).into())
     }
 
+    /// Returns true if all managers support `RetireNetworkKeys`.
+    pub fn can_retire_network_keys(&self) -> bool {
+        check_feature(self, RETIRED_KEYS_LEVEL, "retiring network keys").is_ok()
+    }
+
+    pub(super) fn retire_network_keys(&mut self) -> Result<Effect, Refusal> {
+        check_feature(self, RETIRED_KEYS_LEVEL, "retiring network keys")?;
+        let mut cluster = Cluster::clone(self.cluster.as_deref().ok_or(Refusal::Stale)?);
+        let keys = cluster.network_keys.as_mut().ok_or_else(|| {
+            Refusal::precondition("the cluster has no network keys yet; try again in a moment")
+        })?;
+        keys.retire();
+        Ok(self.set_cluster(cluster).into())
+    }
+
     pub(super) fn set_network_mtu(
         &mut self,
         op: SetNetworkMtu,
@@ -196,114 +210,4 @@ impl State {
         new.meta = stamp.updated(old.meta.as_ref());
         Ok(self.set_cluster(new).into())
     }
-
-    pub(super) fn attach_container(
-        &mut self,
-        op: AttachContainer,
-        stamp: &Stamp,
-    ) -> Result<Effect, Refusal> {
-        let asked = op.network.ok_or(Refusal::missing("network"))?;
-        let network = self.network(&asked.target);
-        let network = network.ok_or_else(|| Refusal::not_found("network", &asked.target))?;
-        let network = Arc::clone(network);
-        let node = self.nodes.get(&op.node_id);
-        let node = Arc::clone(node.ok_or_else(|| Refusal::not_found("node", &op.node_id))?);
-        if op.container_id.len() > MAX_CONTAINER_ID_BYTES
-            || asked.encoded_len() > MAX_ATTACHMENT_BYTES
-        {
-            return Err(Refusal::invalid(
-                "the container's id or its settings for the network are too long",
-            ));
-        }
-        if op.task_id.is_empty() || self.tasks.contains_key(&op.task_id) {
-            return Err(Refusal::missing("task id"));
-        }
-        let name = names::network_name(&network);
-        if !network.spec.as_ref().is_some_and(|spec| spec.attachable) || !is_overlay(&network) {
-            return Err(Refusal::precondition(format!(
-                "network {name} not manually attachable"
-            )));
-        }
-        let full = || Refusal::precondition(self.full_text(&network));
-        let needed = 1 + u32::from(!crate::networks::attachment::has_address(
-            &node,
-            &network.id,
-        ));
-        if self.address_book.free(&network.id) < needed {
-            return Err(full());
-        }
-        let chosen = asked
-            .addresses
-            .first()
-            .filter(|address| !address.is_empty());
-        let chosen = match chosen {
-            None => None,
-            Some(text) => {
-                let address = subnet::without_prefix(text);
-                let free =
-                    address.filter(|address| self.address_book.is_free(&network.id, *address));
-                Some(free.ok_or_else(|| {
-                    Refusal::precondition(format!(
-                        "address {text} is in use in network {name}, or not one of its subnet"
-                    ))
-                })?)
-            }
-        };
-        // Taken before the node gets its own address.
-        let mut task = Task {
-            id: op.task_id.clone(),
-            meta: stamp.created(),
-            node_id: op.node_id,
-            desired_state: TaskState::Running.into(),
-            status: Some(TaskStatus {
-                timestamp: Some(stamp.time),
-                applied_at: Some(stamp.time),
-                state: TaskState::Assigned.into(),
-                message: "container attached to a network".to_owned(),
-                ..TaskStatus::default()
-            }),
-            ..Task::default()
-        };
-        let address = chosen.or_else(|| self.address_book.next_address(&network.id));
-        task.addresses = vec![NetworkAddress {
-            network_id: network.id.clone(),
-            address: address.ok_or_else(full)?,
-        }];
-        let spec = TaskSpec {
-            networks: vec![asked],
-            attachment: Some(ContainerAttachmentSpec {
-                container_id: op.container_id,
-            }),
-            ..TaskSpec::default()
-        };
-        task.spec = Some(spec.into());
-        let attached = self.set_task(&op.task_id, Some(task));
-        let connected = self.connect_node(&node, &[network]);
-        Ok(connected
-            .into_iter()
-            .chain([attached])
-            .collect::<Vec<_>>()
-            .into())
-    }
-
-    pub(super) fn detach_container(&mut self, op: &DetachContainer) -> Result<Effect, Refusal> {
-        let id = op.task_id.as_str();
-        let task = self
-            .tasks
-            .get(id)
-            .filter(|task| attached_container(task).is_some());
-        let task = Arc::clone(task.ok_or_else(|| Refusal::not_found("attachment", id))?);
-        if task.node_id != op.node_id {
-            return Err(Refusal::precondition(format!(
-                "attachment {id} doesn't belong to this node"
-            )));
-        }
-        Ok(self.delete_task(&task).into())
-    }
-}
-
-/// The id of the container, if the task is the place of one in a network.
-fn attached_container(task: &Task) -> Option<&str> {
-    let attachment = task.spec.as_ref()?.attachment.as_ref()?;
-    Some(&attachment.container_id)
 }

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 
 use super::{
     address_set::AddressSet,
+    allocation::Allocated,
     ports::PublishedPorts,
     subnet::{Subnet, subnets},
 };
@@ -19,6 +20,7 @@ pub(crate) struct AddressBook {
     networks: BTreeMap<String, InUse>,
     pub(crate) ports: PublishedPorts,
     pub(crate) cursors: NetworkCursors,
+    pub(crate) allocated: Allocated,
     /// The id of the ingress network.
     pub(crate) ingress: Option<String>,
 }
@@ -64,13 +66,20 @@ impl AddressBook {
         })
     }
 
-    /// Number of free addresses in a network.
+    /// Number of free addresses in a network's IP ranges.
     pub(crate) fn free(&self, network_id: &str) -> u32 {
         let Some(in_use) = self.networks.get(network_id) else {
             return 0;
         };
         let capacity: u32 = in_use.subnets.iter().map(Subnet::capacity).sum();
-        capacity.saturating_sub(in_use.addresses.len())
+        // Only fixed addresses are outside the range, so counting them is cheap.
+        let outside_range = |subnet: &Subnet| {
+            let (net, addresses) = (subnet.net, &in_use.addresses);
+            addresses.count(net.network().to_bits(), subnet.first - 1)
+                + addresses.count(subnet.last + 1, net.broadcast().to_bits())
+        };
+        let outside: u32 = in_use.subnets.iter().map(outside_range).sum();
+        capacity.saturating_sub(in_use.addresses.len().saturating_sub(outside))
     }
 
     /// The use of each subnet of a network.
@@ -97,12 +106,10 @@ impl AddressBook {
         in_use.map_or(0, |in_use| in_use.addresses.len())
     }
 
-    /// Returns true if the network gives out this address, and nobody has it.
-    pub(crate) fn is_free(&self, network_id: &str, address: u32) -> bool {
-        self.networks.get(network_id).is_some_and(|in_use| {
-            let offers = |subnet: &Subnet| subnet.offers(address);
-            !in_use.addresses.contains(address) && in_use.subnets.iter().any(offers)
-        })
+    /// Returns true if a task, node, or service has this address.
+    pub(crate) fn is_taken(&self, network_id: &str, address: u32) -> bool {
+        let in_use = self.networks.get(network_id);
+        in_use.is_some_and(|in_use| in_use.addresses.contains(address))
     }
 
     /// The nodes that have records of tasks in this network. Engines keep the network until the last

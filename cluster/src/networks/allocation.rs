@@ -3,6 +3,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::{IpAddr, Ipv4Addr},
+    sync::Arc,
 };
 
 use ipnet::Ipv4Net;
@@ -29,6 +30,40 @@ const DEFAULT_POOL: &str = "10.0.0.0/8";
 const DEFAULT_SUBNET_SIZE: u8 = 24;
 /// Longest prefix of a subnet with room for a gateway and one task.
 pub(crate) const MAX_SUBNET_PREFIX: u8 = 30;
+
+/// Index of the subnets and VXLAN IDs in use, so that allocation doesn't read every network.
+///
+/// Removed networks are not included: a stack that is redeployed immediately requests the same
+/// subnets and IDs.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Allocated {
+    /// Subnets never overlap, so the first address identifies one.
+    subnets: Ranges,
+    /// Network names by the first address of each subnet.
+    names: BTreeMap<u32, String>,
+    vxlan_ids: BTreeSet<u32>,
+}
+
+impl Allocated {
+    pub(crate) fn insert(&mut self, network: &Network) {
+        for (first, last) in nets(network).map(bounds) {
+            self.subnets.insert(first, last);
+            let name = names::network_name(network).to_owned();
+            self.names.insert(first, name);
+        }
+        self.vxlan_ids.extend(ids_of(network));
+    }
+
+    pub(crate) fn remove(&mut self, network: &Network) {
+        for (first, _) in nets(network).map(bounds) {
+            self.subnets.remove(&first);
+            self.names.remove(&first);
+        }
+        for id in ids_of(network) {
+            self.vxlan_ids.remove(&id);
+        }
+    }
+}
 
 impl State {
     /// Allocates everything that the network's spec leaves open. Returns what was given last.
@@ -57,21 +92,17 @@ impl State {
         if asked_subnets.is_empty() {
             asked_subnets.push(IpamConfig::default());
         }
-        let mut subnets = self.subnets_in_use();
+        let mut chosen = Ranges::new();
         let mut configs = Vec::with_capacity(asked_subnets.len());
         for config in asked_subnets {
-            let net = match config.subnet.is_empty() {
-                true => {
-                    let free = self.next_subnet(&subnets, cursors.subnet)?;
-                    cursors.subnet = free.network().to_bits();
-                    free
-                }
-                false => self.check_subnet(&config.subnet, &subnets)?,
+            let net = if config.subnet.is_empty() {
+                let free = self.next_subnet(&chosen, cursors.subnet)?;
+                cursors.subnet = free.network().to_bits();
+                free
+            } else {
+                self.check_subnet(&config.subnet, &chosen)?
             };
-            subnets.insert(
-                net.network().to_bits(),
-                (net.broadcast().to_bits(), String::new()),
-            );
+            chosen.extend([bounds(net)]);
             let config = complete(config, net);
             if Subnet::of(&config).is_none() {
                 return Err(Refusal::invalid(format!(
@@ -107,21 +138,14 @@ impl State {
         Ok(cursors)
     }
 
-    /// First and last address of each subnet in use, and the name of its network. Removed networks
-    /// do not count: a stack that is deployed again at once asks for the same subnets.
-    fn subnets_in_use(&self) -> InUse {
-        let mut in_use = InUse::new();
-        for network in self.networks() {
-            for net in nets(network) {
-                let name = names::network_name(network).to_owned();
-                in_use.insert(net.network().to_bits(), (net.broadcast().to_bits(), name));
-            }
-        }
-        in_use
+    /// Networks that were removed but still have tasks.
+    pub(super) fn lingering_networks(&self) -> impl Iterator<Item = &Arc<Network>> {
+        let ids = self.removed_networks.iter();
+        ids.filter_map(|id| self.networks.get(id))
     }
 
-    /// Checks a subnet that the user chose.
-    fn check_subnet(&self, text: &str, in_use: &InUse) -> Result<Ipv4Net, Refusal> {
+    /// Checks a subnet that the user requested. `chosen` holds the new network's other subnets.
+    fn check_subnet(&self, text: &str, chosen: &Ranges) -> Result<Ipv4Net, Refusal> {
         let net: Ipv4Net = text
             .parse()
             .map_err(|_| Refusal::invalid(format!("ipam configuration: invalid subnet {text}")))?;
@@ -130,19 +154,25 @@ impl State {
                 "subnet {text} has no room for a gateway and a task; use /{MAX_SUBNET_PREFIX} or larger"
             )));
         }
-        match overlapping(in_use, net.network().to_bits(), net.broadcast().to_bits()) {
+        let allocated = &self.address_book.allocated;
+        if overlapping(chosen, bounds(net)).is_some() {
+            return Err(Refusal::precondition(format!(
+                "subnet {text} is asked for twice"
+            )));
+        }
+        let other = overlapping(&allocated.subnets, bounds(net));
+        match other.and_then(|(first, _)| allocated.names.get(&first)) {
             None => Ok(net),
-            Some((_, name)) => Err(Refusal::precondition(match name {
-                "" => format!("subnet {text} is asked for twice"),
-                name => format!("subnet {text} overlaps with that of network {name}"),
-            })),
+            Some(name) => Err(Refusal::precondition(format!(
+                "subnet {text} overlaps with that of network {name}"
+            ))),
         }
     }
 
     /// The next free subnet of the cluster's pools after the one that was given last. Subnets with
     /// the address of a node are left out, as its tasks could not reach that node, and those of
     /// removed networks that still have tasks.
-    fn next_subnet(&self, in_use: &InUse, last: u32) -> Result<Ipv4Net, Refusal> {
+    fn next_subnet(&self, chosen: &Ranges, last: u32) -> Result<Ipv4Net, Refusal> {
         let cluster = self.cluster.as_deref();
         let asked = cluster.map_or(&[][..], |cluster| &cluster.default_addr_pool);
         let mut pools: Vec<Ipv4Net> = asked.iter().filter_map(|pool| pool.parse().ok()).collect();
@@ -153,23 +183,21 @@ impl State {
         let size = size
             .filter(|size| *size != 0)
             .unwrap_or(DEFAULT_SUBNET_SIZE);
-        let mut taken = in_use.clone();
+        let mut avoided = chosen.clone();
         let of_nodes = self.nodes.values().filter_map(|node| node_address(node));
         let of_nodes = of_nodes.map(|address| (address, address));
-        let removed = self.removed_networks.iter();
-        let removed = removed.filter_map(|id| self.networks.get(id));
-        let removed = removed.flat_map(|network| nets(network));
-        let removed = removed.map(|net| (net.network().to_bits(), net.broadcast().to_bits()));
-        for (first, last) in of_nodes.chain(removed) {
-            let range = taken.entry(first).or_insert((last, String::new()));
-            range.0 = range.0.max(last);
+        let removed = self.lingering_networks().flat_map(|network| nets(network));
+        for (first, last) in of_nodes.chain(removed.map(bounds)) {
+            let end = avoided.entry(first).or_insert(last);
+            *end = last.max(*end);
         }
-        // Ranges may lie within others: each reaches as far as any before it.
+        // Ranges can be nested, so extend each to the farthest end of those before it.
         let mut end = 0;
-        for (last, _) in taken.values_mut() {
+        for last in avoided.values_mut() {
             end = end.max(*last);
             *last = end;
         }
+        let taken = [&self.address_book.allocated.subnets, &avoided];
         let present = pools
             .iter()
             .position(|pool| pool.contains(&Ipv4Addr::from_bits(last)));
@@ -180,7 +208,7 @@ impl State {
         let again = (0..rest).map(whole);
         order
             .chain(again)
-            .find_map(|(at, from)| first_free(&taken, pools[at], size, from))
+            .find_map(|(at, from)| first_free(taken, pools[at], size, from))
             .ok_or_else(|| {
                 let pools: Vec<String> = pools.iter().map(ToString::to_string).collect();
                 Refusal::precondition(format!(
@@ -198,8 +226,8 @@ impl State {
         subnets: usize,
         cursors: &mut NetworkCursors,
     ) -> Result<String, Refusal> {
+        let taken = &self.address_book.allocated.vxlan_ids;
         if let Some(list) = options.get(VXLAN_IDS) {
-            let taken: BTreeSet<u32> = self.networks().flat_map(|of| ids_of(of)).collect();
             let ids: Option<BTreeSet<u32>> = list.split(',').map(|id| id.parse().ok()).collect();
             let ids = ids.filter(|ids| {
                 ids.len() == subnets && ids.iter().all(|id| (1..=MAX_VXLAN_ID).contains(id))
@@ -209,18 +237,19 @@ impl State {
                     "option {VXLAN_IDS} must name one VXLAN id (1 to {MAX_VXLAN_ID}) for each subnet"
                 ))
             })?;
-            return match ids.intersection(&taken).next() {
+            return match ids.iter().find(|id| taken.contains(id)) {
                 None => Ok(list.clone()),
                 Some(id) => Err(Refusal::precondition(format!(
                     "VXLAN id {id} is in use by another network"
                 ))),
             };
         }
-        let taken: BTreeSet<u32> = self.networks.values().flat_map(|of| ids_of(of)).collect();
+        let removed = self.lingering_networks().flat_map(|of| ids_of(of));
+        let removed: BTreeSet<u32> = removed.collect();
         let next = cursors.vxlan_id.max(FIRST_VXLAN_ID - 1) + 1;
         let free: Vec<u32> = (next..=MAX_VXLAN_ID)
             .chain(FIRST_VXLAN_ID..next)
-            .filter(|id| !taken.contains(id))
+            .filter(|id| !taken.contains(id) && !removed.contains(id))
             .take(subnets)
             .collect();
         match free.last() {
@@ -234,7 +263,7 @@ impl State {
     /// Nodes whose own address lies in a subnet of this network: its tasks cannot reach them.
     pub fn nodes_within(&self, network: &Network) -> Vec<String> {
         let nets: Vec<Ipv4Net> = nets(network).collect();
-        let is_within = |node: &&std::sync::Arc<Node>| {
+        let is_within = |node: &&Arc<Node>| {
             let address = node_address(node);
             address.is_some_and(|address| {
                 nets.iter()
@@ -265,24 +294,30 @@ pub(super) fn exclude_each_other(one: &Network, other: &Network) -> bool {
         || ids_of(other).any(|id| ids.contains(&id))
 }
 
-/// Subnets by their first address, with the last address and the name of the network.
-type InUse = BTreeMap<u32, (u32, String)>;
+/// The last address of each range, by its first address.
+type Ranges = BTreeMap<u32, u32>;
 
-/// The last address and the name of a range that overlaps with this one.
-fn overlapping(in_use: &InUse, first: u32, last: u32) -> Option<(u32, &str)> {
-    let (_, (end, name)) = in_use.range(..=last).next_back()?;
-    (*end >= first).then_some((*end, name))
+/// The first and last address of a subnet.
+fn bounds(net: Ipv4Net) -> (u32, u32) {
+    (net.network().to_bits(), net.broadcast().to_bits())
+}
+
+/// The highest range that overlaps the given one.
+fn overlapping(ranges: &Ranges, (first, last): (u32, u32)) -> Option<(u32, u32)> {
+    let (start, end) = ranges.range(..=last).next_back()?;
+    (*end >= first).then_some((*start, *end))
 }
 
 /// The first free subnet of a pool at or after the address `from`.
-fn first_free(in_use: &InUse, pool: Ipv4Net, size: u8, from: u64) -> Option<Ipv4Net> {
+fn first_free(taken: [&Ranges; 2], pool: Ipv4Net, size: u8, from: u64) -> Option<Ipv4Net> {
     let step = 1_u64 << (32 - u32::from(size.clamp(pool.prefix_len(), 32)));
     let mut start = from.next_multiple_of(step);
     while start + step - 1 <= u64::from(pool.broadcast().to_bits()) {
         let (first, last) = (start as u32, (start + step - 1) as u32);
-        match overlapping(in_use, first, last) {
+        let overlap = |ranges| overlapping(ranges, (first, last));
+        match taken.into_iter().find_map(overlap) {
             None => return Ipv4Net::new(first.into(), size).ok(),
-            Some((end, _)) => start = (u64::from(end) + 1).next_multiple_of(step),
+            Some((_, end)) => start = (u64::from(end) + 1).next_multiple_of(step),
         }
     }
     None

@@ -170,15 +170,11 @@ impl State {
     /// Nodes whose engines still have a removed network, and cannot have one of these beside it: the
     /// name or subnet is the same.
     pub(crate) fn nodes_with_predecessors(&self, networks: &[&Arc<Network>]) -> BTreeSet<&str> {
-        let removed = self
-            .removed_networks
-            .iter()
-            .filter_map(|id| self.networks.get(id));
         let is_in_the_way = |removed: &&Arc<Network>| {
             let mut networks = networks.iter();
             networks.any(|network| exclude_each_other(network, removed))
         };
-        removed
+        self.lingering_networks()
             .filter(is_in_the_way)
             .flat_map(|removed| self.address_book.nodes(&removed.id))
             .collect()
@@ -208,4 +204,10 @@ impl State {
 pub(crate) fn has_address(node: &Node, network_id: &str) -> bool {
     let mut addresses = node.addresses.iter();
     addresses.any(|address| address.network_id == network_id)
+}
+
+/// The ID of the standalone container that a task attaches to a network.
+pub(crate) fn attached_container(task: &Task) -> Option<&str> {
+    let attachment = task.spec.as_ref()?.attachment.as_ref()?;
+    Some(&attachment.container_id)
 }

@@ -42,6 +42,19 @@ impl NetworkKeys {
         self.set(step)
     }
 
+    /// Number of rotations until the current set contains no retired key.
+    pub fn rotations_left(&self) -> usize {
+        let current = self.gossip.iter().rev().take(KEYS_IN_USE);
+        current
+            .filter(|key| key.lamport_time <= self.retired_through)
+            .count()
+    }
+
+    /// Marks all current keys as retired.
+    pub(crate) fn retire(&mut self) {
+        self.retired_through = self.gossip.last().map_or(0, |key| key.lamport_time);
+    }
+
     fn set(&self, step: usize) -> Option<KeySet<'_>> {
         let gossip = self.gossip.get(step..step + KEYS_IN_USE)?;
         Some(KeySet {
@@ -107,7 +120,7 @@ mod tests {
         NetworkKeys {
             gossip: (10..13).map(key).collect(),
             ipsec: (13..16).map(key).collect(),
-            rotated_at: None,
+            ..NetworkKeys::default()
         }
     }
 

@@ -1,8 +1,10 @@
 //! Networks in the form that engines expect them.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, net::IpAddr};
 
-use super::{endpoint::uses_vip, subnet::with_prefix};
+use ipnet::IpNet;
+
+use super::{endpoint::uses_vip, is_overlay, subnet::with_prefix};
 use crate::{
     objects::{
         Endpoint, Network, NetworkAddress, NetworkAttachment, NetworkAttachmentConfig, Node,
@@ -106,12 +108,18 @@ fn attachment(
     address: Option<&NetworkAddress>,
     asked: &NetworkAttachmentConfig,
 ) -> NetworkAttachment {
+    let addresses = if is_overlay(network) {
+        let allocated = address.map(|address| with_prefix(network.summary(), address.address));
+        allocated.into_iter().collect()
+    } else {
+        // Only the engine knows the subnet. It requires a prefix length, but ignores the value.
+        let fixed = asked.addresses.iter();
+        let fixed = fixed.filter_map(|text| text.parse::<IpAddr>().ok());
+        fixed.map(|ip| IpNet::from(ip).to_string()).collect()
+    };
     NetworkAttachment {
         network: Some(network.clone()),
-        addresses: address
-            .map(|address| with_prefix(network.summary(), address.address))
-            .into_iter()
-            .collect(),
+        addresses,
         aliases: asked.aliases.clone(),
         driver_attachment_opts: asked.driver_attachment_opts.clone(),
     }

@@ -40,7 +40,14 @@ impl Subnet {
         self.last - self.first + 1 - u32::from(self.covers(self.gateway))
     }
 
-    /// Returns true if the address can be given.
+    /// Returns true if a container can have this fixed address, which may be outside the IP range.
+    pub(crate) fn is_host(&self, address: u32) -> bool {
+        self.net.network().to_bits() < address
+            && address < self.net.broadcast().to_bits()
+            && address != self.gateway
+    }
+
+    /// Returns true if the address can be allocated dynamically.
     pub(crate) fn offers(&self, address: u32) -> bool {
         self.covers(address) && address != self.gateway
     }

@@ -1,5 +1,9 @@
 //! Networks through commands: what is allocated, and what is free again.
 
+mod allocation;
+mod containers;
+mod retired_keys;
+
 use std::{collections::BTreeMap, sync::Arc};
 
 use proptest::{collection::vec, prelude::*};
@@ -8,10 +12,10 @@ use super::subnet::{subnets, with_prefix, without_prefix};
 use crate::{
     Applied, Refusal, State,
     objects::{
-        AttachContainer, CreateNetwork, DetachContainer, Driver, Endpoint, EndpointSpec,
-        IpamConfig, IpamOptions, Network, NetworkAttachmentConfig, NetworkKey, NetworkKeys,
-        NetworkSpec, PortConfig, RemoveNetwork, RemoveService, ServiceSpec, SetNetworkMtu,
-        StartNetworks, Summary, TaskState, TaskUpdate, UpdateService,
+        CreateNetwork, Driver, Endpoint, EndpointSpec, IpamConfig, IpamOptions, Network,
+        NetworkAttachmentConfig, NetworkKey, NetworkKeys, NetworkSpec, PortConfig, RemoveNetwork,
+        RemoveService, ServiceSpec, SetNetworkMtu, StartNetworks, Summary, TaskState, TaskUpdate,
+        UpdateService,
         command::Op,
         port_config::{self, PublishMode},
         service_spec::Mode,
@@ -69,7 +73,7 @@ fn start_networks() -> Op {
         keys: Some(NetworkKeys {
             gossip: keys(1),
             ipsec: keys(4),
-            rotated_at: None,
+            ..NetworkKeys::default()
         }),
     })
 }
@@ -88,6 +92,16 @@ fn started() -> State {
         state.set_node(id, Some(node));
     }
     state
+}
+
+fn set_level(state: &mut State, level: u32) {
+    let mut cluster = crate::objects::Cluster::clone(state.cluster().unwrap());
+    cluster.feature_level = level;
+    state.set_cluster(cluster);
+}
+
+fn restored(state: &State) -> State {
+    State::restore(state.snapshot(), Arc::clone(&state.vault)).unwrap()
 }
 
 fn subnet_of(state: &State, name: &str) -> String {
@@ -630,59 +644,6 @@ fn a_new_macvlan_network_waits_for_engines_that_still_have_the_former_one() {
     assert_eq!(nodes(&state).len(), 2);
 }
 
-#[test]
-fn containers_join_attachable_networks_only() {
-    let mut state = started();
-    create(&mut state, network("front", "10.9.0.0/24")).unwrap();
-    let mut open = network("open", "10.8.0.0/24");
-    open.spec.as_mut().unwrap().attachable = true;
-    create(&mut state, open).unwrap();
-    let attach = |task: &str, network: &str, address: &str| {
-        Op::AttachContainer(AttachContainer {
-            task_id: task.into(),
-            node_id: "w1".into(),
-            container_id: "c".repeat(64),
-            network: Some(NetworkAttachmentConfig {
-                target: format!("id-{network}"),
-                addresses: [address.to_owned()]
-                    .into_iter()
-                    .filter(|a| !a.is_empty())
-                    .collect(),
-                ..NetworkAttachmentConfig::default()
-            }),
-        })
-    };
-    let refusal = run(&mut state, attach("t1", "front", "")).unwrap_err();
-    assert_eq!(refusal.to_string(), "network front not manually attachable");
-    run(&mut state, attach("t1", "open", "10.8.0.77")).unwrap();
-    let sent = state.task_for_node(state.task("t1").unwrap());
-    check_outgoing_task(&sent).unwrap();
-    assert_eq!(sent.networks[0].addresses, ["10.8.0.77/24"]);
-    for address in ["10.8.0.77", "10.8.0.1", "10.9.0.5", "x"] {
-        let refusal = run(&mut state, attach("t2", "open", address)).unwrap_err();
-        assert!(refusal.to_string().contains("is in use"), "{refusal}");
-    }
-    let used = Op::RemoveNetwork(RemoveNetwork {
-        network_id: "id-open".into(),
-    });
-    let used = run(&mut state, used).unwrap_err().to_string();
-    assert!(
-        used.ends_with("is in use by task t1 (container cccccccccccc on node w1)"),
-        "{used}"
-    );
-    settle(&mut state);
-    assert!(state.task("t1").is_some(), "it belongs to no service");
-    let detach = |node: &str| {
-        Op::DetachContainer(DetachContainer {
-            task_id: "t1".into(),
-            node_id: node.into(),
-        })
-    };
-    assert!(run(&mut state, detach("w2")).is_err());
-    run(&mut state, detach("w1")).unwrap();
-    assert_eq!(state.address_book.in_use("id-open"), 0);
-}
-
 /// Every address that an object has, by network.
 fn all_addresses(state: &State) -> Vec<(String, u32)> {
     let nodes = state.nodes().flat_map(|node| node.addresses.clone());
@@ -756,7 +717,7 @@ proptest! {
                     }
                 }
                 _ => {
-                    let restored = State::restore(state.snapshot(), Arc::clone(&state.vault)).unwrap();
+                    let restored = restored(&state);
                     let next = |state: &State| -> Vec<_> {
                         let networks = state.networks.values();
                         networks.map(|network| state.address_book.next_address(&network.id)).collect()

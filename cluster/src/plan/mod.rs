@@ -34,7 +34,10 @@ mod times;
 
 pub(crate) use contents::can_change;
 pub use contents::{ContentsPlan, Outlook, check_following, follow_contents, outlook};
-pub use networks::{key_rotation, new_ingress, nodes_without_ingress, nodes_without_newest_keys};
+pub use networks::{
+    is_key_rotation_due, key_rotation, new_ingress, nodes_without_ingress,
+    nodes_without_newest_keys, offline_nodes_with_old_keys,
+};
 pub use nodes::{
     Heartbeat, MISSED_PERIODS, NodesPlan, PERIOD_SPREAD, check_nodes, heartbeat_period,
     is_refused_join, is_revoked, is_uncertified,

@@ -1,15 +1,20 @@
 //! Plans for overlay networks: the first one, and rotations of the keys.
 
+use time::{Duration, OffsetDateTime};
+
 use crate::{
-    State,
+    State, date_time,
     networks::attachment::has_address,
     objects::{
-        Annotations, Driver, IpamOptions, Network, NetworkSpec, NodeState, RotateNetworkKeys,
-        command::Op, names,
+        Annotations, Driver, IpamOptions, Network, NetworkSpec, Node, NodeState, RotateNetworkKeys,
+        command::Op, names::node_name,
     },
     plan::task::node_state,
     runs_containers,
 };
+
+/// Interval between key rotations, the same as Docker's.
+const KEY_ROTATION_INTERVAL: Duration = Duration::hours(12);
 
 /// The ingress network that a cluster starts with.
 pub fn new_ingress(id: String) -> Network {
@@ -31,19 +36,44 @@ pub fn new_ingress(id: String) -> Network {
     }
 }
 
-/// Names of connected Docker Engines that have not confirmed the newest keys.
+/// Names of the nodes that must confirm the newest keys before the next rotation. These include
+/// nodes that are still looking for a new leader: two rotations ahead, the other engines could not
+/// decrypt their traffic.
 pub fn nodes_without_newest_keys(state: &State) -> Vec<&str> {
+    let nodes = nodes_behind(state).filter(|node| is_awaited(node));
+    nodes.map(node_name).collect()
+}
+
+/// Names of the offline nodes whose engines may still use older keys. Rotations don't wait for them.
+pub fn offline_nodes_with_old_keys(state: &State) -> Vec<&str> {
+    let nodes = nodes_behind(state).filter(|node| !is_awaited(node) && node.network_keys_seen != 0);
+    nodes.map(node_name).collect()
+}
+
+/// Nodes with an engine that haven't confirmed the newest keys.
+fn nodes_behind(state: &State) -> impl Iterator<Item = &Node> {
     let cluster = state.cluster();
     let keys = cluster.and_then(|cluster| cluster.network_keys.as_ref());
-    let Some(newest) = keys.and_then(|keys| keys.present()) else {
-        return Vec::new();
+    let newest = keys.and_then(|keys| keys.present());
+    let newest = newest.map_or(0, |keys| keys.time);
+    let nodes = state.nodes().map(|node| &**node);
+    nodes.filter(move |node| node.network_keys_seen < newest && runs_containers(node))
+}
+
+fn is_awaited(node: &Node) -> bool {
+    let state = node_state(node);
+    state == NodeState::Ready || (state == NodeState::Unknown && node.network_keys_seen != 0)
+}
+
+/// Returns true if the keys are retired or too old, and the engines are ready for the next ones.
+pub fn is_key_rotation_due(state: &State, now: OffsetDateTime) -> bool {
+    let cluster = state.cluster();
+    let Some(keys) = cluster.and_then(|cluster| cluster.network_keys.as_ref()) else {
+        return false;
     };
-    let nodes = state.nodes().filter(|node| {
-        node_state(node) == NodeState::Ready
-            && runs_containers(node)
-            && node.network_keys_seen < newest.time
-    });
-    nodes.map(|node| names::node_name(node)).collect()
+    let rotated_at = keys.rotated_at.as_ref().and_then(date_time);
+    let is_old = rotated_at.is_none_or(|at| now - at >= KEY_ROTATION_INTERVAL);
+    (is_old || keys.rotations_left() > 0) && !nodes_behind(state).any(is_awaited)
 }
 
 /// Names of connected Docker Engines without a place in the ingress network, as that is full.
@@ -56,7 +86,7 @@ pub fn nodes_without_ingress(state: &State) -> Vec<&str> {
             && runs_containers(node)
             && !has_address(node, &ingress.id)
     });
-    nodes.map(|node| names::node_name(node)).collect()
+    nodes.map(|node| node_name(node)).collect()
 }
 
 /// The command for the next rotation, with a new gossip and IPsec key; `None` if the cluster has no

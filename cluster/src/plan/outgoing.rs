@@ -136,7 +136,7 @@ fn check_overlay(network: &Shared<Network>, addresses: &[String]) -> Result<(), 
     let is_within = |text: &String| {
         let (_, length) = text.split_once('/')?;
         let address = subnet::without_prefix(text)?;
-        let subnet = subnets.iter().find(|subnet| subnet.offers(address))?;
+        let subnet = subnets.iter().find(|subnet| subnet.is_host(address))?;
         (length == subnet.net.prefix_len().to_string()).then_some(())
     };
     match !addresses.is_empty() && addresses.iter().all(|text| is_within(text).is_some()) {

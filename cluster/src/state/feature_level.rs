@@ -57,6 +57,13 @@ pub const PARTED_LEVEL: u32 = 6;
 /// The level from which the managers allocate networks, virtual IPs and published ports.
 pub const NETWORKS_LEVEL: u32 = 7;
 
+/// The level from which a container's attachment replaces its earlier one, can be in a node-local
+/// network, and can have a fixed address outside the network's IP range.
+pub(crate) const ATTACHMENTS_LEVEL: u32 = 10;
+
+/// The level from which an operator can retire all network keys with one command.
+pub(crate) const RETIRED_KEYS_LEVEL: u32 = 10;
+
 /// The level from which Waxseal nodes with a Docker Engine have addresses in overlay networks.
 pub(crate) const ENGINES_LEVEL: u32 = 8;
 

@@ -84,6 +84,7 @@ impl Op {
             Op::CreateNetwork(_) => "create_network",
             Op::RemoveNetwork(_) => "remove_network",
             Op::RotateNetworkKeys(_) => "rotate_network_keys",
+            Op::RetireNetworkKeys(_) => "retire_network_keys",
             Op::AttachContainer(_) => "attach_container",
             Op::DetachContainer(_) => "detach_container",
             Op::SetNetworkMtu(_) => "set_network_mtu",

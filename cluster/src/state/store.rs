@@ -223,10 +223,12 @@ impl State {
         let (old, new) = (shown(old), shown(new));
         if let Some(old) = &old {
             self.network_names.remove(names::network_name(old));
+            self.address_book.allocated.remove(old);
             self.address_book.ingress.take_if(|ingress| ingress == id);
         }
         if let Some(new) = &new {
             self.network_names.insert(names::network_name(new), id);
+            self.address_book.allocated.insert(new);
             if is_ingress(new) {
                 self.address_book.ingress = Some(id.to_owned());
             }

@@ -156,11 +156,10 @@ fn check_name(name: &str, version: ApiVersion) -> Result<(), ApiError> {
 
 /// Refuses the name of another network before anything else, whatever the driver.
 fn check_free(state: &State, name: &str) -> Result<(), ApiError> {
-    let mut names = state.networks().map(|network| network_name(network));
-    match names.any(|other| other.eq_ignore_ascii_case(name)) {
-        true => Err(taken(name)),
-        false => Ok(()),
+    if state.is_network_name_taken(name) {
+        return Err(taken(name));
     }
+    Ok(())
 }
 
 /// Checks the network against those of the cluster.

@@ -234,13 +234,43 @@ async fn keys_change_again_when_all_engines_have_the_last_ones() {
     let (status, answer) = client.post(path, &Value::Null).await;
     let detail = answer["detail"].as_str().unwrap();
     assert!(status == 400 && detail.contains("did not confirm the last ones yet"));
-    let newest = newest_key(&cluster);
+    let newest = confirm_keys(&cluster);
+    assert_eq!(client.post(path, &Value::Null).await.0, 200);
+    assert!(newest_key(&cluster) > newest);
+}
+
+#[tokio::test]
+async fn retiring_all_keys_reports_what_is_left() {
+    let cluster = FakeCluster::manager().await;
+    let client = Client::of(&cluster);
+    confirm_keys(&cluster);
+    cluster.add_worker("engine", false);
+    let (status, answer) = client.post(ROTATE_ALL, &Value::Null).await;
+    assert!(status == 200 && answer["all"] == true, "{answer}");
+    let (_, progress) = client.get("/waxseal/v1/networks/keys").await;
+    assert_eq!(progress["rotations_left"], 3);
+    assert_eq!(progress["waiting"], json!(["engine"]));
+}
+
+#[tokio::test]
+async fn a_cluster_with_older_managers_rotates_once_and_reports_that() {
+    let cluster = FakeCluster::manager_of_level(9).await;
+    let before = confirm_keys(&cluster);
+    let (status, answer) = Client::of(&cluster).post(ROTATE_ALL, &Value::Null).await;
+    assert!(status == 200 && answer["all"] == false, "{answer}");
+    assert!(newest_key(&cluster) > before);
+}
+
+const ROTATE_ALL: &str = "/waxseal/v1/networks/keys/rotate?all=true";
+
+/// Makes all nodes confirm the newest key, and returns its time.
+fn confirm_keys(cluster: &Arc<FakeCluster>) -> u64 {
+    let newest = newest_key(cluster);
     cluster.edit(|snapshot| {
         let nodes = snapshot.nodes.iter_mut();
         nodes.for_each(|node| node.network_keys_seen = newest);
     });
-    assert_eq!(client.post(path, &Value::Null).await.0, 200);
-    assert!(newest_key(&cluster) > newest);
+    newest
 }
 
 fn newest_key(cluster: &Arc<FakeCluster>) -> u64 {

@@ -222,7 +222,7 @@ mod tests {
         let keys = NetworkKeys {
             gossip: (1..=5).map(key).collect(),
             ipsec: (11..=15).map(key).collect(),
-            rotated_at: None,
+            ..NetworkKeys::default()
         };
         let mut news = NetworkNews::new(true);
         let next = || {

@@ -6,9 +6,9 @@ use std::{sync::Arc, time::Duration};
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 use waxseal_cluster::{
-    NETWORKS_LEVEL, State, date_time,
+    NETWORKS_LEVEL, State,
     objects::{NetworkKey, NetworkKeys, StartNetworks, command::Op},
-    plan::{key_rotation, new_ingress, nodes_without_newest_keys},
+    plan::{is_key_rotation_due, key_rotation, new_ingress},
 };
 
 use crate::{
@@ -16,8 +16,6 @@ use crate::{
     error::ProposeError,
 };
 
-/// Interval between rotations of the keys (the Docker Engine's).
-const ROTATION_INTERVAL: time::Duration = time::Duration::hours(12);
 /// Interval between checks.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// Interval after a command failed.
@@ -26,7 +24,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Everything that the loop uses.
 pub(crate) struct Networks {
     pub(crate) core: Arc<Core>,
-    /// Signals that the cluster object changed.
+    /// Signals that the cluster object or a node changed.
     pub(crate) due: Arc<Notify>,
     /// Signals that this manager no longer leads.
     pub(crate) stopped: CancellationToken,
@@ -78,22 +76,16 @@ enum Due {
     Rotation,
 }
 
-/// A rotation waits for every connected engine that lacks the last one: it could not follow two.
 fn due(state: &State, now: time::OffsetDateTime) -> Due {
-    let Some(cluster) = state.cluster() else {
-        return Due::Nothing;
-    };
-    let Some(keys) = &cluster.network_keys else {
-        return match cluster.feature_level >= NETWORKS_LEVEL {
-            true => Due::Start,
-            false => Due::Nothing,
-        };
-    };
-    let rotated_at = keys.rotated_at.as_ref().and_then(date_time);
-    let is_old = rotated_at.is_none_or(|at| now - at >= ROTATION_INTERVAL);
-    match is_old && nodes_without_newest_keys(state).is_empty() {
-        true => Due::Rotation,
-        false => Due::Nothing,
+    let can_start = state.cluster().is_some_and(|cluster| {
+        cluster.network_keys.is_none() && cluster.feature_level >= NETWORKS_LEVEL
+    });
+    if can_start {
+        Due::Start
+    } else if is_key_rotation_due(state, now) {
+        Due::Rotation
+    } else {
+        Due::Nothing
     }
 }
 
@@ -112,7 +104,7 @@ fn start_networks() -> Option<Op> {
         keys: Some(NetworkKeys {
             gossip: keys.by_ref().take(3).collect(),
             ipsec: keys.collect(),
-            rotated_at: None,
+            ..NetworkKeys::default()
         }),
     }))
 }

@@ -136,11 +136,11 @@ impl Loops {
         dispatcher::notify(&self.sessions, change);
         if matches!(change, Change::Cluster { .. } | Change::Node { .. }) {
             self.rotation_due.notify_one();
+            self.networks_due.notify_one();
         }
         match change {
             Change::Cluster { .. } => {
                 self.ca.cluster_changed();
-                self.networks_due.notify_one();
                 self.plan_due.notify_one();
             }
             Change::Node {

@@ -1,5 +1,6 @@
 //! Hosts whose own Docker Engine runs the containers of their node, behind the daemon's gate.
 
+mod attachments;
 mod daemon_restarts;
 mod engine_restarts;
 mod killed_updates;

@@ -1,0 +1,52 @@
+//! Standalone containers in the cluster's attachable networks.
+
+use anyhow::{Result, ensure};
+use waxseal_tests::{EngineSwarm, eventually, scenario};
+
+use super::{SOON, say};
+
+#[test]
+fn containers_with_a_restart_policy_come_back_after_a_reboot_and_an_unlock() -> Result<()> {
+    scenario("gate-attach", |scene| {
+        let mut swarm = EngineSwarm::gated(scene, 1, 0, &[], &[])?;
+        let (docker, engine) = (swarm.docker().clone(), swarm.engines[0].docker.clone());
+        for network in [
+            "-d overlay --attachable --subnet 10.62.0.0/24 --ip-range 10.62.0.128/25 home",
+            "-d bridge --attachable --scope swarm local",
+        ] {
+            say(&docker, &format!("network create {network}"))?;
+        }
+        let run = "run -d --stop-signal KILL --restart unless-stopped --name";
+        for container in [
+            "fixed --network home --ip 10.62.0.53",
+            "bridged --network local",
+            "stopped --network home",
+        ] {
+            say(&engine, &format!("{run} {container} bb:1 sleep 1000"))?;
+        }
+        say(&engine, "stop stopped")?;
+        let are_back = || {
+            eventually("the containers run again", SOON, || {
+                let states = say(
+                    &engine,
+                    "inspect -f {{.State.Status}} fixed bridged stopped",
+                )?;
+                ensure!(states == "running\nrunning\nexited", "{states}");
+                let address = say(&engine, "exec fixed busybox ip -o -4 addr show eth0")?;
+                ensure!(address.contains("10.62.0.53/24"), "{address}");
+                Ok(())
+            })
+        };
+        are_back()?;
+        say(&docker, "swarm update --autolock=true")?;
+        let key = swarm.managers.nodes[0].unlock_key()?;
+        swarm.engines[0].stop()?;
+        swarm.managers.nodes[0].restart()?;
+        swarm.managers.nodes[0].reaches("locked")?;
+        // The engine serves its API only after its own attempts have failed.
+        swarm.engines[0].up()?;
+        ensure!(say(&engine, "ps -q")?.is_empty());
+        swarm.managers.nodes[0].unlock(&key)?;
+        are_back()
+    })
+}
