@@ -8,7 +8,7 @@ use waxseal_cluster::{
     Lookup, State,
     networks::{NetworkTable, attachments_of},
     objects::{self, IpamOptions, NetworkAttachment, Task, TaskSpec, TaskState, TaskStatus},
-    plan::{is_attachment, is_current},
+    plan::{is_attachment, is_current, is_replaced},
     task_name,
 };
 
@@ -432,6 +432,7 @@ fn is_listed(state: &State, task: &Task, filters: &Filters) -> bool {
         && (filters.values("_up-to-date").is_empty()
             || state.service(&task.service_id).is_some_and(|service| {
                 is_current(service, task, state.node(&task.node_id).map(AsRef::as_ref))
+ && !is_replaced(state, service, task)
             }))
 }
 

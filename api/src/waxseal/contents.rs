@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 use waxseal_cluster::{
     State as ClusterState,
     objects::{Actor, ChangeContents, ContentChange, Meta, command::Op, content_change::Change},
+    plan::pending_rejection,
 };
 use waxseal_secrets::Kind;
 
@@ -308,7 +309,15 @@ async fn inspect<C: Cluster>(
 }
 
 fn versions(state: &ClusterState, kind: Kind, id: String) -> Option<Versions> {
-    let history = state.full_history(kind, &id)?;
+    let mut history = state.full_history(kind, &id)?;
+    // A failed task isn't listed, so a client must not see its version as good in the meantime.
+    let current = history
+        .versions
+        .iter_mut()
+        .find(|kept| kept.number == history.present);
+    if let Some(current) = current.filter(|current| current.problem.is_empty()) {
+        current.problem = pending_rejection(state, kind, &id).unwrap_or_default();
+    }
     let tasks = state.tasks_with(kind, &id);
     let mut tasks: Vec<_> = tasks
         .map(|task| TaskVersion::new(state, kind, &id, task))

@@ -6,7 +6,7 @@ use waxseal_cluster::{
     objects::Task,
     plan::{Outlook, outlook},
     service_name, task_name,
-    versions::{Doubt, is_confirmed, order_problem, report_of},
+    versions::{Doubt, is_confirmed, objects_of, order_problem, report_of},
 };
 use waxseal_secrets::Kind;
 
@@ -76,6 +76,10 @@ fn explain(state: &State, task: &Task, id: &str, outlook: Outlook) -> String {
         (Outlook::Unchecked, _) => {
             "it may hold newer data than the managers; its node hasn't checked its files yet"
         }
+        (Outlook::Newer, _) if state.is_unchecked(task) => {
+            "it may hold newer data than the managers; upgrade its node to check, or decide for \
+             each of its secrets and configs"
+        }
         (Outlook::Newer, _) => {
             let doubts = state.doubts(task);
             match doubts
@@ -97,12 +101,31 @@ fn explain(state: &State, task: &Task, id: &str, outlook: Outlook) -> String {
             return format!("its files can't change in place: {problem}");
         }
         (Outlook::Unable, None) => "its node can't change the files of running tasks",
-        (Outlook::Paused, _) => "the change was paused because a task failed",
+        (Outlook::Paused, _) => return explain_pause(state, task),
         (Outlook::UpdatePaused, _) => {
             "the task must be replaced, but its service's update is paused"
         }
     };
     text.to_owned()
+}
+
+/// Names the rejected version that holds a task back, which can be another object's.
+fn explain_pause(state: &State, task: &Task) -> String {
+    let rejected = objects_of(task).filter_map(|(kind, id)| {
+        let history = state.history(kind, id)?;
+        let current = history
+            .versions
+            .iter()
+            .find(|kept| kept.number == history.present)?;
+        let (name, version) = (name_of(state, kind, id), current.number);
+        (!current.problem.is_empty() && held_version(task, id) != version).then(|| {
+            format!(
+                "paused because a task failed with {kind} {name}; change it, or resume with \
+                 `waxseal {kind} rollback {name} --to {version}`"
+            )
+        })
+    });
+    rejected.take(1).collect()
 }
 
 /// One secret or config of a task that may hold newer data than the restored backup.

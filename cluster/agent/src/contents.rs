@@ -14,7 +14,7 @@ use tracing::{info, warn};
 use waxseal_cluster::{
     objects::{ContentsReport, Task, TaskState, TaskStatus},
     task_name,
-    versions::{FileWork, objects_of, report_of},
+    versions::{FileWork, UNKNOWN_VERSION, objects_of, report_of},
     wanted_version,
 };
 use waxseal_engine::ContainerState;
@@ -165,7 +165,7 @@ impl Follower {
         };
         if impossible && work == FileWork::Check {
             // Files that can't be read may have newer data.
-            self.report.record_check(task, |_| true);
+            self.report.record_check(task, |_| UNKNOWN_VERSION);
         } else if !problem.is_empty() {
             self.report.fail(task, problem.clone(), impossible);
         }
@@ -203,19 +203,30 @@ impl Follower {
             return Err(Obstacle::NotStarted);
         }
         let (process, files_of) = process_of(&self.shared, task, status).await?;
-        let files = ordered_files(&self.shared, task, assigned, files_of)?;
+        let mut data = ordered_data(task, assigned)?;
+        let files = files_from(&self.shared, task, &data, files_of)?;
         if work == FileWork::Check {
-            let differing = self.on_thread(move || {
-                let differs = differing_files(&process, files_of, &files)?;
-                let differing = files
-                    .into_iter()
-                    .zip(differs)
-                    .filter(|(_, differs)| *differs);
-                Ok(differing.map(|(file, _)| file.name).collect::<Vec<_>>())
+            // A rollout may have continued after the backup, so the current versions count too.
+            let mut candidates = vec![(files, versions_in(task, &data))];
+            data.secrets.retain(|id, _| !id.contains('.'));
+            data.configs.retain(|id, _| !id.contains('.'));
+            if let Ok(files) = files_from(&self.shared, task, &data, files_of) {
+                candidates.insert(0, (files, versions_in(task, &data)));
+            }
+            let found = self.on_thread(move || {
+                let mut found = HashMap::new();
+                for (files, versions) in candidates {
+                    let differs = differing_files(&process, files_of, &files)?;
+                    let same = files.iter().zip(differs).filter(|(_, differs)| !differs);
+                    found.extend(same.filter_map(|(file, _)| {
+                        Some((file.name.clone(), *versions.get(&file.name)?))
+                    }));
+                }
+                Ok(found)
             });
-            let differing = differing.await?;
+            let found = found.await?;
             self.report
-                .record_check(task, |id| differing.iter().any(|name| name == id));
+                .record_check(task, |id| found.get(id).copied().unwrap_or(UNKNOWN_VERSION));
             return Ok(());
         }
         self.begin(task);
@@ -269,35 +280,47 @@ impl Follower {
     }
 }
 
-/// The ordered content of a task's files.
-fn ordered_files(
-    shared: &Shared,
-    task: &Task,
-    assigned: &Assignments,
-    files_of: FilesOf,
-) -> Result<Vec<NewContent>, Obstacle> {
+/// The secrets and configs that a task was sent, once they match its order.
+fn ordered_data(task: &Task, assigned: &Assignments) -> Result<AssignedSet, Obstacle> {
     let set = assigned
         .borrow()
         .as_ref()
         .map(|set| set.part(|other| other.id == task.id));
     let set = set.unwrap_or_default();
     // The data can arrive in a later message than the order.
-    let has_data = objects_of(task).all(|(kind, id)| {
-        let payload = match kind {
+    let versions = versions_in(task, &set);
+    if objects_of(task).all(|(_, id)| versions.get(id) == Some(&wanted_version(task, id))) {
+        Ok(set)
+    } else {
+        Err(Obstacle::Idle)
+    }
+}
+
+/// The versions that a task gets from a set, by object ID.
+fn versions_in(task: &Task, set: &AssignedSet) -> HashMap<String, u64> {
+    let versions = objects_of(task).filter_map(|(kind, id)| {
+        let (_, payload) = match kind {
             Kind::Secret => set.secret(id, &task.id),
             Kind::Config => set.config(id, &task.id),
-        };
-        payload.is_some_and(|(_, payload)| payload.version == wanted_version(task, id))
+        }?;
+        Some((id.to_owned(), payload.version))
     });
-    if !has_data {
-        return Err(Obstacle::Idle);
-    }
+    versions.collect()
+}
+
+/// The content of a task's files, with templates expanded.
+fn files_from(
+    shared: &Shared,
+    task: &Task,
+    set: &AssignedSet,
+    files_of: FilesOf,
+) -> Result<Vec<NewContent>, Obstacle> {
     let names = NodeNames {
         node_id: &shared.node_id,
         hostname: &shared.facts.hostname,
         architecture: &shared.facts.architecture,
     };
-    new_contents(task, &set, &names, files_of).map_err(|error| match error {
+    new_contents(task, set, &names, files_of).map_err(|error| match error {
         SpecError::Rejected(problem) => Obstacle::Impossible(problem),
         SpecError::Failed(problem) => Obstacle::Failed(problem),
     })

@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Instant};
 use parking_lot::RwLock;
 use waxseal_ca::Clock;
 use waxseal_cluster::{
-    Applied, CodecError, State, Wiped, encode_command, new_id,
+    Applied, State, Wiped, encode_command, new_id,
     objects::{Actor, Command, command::Op},
     timestamp,
 };
@@ -62,12 +62,12 @@ impl Core {
         }
     }
 
-    fn encoded(&self, actor: Actor, op: Op) -> Result<Wiped, CodecError> {
-        encode_command(&Command::new(
-            actor,
-            timestamp(self.leader_client.stamp()),
-            op,
-        ))
+    fn encoded(&self, actor: Actor, op: Op) -> Result<Wiped, ProposeError> {
+        if let Some((level, what)) = op.required_level() {
+            self.read(|state| state.require_level(level, what))?;
+        }
+        let time = timestamp(self.leader_client.stamp());
+        Ok(encode_command(&Command::new(actor, time, op))?)
     }
 
     /// Proposes on behalf of a leader's component. The command is valid only while this manager

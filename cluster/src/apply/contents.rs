@@ -90,7 +90,7 @@ impl State {
             StackFile::Changed => {
                 let mut step = self.first_step(kind, id.to_owned())?;
                 self.add_version(&mut step, Wiped::new(data.to_vec()), true, stamp)?;
-                self.record_decision(&mut step.history, stamp);
+                // This isn't a decision after a restore: the file may be older than a task's data.
                 Some(step)
             }
         };
@@ -146,6 +146,11 @@ impl State {
             Wanted::Reject(version) => {
                 check_feature(self, VERSION_HISTORY_LEVEL, "rejecting an earlier version")?;
                 step.history.set_problem(version, &change.problem);
+            }
+            Wanted::Retry(version) => {
+                check_feature(self, VERSION_HISTORY_LEVEL, "retrying a deployed version")?;
+                step.history.version(version).ok_or(Refusal::Stale)?;
+                self.make_current(&mut step.history, version, stamp);
             }
             Wanted::Keep(keep) => self.trim(&mut step, usize::try_from(keep).unwrap_or(usize::MAX)),
         }
@@ -216,7 +221,6 @@ impl State {
         } else if (version == 0 || target < present) && !history.is_rejected(present) {
             history.set_problem(present, ROLLED_BACK);
         }
-        history.set_problem(target, "");
         self.make_current(history, target, stamp);
         if problem.is_empty() {
             self.record_decision(history, stamp);
@@ -225,9 +229,10 @@ impl State {
     }
 
     fn make_current(&self, history: &mut ContentHistory, number: u64, stamp: &Stamp) {
-        if self.records_version_history() {
+        let is_recorded = self.records_version_history();
+        history.accept(number, is_recorded.then_some(stamp.time));
+        if is_recorded {
             history.record_end_of_current();
-            history.since = Some(stamp.time);
         }
         history.present = number;
     }

@@ -280,6 +280,7 @@ mod tests {
             meta: old.meta,
             incarnation: old.incarnation,
             restoration: None,
+            history_gap: None,
             last_backup_at: old.last_backup_at,
             ..Cluster::clone(restored.cluster().unwrap())
         };

@@ -33,7 +33,10 @@ mod testing;
 mod times;
 
 pub(crate) use contents::can_change;
-pub use contents::{ContentsPlan, Outlook, check_following, follow_contents, outlook};
+pub use contents::{
+    ContentsPlan, Outlook, check_following, follow_contents, is_replaced, outlook,
+    pending_rejection,
+};
 pub use networks::{
     is_key_rotation_due, key_rotation, new_ingress, nodes_without_ingress,
     nodes_without_newest_keys, offline_nodes_with_old_keys,

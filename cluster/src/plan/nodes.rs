@@ -111,6 +111,10 @@ impl NodesPlan {
     }
 }
 
+/// How long an approved node of a restored cluster can stay silent before tasks that may hold newer
+/// data are replaced. The operator may first have to give it the new manager's address.
+const RESTORED_NODE_TIMEOUT: Duration = Duration::hours(1);
+
 /// Determines the state of all nodes.
 ///
 /// `sessions` gives a node's session. The dispatcher keeps a broken one until the node is DOWN or
@@ -142,7 +146,8 @@ pub fn check_nodes(
             }
             _ => {
                 let had = expected_for(node, now).map_or(serving_for, |had| had.min(serving_for));
-                state_without_session(node, grace - had, &mut plan)
+                let left = (grace - had).max(time_to_save_data(state, node, now));
+                state_without_session(node, left, &mut plan)
             }
         };
         match judged {
@@ -166,6 +171,28 @@ pub fn check_nodes(
     }
     plan.task_changes = changes.into_list();
     plan
+}
+
+/// How much longer a node is awaited because its tasks may hold the only copy of newer data. Once
+/// the node is down, those tasks are replaced, and they stop when it returns.
+fn time_to_save_data(state: &State, node: &Node, now: OffsetDateTime) -> Duration {
+    let Some(gap) = moment(state.history_gap().as_ref()) else {
+        return Duration::ZERO;
+    };
+    let waited = expected_for(node, now).unwrap_or(now - gap);
+    let mut tasks = state.tasks_of_node(&node.id);
+    // After a forced new cluster, a silent node is usually lost, and its tasks must move.
+    let is_restored = state
+        .cluster()
+        .is_some_and(|cluster| cluster.restoration.is_some());
+    if waited < RESTORED_NODE_TIMEOUT
+        && is_restored
+        && tasks.any(|task| state.is_unchecked(task) && !state.doubts(task).is_empty())
+    {
+        RESTORED_NODE_TIMEOUT - waited
+    } else {
+        Duration::ZERO
+    }
 }
 
 /// How long a node of a restored cluster has been let back in.

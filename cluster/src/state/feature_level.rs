@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use crate::{
-    objects::{Node, NodeRole, names::hostname},
+    objects::{Node, NodeRole, command::Op, names::hostname},
     plan::{PLUGIN_ENGINE, PLUGIN_HOST, PLUGIN_TYPE},
     state::{State, change::Refusal},
 };
@@ -133,6 +133,51 @@ pub fn described_level(node: &Node) -> Option<u32> {
     is_ours(node).then(|| levels.max().unwrap_or(DEFAULT_LEVEL))
 }
 
+impl Op {
+    /// The feature level at which every manager knows this operation, and a description for errors.
+    /// Returns `None` for the operations of the first release.
+    ///
+    /// A manager stops at an operation that it doesn't know, so rejecting one while applying it is
+    /// too late. It must never be proposed below this level.
+    pub fn required_level(&self) -> Option<(u32, &'static str)> {
+        Some(match self {
+            Op::StartNetworks(_)
+            | Op::CreateNetwork(_)
+            | Op::RemoveNetwork(_)
+            | Op::RotateNetworkKeys(_)
+            | Op::AttachContainer(_)
+            | Op::DetachContainer(_)
+            | Op::SetNetworkMtu(_) => (NETWORKS_LEVEL, "an overlay network"),
+            Op::MoveEngine(_) | Op::OfferGate(_) | Op::TakeEngine(_) => {
+                (ENGINES_LEVEL, "adopting an engine")
+            }
+            Op::ChangeContents(_) | Op::FollowContents(_) => {
+                (VERSIONS_LEVEL, "new data for a secret or config")
+            }
+            Op::NoteUnlockShares(_) => (UNLOCK_LEVEL, "splitting the unlock key"),
+            Op::SetPeerUnlock(_) | Op::EnrolMachine(_) | Op::UnlockMachine(_) => {
+                (UNLOCK_LEVEL, "peer unlock")
+            }
+            Op::ConfirmUnlockKey(_) | Op::ConfirmMachine(_) => {
+                (UNLOCK_ROTATION_LEVEL, "confirming an unlock key")
+            }
+            Op::RecordBackup(_) => (LAST_BACKUP_LEVEL, "recording a backup"),
+            Op::RetireNetworkKeys(_) => (RETIRED_KEYS_LEVEL, "replacing all network keys"),
+            _ => return None,
+        })
+    }
+}
+
+impl State {
+    /// Checks that the cluster has reached a feature level that `what` requires.
+    ///
+    /// # Errors
+    /// [`Refusal::Precondition`], which names the managers to upgrade.
+    pub fn require_level(&self, level: u32, what: &str) -> Result<(), Refusal> {
+        check_feature(self, level, what)
+    }
+}
+
 /// Checks that all managers can read what the feature `what` puts into the state.
 ///
 /// # Errors
@@ -196,6 +241,24 @@ mod tests {
         // A node that reports a level but does not run Waxseal.
         assert_eq!(level(&[("Waxseal", "level-9")]), None);
         assert_eq!(level(&[("Network", "level-9"), ("Volume", "host")]), None);
+    }
+
+    /// Fails when a new operation has no level. The first release's field numbers end at 89, and
+    /// only a restored cluster proposes 130.
+    #[test]
+    fn every_later_operation_requires_a_level() {
+        use prost::{Message, encoding};
+        let mut later = 0;
+        for number in (90..400).filter(|number| *number != 130) {
+            let mut bytes = Vec::new();
+            encoding::bytes::encode(number, &Vec::new(), &mut bytes);
+            let command = crate::objects::Command::decode(bytes.as_slice()).unwrap();
+            if let Some(op) = command.op {
+                assert!(op.required_level().is_some(), "{}", op.kind());
+                later += 1;
+            }
+        }
+        assert!(later >= 20, "{later}");
     }
 
     #[test]

@@ -5,10 +5,11 @@ use waxseal_secrets::Kind;
 
 use super::{UNKNOWN_VERSION, held_version, objects_of, order_number, report_of, wanted_version};
 use crate::{
-    State, date_time, is_final,
-    objects::{Meta, Task, TaskState, timestamps::later},
+    State, date_time, described_level, is_final,
+    objects::{Meta, NodeState, Task, TaskState, timestamps::later},
     observed_state,
     plan::can_change,
+    state::feature_level::VERSION_HISTORY_LEVEL,
 };
 
 /// Limit on the version numbers that are skipped because a task holds a higher one.
@@ -19,7 +20,7 @@ const MAX_LOST_VERSIONS: u64 = 1_000_000;
 pub enum Doubt {
     /// The task's node hasn't compared the file with the managers' data yet.
     Unchecked,
-    /// The file has data that the managers don't have.
+    /// The file has data that the managers don't have, or its node is too old to compare it.
     Newer,
 }
 
@@ -117,7 +118,7 @@ impl State {
     }
 
     /// Returns true if the task's files may have changed during a gap and haven't been checked.
-    pub(crate) fn is_unchecked(&self, task: &Task) -> bool {
+    pub fn is_unchecked(&self, task: &Task) -> bool {
         self.predates_gap(task)
             && report_of(task).is_none_or(|report| report.checked != self.check_number())
             && observed_state(task) >= TaskState::Assigned
@@ -142,7 +143,8 @@ impl State {
         };
         let differs = |id: &str| {
             let held = held_version(task, id);
-            held == UNKNOWN_VERSION || is_ahead && held != wanted_version(task, id)
+            held == UNKNOWN_VERSION
+                || is_ahead && !self.predates_gap(task) && held != wanted_version(task, id)
         };
         let mut objects: Vec<_> = objects_of(task)
             .filter(|(_, id)| is_unchecked || differs(id))
@@ -163,7 +165,15 @@ impl State {
                 .and_then(|history| history.decided_at);
             decided.is_none_or(|decided| micros(&decided) < gap)
         });
-        let doubt = if is_unchecked {
+        let node = self.node(&task.node_id).filter(|node| {
+            node.status
+                .as_ref()
+                .is_some_and(|status| status.state() == NodeState::Ready)
+        });
+        let is_too_old = node
+            .and_then(|node| described_level(node))
+            .is_some_and(|level| level < VERSION_HISTORY_LEVEL);
+        let doubt = if is_unchecked && !is_too_old {
             Doubt::Unchecked
         } else {
             Doubt::Newer

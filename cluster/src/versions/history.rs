@@ -2,6 +2,7 @@
 
 use std::{cmp::Reverse, collections::BTreeSet};
 
+use prost_types::Timestamp;
 use waxseal_secrets::Kind;
 
 use crate::{
@@ -52,10 +53,19 @@ impl ContentHistory {
             .is_some_and(|kept| !kept.problem.is_empty())
     }
 
-    /// Rejects a version, or accepts it again if `problem` is empty.
+    /// Records why a version is rejected.
     pub(crate) fn set_problem(&mut self, number: u64, problem: &str) {
         if let Some(kept) = self.versions.iter_mut().find(|kept| kept.number == number) {
             problem.clone_into(&mut kept.problem);
+        }
+    }
+
+    /// Lifts a version's rejection, if it has one.
+    pub(crate) fn accept(&mut self, number: u64, at: Option<Timestamp>) {
+        let rejected =
+            |kept: &&mut ContentVersion| kept.number == number && !kept.problem.is_empty();
+        if let Some(kept) = self.versions.iter_mut().find(rejected) {
+            (kept.problem, kept.accepted_at) = (String::new(), at);
         }
     }
 

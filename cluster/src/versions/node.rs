@@ -2,7 +2,7 @@
 
 use prost_types::Timestamp;
 
-use super::{UNKNOWN_VERSION, order_number, orders::list_versions, wanted_version};
+use super::{order_number, orders::list_versions, wanted_version};
 use crate::{
     objects::{ContentsReport, HeldVersions, Task},
     plan::is_wanted,
@@ -32,13 +32,13 @@ impl ContentsReport {
     /// Records that the program can see the ordered versions from now on.
     pub fn begin(&mut self, task: &Task) {
         self.fail(task, String::new(), false);
-        self.arriving = Some(held(task, |_| false));
+        self.arriving = Some(ordered(task));
     }
 
     /// Records that the files have the ordered versions.
     pub fn confirm(&mut self, task: &Task, at: Timestamp, signal: String) {
         self.fail(task, String::new(), false);
-        self.held = Some(held(task, |_| false));
+        self.held = Some(ordered(task));
         (self.changed, self.at, self.signal) = (order_number(task), Some(at), signal);
     }
 
@@ -48,24 +48,18 @@ impl ContentsReport {
         (self.impossible, self.arriving) = (impossible, None);
     }
 
-    /// Records the result of a check. `differs` is called with object IDs.
-    pub fn record_check(&mut self, task: &Task, differs: impl Fn(&str) -> bool) {
+    /// Records the result of a check. `found` gives the version in an object's file, which is
+    /// [`UNKNOWN_VERSION`](super::UNKNOWN_VERSION) if it matches none that the node was sent.
+    pub fn record_check(&mut self, task: &Task, found: impl Fn(&str) -> u64) {
         self.fail(task, String::new(), false);
-        self.held = Some(held(task, differs));
+        let versions = list_versions(task, |_, id| found(id));
+        self.held = Some(HeldVersions { versions });
         self.checked = task.contents.as_ref().map_or(0, |order| order.check);
     }
 }
 
-/// The ordered versions of a task, except for the objects whose files differ.
-fn held(task: &Task, differs: impl Fn(&str) -> bool) -> HeldVersions {
-    let version = |_, id: &str| {
-        if differs(id) {
-            UNKNOWN_VERSION
-        } else {
-            wanted_version(task, id)
-        }
-    };
+fn ordered(task: &Task) -> HeldVersions {
     HeldVersions {
-        versions: list_versions(task, version),
+        versions: list_versions(task, |_, id| wanted_version(task, id)),
     }
 }

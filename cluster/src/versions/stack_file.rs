@@ -13,7 +13,7 @@ use zeroize::{Zeroize, Zeroizing};
 use super::FIRST_VERSION;
 use crate::{
     Refusal, State,
-    objects::{Annotations, UpdateConfigObject, UpdateSecret, command::Op},
+    objects::{Annotations, UpdateConfigObject, UpdateSecret, command::Op, templates::is_template},
     state::contents::SealedContent,
 };
 
@@ -53,27 +53,57 @@ impl State {
     /// # Errors
     /// [`Refusal::Invalid`] if the file can't become a version.
     pub fn prepare_deployment(&self, op: &mut Op) -> Result<(), Refusal> {
-        let (kind, id, key, data) = match op {
+        let (kind, id, key, annotations, templating, data) = match op {
             Op::UpdateSecret(UpdateSecret {
-                secret_id,
-                digest_key,
+                secret_id: id,
+                digest_key: key,
                 spec: Some(spec),
                 ..
-            }) => (Kind::Secret, secret_id, digest_key, &mut spec.data),
+            }) => (
+                Kind::Secret,
+                id,
+                key,
+                &mut spec.annotations,
+                &spec.templating,
+                &mut spec.data,
+            ),
             Op::UpdateConfig(UpdateConfigObject {
-                config_id,
-                digest_key,
+                config_id: id,
+                digest_key: key,
                 spec: Some(spec),
                 ..
-            }) => (Kind::Config, config_id, digest_key, &mut spec.data),
+            }) => (
+                Kind::Config,
+                id,
+                key,
+                &mut spec.annotations,
+                &spec.templating,
+                &mut spec.data,
+            ),
             _ => return Ok(()),
         };
         if key.is_empty() || data.is_empty() {
             return Ok(());
         }
+        // A second stack can use the same name, but it doesn't take the object over.
+        if let (Some(owner), Some(annotations)) =
+            (stack_of(self.content_annotations(kind, id)), annotations)
+            && annotations
+                .labels
+                .insert(STACK_LABEL.to_owned(), owner.clone())
+                .as_ref()
+                != Some(owner)
+        {
+            key.clear();
+        }
         if self.compare_stack_file(kind, id, data) == StackFile::Unchanged {
             data.zeroize();
             return Ok(());
+        }
+        if is_template(templating.as_ref()) != self.is_template(kind, id) {
+            return Err(Refusal::invalid(format!(
+                "the template driver of a {kind} can't change; give the {kind} a new name"
+            )));
         }
         self.check_new_data(kind, id, data)
     }

@@ -22,6 +22,11 @@ fn set_level(state: &mut State, level: u32) {
     state.set_cluster(cluster);
 }
 
+/// Applies a command one second after the previous one.
+fn run_next(state: &mut State, op: Op) -> Result<crate::Applied, Refusal> {
+    state.apply(command(1000 + i64::try_from(state.version()).unwrap(), op))
+}
+
 /// Changes the secret `s1`, and returns its current version.
 fn change(state: &mut State, change: Change) -> Result<u64, Refusal> {
     let change = ContentChange {
@@ -33,7 +38,7 @@ fn change(state: &mut State, change: Change) -> Result<u64, Refusal> {
         changes: vec![change],
         digest_key: vec![1; 32],
     };
-    run(state, Op::ChangeContents(op)).map(|applied| applied.content_versions[0])
+    run_next(state, Op::ChangeContents(op)).map(|applied| applied.content_versions[0])
 }
 
 fn update(state: &mut State, data: &str) -> u64 {
@@ -58,7 +63,9 @@ fn deploy(state: &mut State, stack: &str, data: &str) -> Result<u64, Refusal> {
         }),
         digest_key: vec![2; 32],
     };
-    let applied = run(state, Op::UpdateSecret(op))?;
+    let mut op = Op::UpdateSecret(op);
+    state.prepare_deployment(&mut op)?;
+    let applied = run(state, op)?;
     assert_eq!(applied.changes.len(), 1, "one event");
     Ok(state.current_version(Kind::Secret, "s1"))
 }
@@ -68,7 +75,7 @@ fn order(state: &mut State) {
         task_ids: vec!["t1".into()],
         signal: String::new(),
     };
-    run(state, Op::FollowContents(op)).unwrap();
+    run_next(state, Op::FollowContents(op)).unwrap();
 }
 
 fn send(state: &mut State, report: &ContentsReport) {
@@ -119,6 +126,8 @@ fn only_a_secrets_own_stack_can_change_it() {
     // A second stack can share the name as long as it supplies the same file.
     update(&mut state, "rotated");
     assert_eq!(deploy(&mut state, "blog", "other"), Ok(3));
+    assert!(only_labels(deploy(&mut state, "blog", "mine")));
+    assert_eq!(deploy(&mut state, "shop", "next"), Ok(4));
 }
 
 #[test]
@@ -147,7 +156,7 @@ fn below_level_10_nothing_is_stored_that_earlier_releases_would_drop() {
         history.numbers().eq([2, 3]),
         "the newest version and the current one"
     );
-    assert_eq!((history.since, history.decided_at), (None, None));
+    assert_eq!(history.decided_at, None);
     assert!(
         history
             .versions

@@ -89,13 +89,11 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
         .post_stream("/waxseal/v1/restore", body(&options, opened))
         .await?;
     tell(client, &answer).await?;
-    if answer.waiting > 0 {
-        output::line(
-            "\nTasks that were started after the backup stop when you approve their node. If one has the \
-             only copy\nof a newer secret or config, copy the file first (on its node: `docker exec \
-             CONTAINER cat PATH`),\nand save it with `waxseal secret update` or `waxseal config update`.",
-        )?;
-    }
+    output::line(
+        "\nTasks on the former managers stop when you run `swarm leave` there, and tasks that were started \
+         after\nthe backup stop when their node reconnects. If one has the only copy of a newer secret or \
+         config, copy\nthe file first, and save it with `waxseal secret update` or `waxseal config update`.",
+    )?;
     crate::versions::restored::report(client, answer.waiting == 0).await
 }
 

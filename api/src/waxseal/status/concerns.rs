@@ -1,7 +1,9 @@
 //! Problems of a running cluster that an operator should solve.
 
 use time::OffsetDateTime;
-use waxseal_cluster::{State, awaits_approval, counted, objects::Reachability};
+use waxseal_cluster::{
+    State, awaits_approval, counted, is_final, objects::Reachability, versions::Doubt,
+};
 
 use super::absent;
 use crate::{json::common::Time, waxseal::root_ca::rotation_waits};
@@ -32,6 +34,18 @@ fn restored_nodes(state: &State) -> Option<String> {
     })
 }
 
+/// The step for a task that may hold the only copy of a secret or config.
+fn newer_data(state: &State) -> Option<String> {
+    let live = state.tasks().filter(|task| !is_final(task));
+    let mut doubts = live.flat_map(|task| state.doubts(task));
+    let (kind, id, _) = doubts.find(|(.., doubt)| *doubt == Doubt::Newer)?;
+    let name = &state.content_annotations(kind, id)?.name;
+    Some(format!(
+        "waxseal {kind} ps {name}, because a task holds newer data than the managers, and loses it \
+         when it restarts"
+    ))
+}
+
 impl Health {
     pub(super) fn of(state: &State, now: OffsetDateTime, two_swarms: bool) -> Health {
         let managers = || {
@@ -51,6 +65,7 @@ impl Health {
                 )
             }),
             restored_nodes(state),
+            newer_data(state),
             rotation_waits(state, now).map(|wait| {
                 format!("waxseal ca status, as the rotation of the root waits for {wait}")
             }),

@@ -1,11 +1,11 @@
 //! Traces a task's failure to the changes that it received, and rejects or reverts them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use time::OffsetDateTime;
 use waxseal_secrets::{Kind, Mode, OnFailure};
 
-use super::{ServiceView, is_replaced, signed};
+use super::{ServiceView, deploy_settles_at, is_replaced, objects_of_service, signed};
 use crate::{
     State, held_version, is_final,
     objects::{
@@ -18,9 +18,12 @@ use crate::{
         task::{ended_by_itself, running_since, status_time},
         times::{after, moment},
     },
-    task_name,
+    task_name, version_of,
     versions::{FIRST_VERSION, UNKNOWN_VERSION, is_confirmed, objects_of, report_of},
 };
+
+/// The start of every reason that a task failure gives for a rejection.
+const FAILED_TASK: &str = "task ";
 
 /// A version that a task failed with soon after receiving it.
 struct Blame<'a> {
@@ -104,6 +107,18 @@ pub(in crate::plan) fn caused_update(state: &State, service: &Service, failed: &
     })
 }
 
+/// Why the leader is about to reject an object's current version, if it is.
+pub fn pending_rejection(state: &State, kind: Kind, id: &str) -> Option<String> {
+    let users: BTreeSet<&str> = state.services_with(kind, id).collect();
+    users.into_iter().find_map(|service| {
+        let view = ServiceView::new(state, state.service(service)?);
+        let blame = view
+            .blamed(|history, held| held == history.present)
+            .remove(id)?;
+        Some(blame.change(id, Change::Pause(true)).problem)
+    })
+}
+
 fn command(changes: Vec<ContentChange>) -> Option<Op> {
     (!changes.is_empty()).then(|| {
         Op::ChangeContents(ChangeContents {
@@ -164,6 +179,45 @@ impl<'a> ServiceView<'a> {
         }))
     }
 
+    /// A failure rejects all files of a deploy, although one of them may be at fault. When a later
+    /// deploy has replaced one, this gives the others another chance.
+    pub(super) fn retry_deployed_versions(&self, now: OffsetDateTime) -> Option<Op> {
+        let histories = || {
+            let objects = objects_of_service(self.service);
+            objects.filter_map(|(kind, id)| Some((kind, id, self.state.history(kind, id)?)))
+        };
+        let is_fixed = |problem: &String| {
+            histories().any(|(.., history)| {
+                let latest = history
+                    .version(history.last)
+                    .filter(|_| history.present == history.last);
+                latest.is_some_and(|latest| latest.deployed && latest.problem.is_empty())
+                    && history.versions.iter().any(|kept| kept.problem == *problem)
+            })
+        };
+        let retried = histories().filter_map(|(kind, id, history)| {
+            let latest = history.version(history.last)?;
+            let is_overruled =
+                moment(history.decided_at.as_ref()) > moment(latest.created_at.as_ref());
+            let is_due =
+                latest.deployed && latest.problem.starts_with(FAILED_TASK) && !is_overruled;
+            (is_due && is_fixed(&latest.problem)).then(|| {
+                let change = ContentChange {
+                    object_id: id.to_owned(),
+                    is_config: kind == Kind::Config,
+                    expected: history.present,
+                    change: Some(Change::Retry(history.last)),
+                    problem: String::new(),
+                };
+                (id, change)
+            })
+        });
+        let retried: BTreeMap<_, _> = retried.collect();
+        // The deploy may still be about to replace these files too.
+        command(retried.into_values().collect())
+            .filter(|_| deploy_settles_at(self.state, self.service, now).is_none())
+    }
+
     /// One blamed version for each object, among the versions that `is_relevant` selects.
     fn blamed(
         &self,
@@ -209,12 +263,24 @@ impl<'a> ServiceView<'a> {
             let began = moment(change.at.as_ref()).map_or(running, |at| at.max(running));
             ended <= after(began, signed(self.rules.monitor))
         });
+        // The managers hear of a failure late after an election. The node's own times are exact.
+        let is_latest = change.at.is_some() && change.at == task.contents.as_ref()?.confirmed_at;
+        let written = report_of(task).and_then(|report| moment(report.at.as_ref()));
+        let exited = moment(task.status.as_ref()?.timestamp.as_ref());
+        let is_early = is_early
+            || written.zip(exited).is_some_and(|(written, exited)| {
+                is_latest
+                    && (written..=after(written, signed(self.rules.monitor))).contains(&exited)
+            });
         // An operator may have chosen this version again, knowing about the failure.
-        let since = moment(history.since.as_ref()).unwrap_or(OffsetDateTime::UNIX_EPOCH);
-        let is_overruled = held == history.present && ended < since;
+        let accepted_at = moment(history.version(held)?.accepted_at.as_ref());
+        let is_overruled = accepted_at.is_some_and(|at| ended < at);
+        // New labels don't apply to a failure that was handled before they were set.
+        let is_handled = task.desired_state() == TaskState::Remove
+            || !is_wanted(task) && version_of(task.meta.as_ref()) < self.service.spec_changed;
         // A failure after a rollback must not hand out ever older data.
         let is_newer = held > change.previous;
-        (is_early && is_newer && !is_overruled).then_some(Blame {
+        (is_early && is_newer && !is_overruled && !is_handled).then_some(Blame {
             kind,
             history,
             task,
@@ -232,7 +298,10 @@ impl Blame<'_> {
             is_config: self.kind == Kind::Config,
             expected: self.history.present,
             change: Some(change),
-            problem: format!("task {} failed with it: {error}", task_name(self.task)),
+            problem: format!(
+                "{FAILED_TASK}{} failed with it: {error}",
+                task_name(self.task)
+            ),
         }
     }
 }

@@ -16,10 +16,10 @@ use std::collections::BTreeSet;
 use time::{Duration, OffsetDateTime};
 use waxseal_secrets::{Following, FollowingError, Kind};
 
+pub use self::failure::pending_rejection;
 pub(super) use self::failure::{caused_update, inherited, is_retried};
 pub(crate) use self::outlook::can_change;
-pub(super) use self::outlook::is_replaced;
-pub use self::outlook::{Outlook, outlook};
+pub use self::outlook::{Outlook, is_replaced, outlook};
 use super::{
     MAX_CHANGES, is_wanted,
     times::{after, earlier, moment},
@@ -73,9 +73,14 @@ pub fn follow_contents(state: &State, now: OffsetDateTime) -> ContentsPlan {
             .iter()
             .find_map(ServiceView::reject_current_versions)
     });
+    let retry = || {
+        services
+            .iter()
+            .find_map(|service| service.retry_deployed_versions(now))
+    };
     let mut plan = ContentsPlan::default();
-    if let Some(rejection) = rejection {
-        plan.ops.push(rejection);
+    if let Some(change) = rejection.or_else(retry) {
+        plan.ops.push(change);
         return plan;
     }
     for service in &services {

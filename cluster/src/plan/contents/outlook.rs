@@ -89,7 +89,7 @@ pub fn outlook(state: &State, task: &Task, kind: Kind, id: &str) -> Outlook {
 }
 
 /// Returns true if an update must replace the task because of its secrets and configs.
-pub(in crate::plan) fn is_replaced(state: &State, service: &Service, task: &Task) -> bool {
+pub fn is_replaced(state: &State, service: &Service, task: &Task) -> bool {
     !state.holds_current_versions(task)
         && ServiceView::new(state, service).method(task) == Outlook::Replaced
 }

@@ -170,3 +170,82 @@ fn a_failure_stops_the_change_or_takes_it_back() {
         assert_eq!(wanted_version(state.task("t2").unwrap(), "s1"), 1);
     }
 }
+
+#[test]
+fn new_labels_dont_apply_to_an_old_failure() {
+    let mut state = world(&[("waxseal.secrets.failure-action", "continue")]);
+    update(&mut state, b"two");
+    follows(&mut state, 1000);
+    reports(&mut state, "t1", 1001, TaskState::Running);
+    reports(&mut state, "t1", 1002, TaskState::Failed);
+    let changes = crate::plan::orchestrate(&state, now(1002), &mut || "t4".to_owned()).changes;
+    run(
+        &mut state,
+        Op::ChangeTasks(crate::objects::ChangeTasks { changes }),
+    )
+    .unwrap();
+    let mut spec = state.service("svc1").unwrap().spec.clone().unwrap();
+    let labels = &mut spec.annotations.as_mut().unwrap().labels;
+    labels.insert("waxseal.secrets.failure-action".into(), "rollback".into());
+    let op = UpdateService {
+        service_id: "svc1".into(),
+        spec: Some(spec),
+        ..UpdateService::default()
+    };
+    run(&mut state, Op::UpdateService(op)).unwrap();
+    follows(&mut state, 1003);
+    assert_eq!(state.current_version(Kind::Secret, "s1"), 2);
+}
+
+#[test]
+fn the_order_of_references_doesnt_replace_tasks() {
+    let state = world(&[]);
+    let task = Task::clone(state.task("t1").unwrap());
+    let mut service = Service::clone(state.service("svc1").unwrap());
+    let spec_with = |secrets| service_spec("web", secrets, &[]);
+    let task = Task {
+        spec: spec_with(&[("s1", "a"), ("s1", "b")]).task,
+        spec_version: None,
+        ..task
+    };
+    for (secrets, is_same) in [
+        (&[("s1", "b"), ("s1", "a")], true),
+        (&[("s1", "b"), ("s1", "c")], false),
+    ] {
+        service.spec = Some(spec_with(secrets));
+        let node = state.node("w1").map(|node| &**node);
+        assert_eq!(crate::plan::is_current(&service, &task, node), is_same);
+    }
+}
+
+#[test]
+fn a_failure_that_is_reported_late_is_judged_by_the_nodes_clock() {
+    for (exited, is_rejected) in [(1003, true), (1020, false)] {
+        let mut state = world(&[]);
+        update(&mut state, b"two");
+        follows(&mut state, 1000);
+        reports(&mut state, "t1", 1001, TaskState::Running);
+        let status = TaskStatus {
+            timestamp: Some(at(exited)),
+            ..status(TaskState::Failed)
+        };
+        let reports = vec![TaskReport {
+            task_id: "t1".into(),
+            status: Some(status),
+        }];
+        let op = Op::ReportTasks(ReportTasks {
+            node_id: "w1".into(),
+            reports,
+        });
+        state.apply(crate::testing::command(1030, op)).unwrap();
+        assert_eq!(
+            pending_rejection(&state, Kind::Secret, "s1").is_some(),
+            is_rejected
+        );
+        follows(&mut state, 1030);
+        assert_eq!(
+            state.history(Kind::Secret, "s1").unwrap().is_rejected(2),
+            is_rejected
+        );
+    }
+}

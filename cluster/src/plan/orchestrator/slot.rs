@@ -277,9 +277,22 @@ pub fn is_current(service: &Service, task: &Task, node: Option<&Node>) -> bool {
     };
     let placement = wanted.placement.as_ref();
     let constraints = placement.map_or(&[][..], |placement| &placement.constraints);
-    let placed_so = TaskSpec {
+    let mut placed_so = TaskSpec {
         placement: wanted.placement.clone(),
         ..TaskSpec::clone(spec)
     };
+    // The Docker CLI sends several targets of one secret or config in random order.
+    if let (Some(own), Some(wanted)) = (&mut placed_so.container, &wanted.container) {
+        adopt_order(&mut own.secrets, &wanted.secrets);
+        adopt_order(&mut own.configs, &wanted.configs);
+    }
     satisfies_all(constraints, node) && **wanted == placed_so
+}
+
+/// Puts `own` in the order of `wanted` if both have the same entries.
+fn adopt_order<T: Clone + PartialEq>(own: &mut Vec<T>, wanted: &[T]) {
+    let has_all = |one: &[T], other: &[T]| one.iter().all(|entry| other.contains(entry));
+    if own.len() == wanted.len() && own != wanted && has_all(own, wanted) && has_all(wanted, own) {
+        *own = wanted.to_vec();
+    }
 }

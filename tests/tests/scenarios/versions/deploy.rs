@@ -3,9 +3,9 @@
 use std::fs;
 
 use anyhow::{Result, ensure};
-use waxseal_tests::scenario;
+use waxseal_tests::{eventually, scenario};
 
-use super::{has_said, running, update};
+use super::{SOON, has_said, running, update};
 
 /// The program reads its files only once.
 const STACK: &str = r#"
@@ -13,7 +13,10 @@ version: "3.8"
 services:
   web:
     image: host
-    command: [sh, -c, "echo $$(cat /run/secrets/pw /app.conf); exec sleep 1000"]
+    command: [sh, -c, "echo $$(cat /run/secrets/pw /app.conf); grep -qv typo /app.conf && exec sleep 1000"]
+    deploy:
+      restart_policy: {delay: 2s}
+      labels: {waxseal.secrets.failure-action: rollback, waxseal.secrets.monitor: 1m}
     stop_signal: KILL
     networks: [host]
     secrets: [pw]
@@ -27,7 +30,7 @@ configs: {conf: {file: ./conf}}
 fn a_deploy_follows_changed_files_and_keeps_rotations() -> Result<()> {
     scenario("versions-deploy", |scene| {
         let node = scene.waxseal("node")?;
-        node.init(&[])?;
+        node.init(&["--task-history-limit=20"])?;
         let stack = scene.dir().join("stack.yml").display().to_string();
         fs::write(&stack, STACK)?;
         let deploy = |pw: &str, conf: &str| {
@@ -66,6 +69,18 @@ fn a_deploy_follows_changed_files_and_keeps_rotations() -> Result<()> {
         // 3. A changed file takes precedence again.
         deploy("c", "2")?;
         has_said(&node.docker, "s_web", &["a1", "b2", "c2"])?;
+        // 4. A bad file rolls back the entire deploy. Fixing that file delivers the other one too.
+        deploy("d", "typo")?;
+        has_said(&node.docker, "s_web", &["a1", "b2", "c2", "c2", "dtypo"])?;
+        deploy("d", "3")?;
+        eventually("both files arrive", SOON, || {
+            let said = node.docker.ok(&["service", "logs", "--raw", "s_web"])?;
+            ensure!(
+                said.lines().any(|line| line == "d3") && !said.contains("c3"),
+                "{said}"
+            );
+            Ok(())
+        })?;
         node.docker.ok(&["swarm", "leave", "--force"])?;
         Ok(())
     })

@@ -133,6 +133,10 @@ impl Simulation {
             if ability != Ability::StockEngine {
                 engine(&mut node).plugins.push(PluginDescription {
                     r#type: PLUGIN_TYPE.to_owned(),
+                    name: crate::feature_level_plugin(crate::FEATURE_LEVEL),
+                });
+                engine(&mut node).plugins.push(PluginDescription {
+                    r#type: PLUGIN_TYPE.to_owned(),
                     name: PLUGIN_CONTENTS.to_owned(),
                 });
             }
@@ -261,6 +265,7 @@ impl Simulation {
             .unwrap();
         self.record(object.1)
             .add(applied.content_versions[0], &data);
+        self.record(object.1).is_decided = true;
         self.forget_pruned(object);
     }
 
@@ -375,6 +380,13 @@ impl Simulation {
     }
 
     fn update_service(&mut self, name: &str, toggles_secret: bool) {
+        // The leader plans after every report, long before an operator can react to it.
+        while !follow_contents(&self.world.state, self.world.now)
+            .ops
+            .is_empty()
+        {
+            self.plan();
+        }
         self.truth.completed.retain(|(service, _)| service != name);
         let mut with_secret = service_spec(name, &[("pw", "pw")], &[]);
         let revision = self.new_value(false).replace("value", "spec");
@@ -427,7 +439,18 @@ impl Simulation {
                 node_id: host.id.to_owned(),
                 reports: host.reports(),
             };
-            has_changed |= !world.apply(Op::ReportTasks(op)).changes.is_empty();
+            for change in world.apply(Op::ReportTasks(op)).changes {
+                has_changed = true;
+                if let StateChange::Task {
+                    new: Some(task), ..
+                } = change
+                    && observed_state(&task) == TaskState::Failed
+                {
+                    for (id, record) in records.iter_mut() {
+                        record.accepted.remove(&held_version(&task, id));
+                    }
+                }
+            }
         }
         has_changed
     }
@@ -532,6 +555,16 @@ impl Simulation {
         let id = &change.object_id;
         let record = self.records.get_mut(id.as_str()).unwrap();
         let version = match change.change {
+            Some(Change::Retry(version)) => {
+                assert_eq!(
+                    record.kept[&version], record.deployed,
+                    "10: only the stack's file is retried"
+                );
+                let is_decided = record.is_decided;
+                record.choose(version, false);
+                record.is_decided = is_decided;
+                return;
+            }
             Some(Change::Reject(version)) => version,
             _ => record.current(),
         };
@@ -552,6 +585,10 @@ impl Simulation {
             earlier.is_some_and(|earlier| earlier.iter().any(|other| other != data)),
             "1: {data} was not a change for {}",
             task.id
+        );
+        assert!(
+            !record.accepted.contains(&version),
+            "1: an overruled failure rejects {version}"
         );
         record.rejected.insert(version);
         if let Some(Change::Rollback(target)) = change.change {

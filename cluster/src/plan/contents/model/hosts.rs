@@ -11,7 +11,7 @@ use crate::{
     observed_state,
     plan::is_wanted,
     timestamp,
-    versions::{FileWork, objects_of, report_of},
+    versions::{FileWork, UNKNOWN_VERSION, objects_of, report_of},
     wanted_version,
 };
 
@@ -152,8 +152,13 @@ impl Process {
         }
         match work {
             Some(FileWork::Check) => {
-                self.report
-                    .record_check(&self.task, |id| self.files.get(id) != self.ordered.get(id));
+                self.report.record_check(&self.task, |id| {
+                    if self.files.get(id) == self.ordered.get(id) {
+                        wanted_version(&self.task, id)
+                    } else {
+                        UNKNOWN_VERSION
+                    }
+                });
             }
             Some(FileWork::Write)
                 if ability == Ability::AlwaysFails && self.files != self.ordered =>

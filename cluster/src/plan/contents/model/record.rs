@@ -10,6 +10,8 @@ pub(super) struct Record {
     /// Every version that became current, in order.
     pub(super) timeline: Vec<u64>,
     pub(super) rejected: BTreeSet<u64>,
+    /// Versions that were accepted again, and haven't been in a failed task's files since.
+    pub(super) accepted: BTreeSet<u64>,
     /// The file that was deployed last.
     pub(super) deployed: String,
     /// False from a restore until an operator chooses the current version.
@@ -24,6 +26,7 @@ impl Record {
             kept: BTreeMap::from([(1, data.to_owned())]),
             timeline: vec![1],
             rejected: BTreeSet::new(),
+            accepted: BTreeSet::new(),
             deployed: data.to_owned(),
             is_decided: true,
             failed: BTreeSet::new(),
@@ -41,7 +44,6 @@ impl Record {
     pub(super) fn add(&mut self, version: u64, data: &str) {
         self.kept.insert(version, data.to_owned());
         self.timeline.push(version);
-        self.is_decided = true;
     }
 
     /// An operator makes a version current again.
@@ -49,8 +51,10 @@ impl Record {
         if rejects_current {
             self.rejected.insert(self.current());
         }
-        self.rejected.remove(&version);
-        self.failed.remove(&version);
+        if self.rejected.remove(&version) {
+            self.failed.remove(&version);
+            self.accepted.insert(version);
+        }
         self.timeline.push(version);
         self.is_decided = true;
     }
