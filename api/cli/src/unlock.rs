@@ -72,7 +72,12 @@ pub(crate) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
             with_key(client, entry).await.map(|()| true)
         };
         match outcome {
-            Ok(true) => return output::line("unlocked"),
+            Ok(true) => {
+                if let Some(earlier) = rejection {
+                    output::note(format!("warning: {}", earlier.message));
+                }
+                return output::line("unlocked");
+            }
             Ok(false) => {}
             Err(failure) => {
                 if let Some(earlier) = rejection.replace(failure) {

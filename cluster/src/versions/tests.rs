@@ -240,6 +240,8 @@ fn a_manager_that_runs_from_an_old_copy_doesnt_overwrite_newer_data() {
     let task = state.task("t1").unwrap();
     assert_eq!(state.doubts(task), [(Kind::Secret, "s1", Doubt::Newer)]);
     assert!(!state.needs_order(task));
+    // The clock has kept running.
+    state.version += 100;
     assert_eq!(update(&mut state, "other"), 4);
     assert!(state.needs_order(state.task("t1").unwrap()));
 }

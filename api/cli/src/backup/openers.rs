@@ -4,7 +4,7 @@ use std::{io::IsTerminal, path::PathBuf};
 
 use serde_json::{Value, json};
 use waxseal_autolock::{
-    SavedKeys,
+    CollectedShares, EntryKind, SavedKeys, Share, ShareProgress, UnlockKey,
     backup::{
         Identity, PassphraseCost, Recipient, SALT_BYTES, read_identities, read_new_passphrase,
         read_passphrases, read_recipients,
@@ -82,7 +82,7 @@ pub(super) struct OpenFlags {
     /// File with the passphrase
     #[arg(long, value_name = "FILE", conflicts_with = "identity")]
     passphrase_file: Option<PathBuf>,
-    /// File with the unlock key that the cluster had when the backup was made
+    /// File with the unlock key that the cluster had when the backup was made, or enough shares of it
     #[arg(long, value_name = "FILE", conflicts_with_all = ["identity", "passphrase_file"])]
     unlock_key_file: Option<PathBuf>,
 }
@@ -118,13 +118,32 @@ impl OpenFlags {
     }
 }
 
+/// The unlock keys in a file, or else the keys that its shares combine to.
 fn unlock_keys(file: &KeyFile) -> Result<Vec<Identity>, Failure> {
-    let keys = SavedKeys::parse(&file.bytes).map_err(|error| file.error(error))?;
-    Ok(keys
-        .into_keys()
-        .into_iter()
-        .map(Identity::UnlockKey)
-        .collect())
+    let keys = match SavedKeys::parse(&file.bytes) {
+        Ok(keys) => keys.into_keys(),
+        Err(error) => combine_shares(file)?.ok_or_else(|| file.error(error))?,
+    };
+    Ok(keys.into_iter().map(Identity::UnlockKey).collect())
+}
+
+/// Returns `None` if the file has no valid share.
+fn combine_shares(file: &KeyFile) -> Result<Option<Vec<UnlockKey>>, Failure> {
+    let (mut shares, mut keys) = (CollectedShares::default(), Vec::new());
+    let entries = file.entries(EntryKind::Share)?;
+    for share in entries.iter().filter_map(|entry| Share::parse(entry).ok()) {
+        shares.add(share);
+        keys.extend(shares.find(|_| true).map(|(key, _)| key));
+    }
+    match shares.progress() {
+        Some(ShareProgress {
+            collected,
+            threshold,
+        }) if keys.is_empty() => Err(file.error(format!(
+            "it has only {collected} of the {threshold} required shares"
+        ))),
+        progress => Ok(progress.map(|_| keys)),
+    }
 }
 
 fn passphrases(file: &KeyFile) -> Result<Vec<Identity>, Failure> {

@@ -24,7 +24,7 @@ recordings! {
     secret_lifecycle "secret-lifecycle" 92 6 2;
     service_create_flags "service-create-flags" 84 3 2;
     service_lifecycle "service-lifecycle" 226 8 1;
-    stack "stack" 95 0 0;
+    stack "stack" 94 1 0;
     autolock_restart "autolock-restart" 89 0 1;
     ca_rotate "ca-rotate" 64 6 4;
     error_state "error-state" 11 0 1;

@@ -52,6 +52,16 @@ fn shares_unlock_a_manager_together_until_the_key_is_rotated() -> Result<()> {
         ensure!(said.contains("1 of 5 is not possible"), "{said}");
         let old = split(&node)?;
         ensure!(node.cli.ok(&["status"])?.contains("3 of 5 shares"));
+        // Enough shares also open a backup.
+        let [backup, file] =
+            ["backup", "shares"].map(|name| scene.dir().join(name).display().to_string());
+        node.cli.ok(&["backup", "create", &backup])?;
+        let verify = ["backup", "verify", "--unlock-key-file", &file, &backup];
+        std::fs::write(&file, old[..2].join("\n"))?;
+        let said = node.cli.fails(&verify)?;
+        ensure!(said.contains("only 2 of the 3 required shares"), "{said}");
+        std::fs::write(&file, old[2..].join("\n"))?;
+        node.cli.ok(&verify)?;
         node.docker.ok(&["swarm", "unlock-key", "--rotate"])?;
         ensure!(!node.cli.ok(&["status"])?.contains("3 of 5 shares"));
         warns(&node, "its 5 shares are invalid")?;
