@@ -77,7 +77,7 @@ fn explain(state: &State, task: &Task, id: &str, outlook: Outlook) -> String {
             "it may hold newer data than the managers; its node hasn't checked its files yet"
         }
         (Outlook::Newer, _) if state.is_unchecked(task) => {
-            "it may hold newer data than the managers; upgrade its node to check, or decide for \
+            "it may hold newer data than the managers; upgrade its node to check, or choose which data to keep for \
              each of its secrets and configs"
         }
         (Outlook::Newer, _) => {
@@ -120,7 +120,7 @@ fn explain_pause(state: &State, task: &Task) -> String {
         let (name, version) = (name_of(state, kind, id), current.number);
         (!current.problem.is_empty() && held_version(task, id) != version).then(|| {
             format!(
-                "paused because a task failed with {kind} {name}; change it, or resume with \
+                "paused because a task failed after {kind} {name} changed; update it, or resume with \
                  `waxseal {kind} rollback {name} --to {version}`"
             )
         })

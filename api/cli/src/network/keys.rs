@@ -52,7 +52,7 @@ pub(super) async fn rotate(client: &Client, args: RotateArgs) -> Result<(), Fail
                  older version of Waxseal; run this command two more times",
             );
         }
-        return output::line("the engines get new keys; traffic is not interrupted");
+        return output::line("sending new keys to the engines; traffic won't be interrupted");
     }
     let offline = wait(async || client.get(PROGRESS).await, args.timeout).await?;
     if !offline.is_empty() {

@@ -186,9 +186,9 @@ async fn approve_nodes(client: &Client, args: ApproveArgs) -> Result<(), Failure
         let path = format!("{ROUTE}/approve-restored");
         let Approvals { node_ids } = client.post(&path, &json!({})).await?;
         return match node_ids.len() {
-            0 => output::line("no node waits since a restore"),
+            0 => output::line("no nodes are waiting for approval after a restore"),
             count => output::line(format!(
-                "{} may return, which takes a few seconds",
+                "approved {}; reconnecting takes a few seconds",
                 counted(count, "node")
             )),
         };
