@@ -217,7 +217,8 @@ const KNOWN: [(&str, Exit, &str, &str); 14] = [
         "swarm could not be unlocked: invalid key provided",
         Exit::Refused,
         "this is not the unlock key of this manager",
-        "use the newest key; an unlocked manager prints it with `waxseal swarm unlock-key`",
+        "use the newest key, which an unlocked manager prints with `waxseal swarm unlock-key`; if the key \
+         changed while this manager was offline, use the key that it had when it stopped",
     ),
     (
         "invalid key string",

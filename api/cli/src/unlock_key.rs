@@ -53,6 +53,9 @@ struct SplitArgs {
     quiet: bool,
 }
 
+const DEFAULT_MAX_ABSENCE_SECS: u64 = 24 * 60 * 60;
+const DEFAULT_PER_DAY: u32 = 5;
+
 /// Show or set when managers unlock another one that restarts
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
@@ -69,13 +72,14 @@ struct PeersArgs {
     /// Managers no longer unlock each other
     #[arg(long)]
     disable: bool,
-    /// Longest absence after which a manager is unlocked
-    #[arg(long, default_value = "24h", value_parser = humantime::parse_duration, value_name = "TIME", requires = "enable")]
-    max_absence: Duration,
-    /// Number of times that a manager is unlocked within 24 hours
-    #[arg(long, default_value_t = 5, value_name = "COUNT", requires = "enable")]
-    per_day: u32,
-    /// Unlock managers in this network (repeatable) [default: only at the address that each had]
+    /// Longest absence after which a manager is unlocked [default: unchanged, initially 24h]
+    #[arg(long, value_parser = humantime::parse_duration, value_name = "TIME", requires = "enable")]
+    max_absence: Option<Duration>,
+    /// Number of times that a manager is unlocked within 24 hours [default: unchanged, initially 5]
+    #[arg(long, value_name = "COUNT", requires = "enable")]
+    per_day: Option<u32>,
+    /// Unlock managers only in these networks (repeatable) [default: unchanged, initially only at
+    /// the address that each had]
     #[arg(long = "network", value_name = "NETWORK", requires = "enable")]
     networks: Vec<String>,
     #[arg(long, value_enum, default_value_t)]
@@ -156,11 +160,18 @@ struct PeerUnlocked {
 async fn peers(client: &Client, args: PeersArgs) -> Result<(), Failure> {
     const ROUTE: &str = "/waxseal/v1/unlock-key/peers";
     if args.enable || args.disable {
+        // Changing one limit must not loosen the others.
+        let old: Policy = client.get(ROUTE).await?;
+        let (max_absence_secs, per_day, networks) = if old.enabled {
+            (old.max_absence_secs, old.per_day, old.networks)
+        } else {
+            (DEFAULT_MAX_ABSENCE_SECS, DEFAULT_PER_DAY, Vec::new())
+        };
         let body = json!({
             "enabled": args.enable,
-            "max_absence_secs": args.max_absence.as_secs(),
-            "per_day": args.per_day,
-            "networks": args.networks,
+            "max_absence_secs": args.max_absence.map_or(max_absence_secs, |time| time.as_secs()),
+            "per_day": args.per_day.unwrap_or(per_day),
+            "networks": if args.networks.is_empty() { networks } else { args.networks },
         });
         client.post_quietly(ROUTE, &body).await?;
     }

@@ -333,6 +333,8 @@ fn a_snapshot_waits_for_room_and_names_a_broken_disk() -> Result<()> {
         forgotten(&file, &held)?;
         ensure!(snapshots(&node)?.len() == 1, "{:?}", snapshots(&node)?);
         // 2. A disk that fails meanwhile stops the manager, whose next start goes on with it.
+        // The delay gives the client time to fetch the new key.
+        fault.delay("raft/snapshot-", Op::Allocate, Duration::from_secs(5))?;
         fault.broken("raft/snapshot-", Op::Sync)?;
         let key = node.docker.ok(&rotate)?;
         node.reaches("error")?;

@@ -125,6 +125,12 @@ pub(crate) async fn unlock_key(client: &Client, args: UnlockKeyArgs) -> Result<(
         output::line(&*key)?;
     } else {
         print_unlock_key(&key, args.rotate)?;
+        if args.rotate {
+            output::note(
+                "\nBackups that were encrypted with the previous key still need it, and the managers \
+                 remove it\nfrom their key files and vaults within seconds. Create a new backup now.",
+            );
+        }
     }
     if args.rotate {
         warn_about_unlock(client).await;

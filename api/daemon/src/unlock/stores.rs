@@ -126,9 +126,7 @@ impl LocalManager {
             self.keep_enrolled(manager).await;
         }
         let held = self.held_key().await;
-        let replaces_all = held.key.is_some()
-            && cluster.epoch == held.epoch + 1
-            && !self.others_need_older_keys(held.epoch);
+        let obsolete = self.obsolete_keys(held.epoch);
         let settings = self.unlock_settings();
         // The command comes first: if a credential shares the save command, only the command can
         // tell what that store holds.
@@ -140,14 +138,10 @@ impl LocalManager {
             if matches!(store, Store::Command(_)) && last_saved.contains(next) {
                 continue;
             }
-            let found = if replaces_all {
-                None
-            } else {
-                self.read_store(&settings, way).await.ok()
-            };
+            // The store can hold keys of another cluster, such as the original of a restored one.
+            let found = self.read_store(&settings, way).await.ok();
             let keys = match &found {
-                Some(found) => plan_keys(next, found, &[]),
-                None if replaces_all => Some(newest_first(next, &held.key)),
+                Some(found) => plan_keys(next, found, &obsolete),
                 None => Some(newest_first(next, held.key.iter().chain(&last_saved))),
             };
             let Some(keys) = keys else { continue };

@@ -79,8 +79,9 @@ fn the_tasks_of_an_engine_come_back_or_move_and_finished_ones_stay_so() -> Resul
         let took = begin.elapsed().as_secs_f64();
         println!("tasks run elsewhere {took:.1} s after their engine was heard last");
         ensure!(took < REPLACED, "the tasks were replaced after {took} s");
-        // Nobody waits for its output.
-        say(&docker, "service logs web")?;
+        // Nobody waits for its output, and the reader learns that it is missing.
+        let said = docker.fails(&["service", "logs", "web"])?;
+        ensure!(said.contains("incomplete log stream"), "{said}");
         let on_worker = [
             "node",
             "ps",
