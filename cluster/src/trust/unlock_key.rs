@@ -159,7 +159,7 @@ fn manager_warning(state: &State, node: &Node) -> Option<String> {
             peer_unlock::is_outside_networks(policy?, node).then(|| {
                 format!(
                     "the other managers won't unlock manager {name}, because its address is outside \
-                     the allowed networks; add its network with `waxseal unlock-key peers --enable \
+                     the allowed networks; pass each network to `waxseal unlock-key peers --enable \
                      --network`"
                 )
             })
