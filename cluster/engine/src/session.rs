@@ -1,6 +1,7 @@
 //! The dispatcher that the engine talks to: its session, heartbeats, tasks and their statuses.
 
 use std::{
+    collections::BTreeSet,
     pin::Pin,
     sync::{Arc, atomic::Ordering},
     time::Duration,
@@ -37,6 +38,11 @@ const MOVED_TASKS_TIMEOUT: Duration = Duration::from_secs(10);
 const COALESCE_DELAY: Duration = Duration::from_millis(50);
 /// Time in which the keys arrive that this node has missed: a new engine begins with the newest.
 const KEYS_DELAY: Duration = Duration::from_millis(50);
+/// How long an engine has its address in a network before it gets tasks. The two arrive in separate
+/// streams, and the engine fails a task that overtakes the address.
+const ADDRESS_LEAD: Duration = Duration::from_millis(100);
+/// How long tasks wait for the session stream to send the addresses.
+const ADDRESS_TIMEOUT: Duration = Duration::from_secs(1);
 /// Messages that wait for the engine.
 const BACKLOG: usize = 4;
 
@@ -50,6 +56,8 @@ pub(crate) struct Session {
     description: Mutex<Option<NodeDescription>>,
     /// True once the engine knows its node, with its networks and keys: tasks come after that.
     knows_node: watch::Sender<bool>,
+    /// The networks in which the engine was sent an address, and when the latest was added.
+    networks: watch::Sender<(BTreeSet<String>, Instant)>,
     /// True once the engine has sent statuses.
     has_reported: watch::Sender<bool>,
     ended: CancellationToken,
@@ -74,6 +82,7 @@ impl Session {
             is_first: request.session_id.is_empty(),
             description: Mutex::new(request.description),
             knows_node: watch::Sender::default(),
+            networks: watch::Sender::new((BTreeSet::new(), Instant::now())),
             has_reported: watch::Sender::default(),
             ended: CancellationToken::new(),
         })
@@ -239,6 +248,13 @@ async fn send_news(
             if has_node {
                 shared.engine_is_new.store(false, Ordering::Relaxed);
             }
+            session.networks.send_modify(|(sent, added_at)| {
+                let networks = networks_of(&from_cluster);
+                if !networks.is_subset(sent) {
+                    *added_at = Instant::now();
+                }
+                *sent = networks;
+            });
             session.knows_node.send_if_modified(|knows| {
                 let is_first = has_node && !*knows;
                 *knows |= has_node;
@@ -261,6 +277,23 @@ async fn wake_at(at: Option<Instant>) {
         Some(at) => tokio::time::sleep_until(at).await,
         None => std::future::pending().await,
     }
+}
+
+/// IDs of the networks in which this node has an address.
+fn networks_of(cluster: &FromCluster) -> BTreeSet<String> {
+    let attachments = cluster.node.iter().flat_map(|node| &node.attachments);
+    attachments
+        .filter_map(|attachment| Some(attachment.network.as_ref()?.id.clone()))
+        .collect()
+}
+
+/// Waits until the engine has had its addresses in these networks for [`ADDRESS_LEAD`].
+async fn wait_for_addresses(session: &Session, networks: &BTreeSet<String>) {
+    let mut sent = session.networks.subscribe();
+    let has_all = sent.wait_for(|(sent, _)| networks.is_subset(sent));
+    let _ = timeout(ADDRESS_TIMEOUT, has_all).await;
+    let added_at = session.networks.borrow().1;
+    tokio::time::sleep_until(added_at + ADDRESS_LEAD).await;
 }
 
 /// Sends tasks with their secrets and configs. Returns when the engine has disconnected.
@@ -290,11 +323,17 @@ async fn send_assignments(
     // stops all containers.
     let mut sent: Option<SentTasks> = None;
     loop {
-        let assigned = cluster.borrow_and_update().assigned.clone();
+        let (assigned, networks) = {
+            let cluster = cluster.borrow_and_update();
+            (cluster.assigned.clone(), networks_of(&cluster))
+        };
         // The networks of a task come before it.
         let knows_node_now = *knows_node.borrow_and_update();
         let assigned = assigned.filter(|set| knows_node_now || set.tasks.is_empty());
         if let Some(assigned) = assigned {
+            if !assigned.tasks.is_empty() {
+                wait_for_addresses(session, &networks).await;
+            }
             let messages = match &mut sent {
                 Some(sent) => sent.next(&assigned, &shared.statuses),
                 None => {

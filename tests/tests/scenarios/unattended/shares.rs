@@ -58,8 +58,11 @@ fn shares_unlock_a_manager_together_until_the_key_is_rotated() -> Result<()> {
         node.cli.ok(&["backup", "create", &backup])?;
         let verify = ["backup", "verify", "--unlock-key-file", &file, &backup];
         std::fs::write(&file, old[..2].join("\n"))?;
-        let said = node.cli.fails(&verify)?;
-        ensure!(said.contains("only 2 of the 3 required shares"), "{said}");
+        let said = node.cli.run(&verify)?;
+        ensure!(
+            said.code == 2 && said.err().contains("only 2 of the 3 required shares"),
+            "{said:?}"
+        );
         std::fs::write(&file, old[2..].join("\n"))?;
         node.cli.ok(&verify)?;
         node.docker.ok(&["swarm", "unlock-key", "--rotate"])?;
