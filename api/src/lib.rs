@@ -16,14 +16,12 @@ mod cluster;
 mod docker;
 mod engine;
 mod http;
-mod images;
 mod json;
 mod services;
 #[cfg(test)]
 mod testing;
 mod waxseal;
 
-pub use self::http::listen::Listener;
+pub use self::http::server::listen::Listener;
 pub use self::http::server::{EngineService, Server};
 pub use cluster::*;
-pub use images::*;

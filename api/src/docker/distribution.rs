@@ -13,7 +13,7 @@ use serde::Serialize;
 use waxseal_cluster::{ImageReference, objects::ServiceSpec, plan::is_host_image};
 
 use crate::{
-    cluster::Cluster,
+    cluster::{Cluster, ImageDescription, ImageDescriptor, RegistryCredentials, RegistryError},
     http::{
         error::ApiError,
         extract::Json,
@@ -22,7 +22,6 @@ use crate::{
         shared::Shared,
         version::ApiVersion,
     },
-    images::{ImageDescription, ImageDescriptor, RegistryCredentials, RegistryError},
     services::RegistryAuth,
 };
 

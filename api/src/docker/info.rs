@@ -12,6 +12,7 @@ use crate::{
     docker::system::VERSION,
     http::{
         error::{ApiError, LOCKED},
+        event_hub::Hub,
         extract::NamedVersion,
         respond,
         shared::Shared,
@@ -192,11 +193,7 @@ pub(crate) fn state_word(state: LocalNodeState) -> &'static str {
 
 /// The fields that are not about the swarm. Everything that an engine answers is included, since
 /// clients print what they find; fields that only apply to engines are empty.
-fn engine_facts(
-    daemon: &DaemonInfo,
-    hub: &crate::docker::events::Hub,
-    now: Time,
-) -> Map<String, Value> {
+fn engine_facts(daemon: &DaemonInfo, hub: &Hub, now: Time) -> Map<String, Value> {
     let offers: Vec<_> = daemon.generic_resources.iter().map(generic).collect();
     // An engine without generic resources answers `null`.
     let offers = (!offers.is_empty()).then_some(offers);

@@ -15,8 +15,7 @@ use tokio::{
 use tracing::debug;
 
 use super::{
-    bodies::Connection,
-    client::{EngineClient, IfDown, NoAnswer},
+    client::{Connection, EngineClient, IfDown, NoAnswer},
     json::JsonAnswer,
     negotiation::Negotiation,
 };

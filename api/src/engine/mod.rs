@@ -4,12 +4,10 @@
 //! Paths that nobody here knows go to the engine, so that routes of newer engines work. A few
 //! answers are merged: those of `system`, `events` and `networks`.
 
-mod bodies;
 mod client;
 mod events;
 mod facts;
 mod grpc;
-mod idle;
 mod json;
 mod lines;
 mod negotiation;
@@ -17,7 +15,6 @@ mod networks;
 mod pass;
 mod question;
 mod raw;
-mod stream;
 mod system;
 #[cfg(test)]
 mod tests;
@@ -39,7 +36,7 @@ use tower::Service;
 use waxseal_cluster::plan::is_host_image;
 
 use self::{client::EngineClient, facts::Facts, negotiation::Negotiation, question::Sent};
-use crate::http::{raw_answer::RawAnswer, swarm_api::SwarmApi, version::unversioned};
+use crate::http::{socket::raw_answer::RawAnswer, swarm_api::SwarmApi, version::unversioned};
 
 /// First segments of the paths that belong to the swarm.
 const SWARM_PATHS: [&str; 7] = [

@@ -6,8 +6,15 @@ use hyper::{body::Body as _, upgrade::OnUpgrade};
 use hyper_util::rt::TokioIo;
 use tracing::debug;
 
-use super::{WholeApi, bodies::Connection, client::IfDown};
-use crate::http::{error::ApiError, respond::Streamed, tunnel::tunnel, upgrade::AfterUpgrade};
+use super::{
+    WholeApi,
+    client::{Connection, IfDown},
+};
+use crate::http::{
+    error::ApiError,
+    respond::Streamed,
+    socket::{tunnel::tunnel, upgrade::AfterUpgrade},
+};
 
 impl WholeApi {
     /// Passes a request on, and its answer back, while they are still being sent.

@@ -9,7 +9,7 @@ use hyper::body::Body;
 use super::{WholeApi, client::IfDown};
 use crate::http::{
     error::ApiError,
-    raw_answer::{RawAnswer, Traffic},
+    socket::raw_answer::{RawAnswer, Traffic},
     version::unversioned,
 };
 

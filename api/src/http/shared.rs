@@ -10,10 +10,10 @@ use waxseal_cluster::{
 
 use crate::{
     cluster::{Cluster, ClusterError},
-    docker::events,
     http::{
         commit,
         error::{ApiError, Code, found},
+        event_hub::Hub,
         extract::MAX_BODY_BYTES,
     },
 };
@@ -39,7 +39,7 @@ pub(crate) struct Api<C> {
     /// The cluster behind the API.
     pub(crate) cluster: Arc<C>,
     /// Recent events, and the readers of new ones.
-    pub(crate) hub: events::Hub,
+    pub(crate) hub: Hub,
     /// The OpenAPI document.
     pub(crate) openapi: bytes::Bytes,
     bodies: Semaphore,
@@ -53,7 +53,7 @@ impl<C: Cluster> Api<C> {
         Api {
             cluster,
             openapi,
-            hub: events::Hub::default(),
+            hub: Hub::default(),
             bodies: Semaphore::new(BODY_BUDGET_KIB),
             readers: Arc::new(Semaphore::new(MAX_READERS)),
             stop: watch::Sender::new(false),

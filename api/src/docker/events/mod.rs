@@ -1,7 +1,6 @@
 //! `GET /events`: recent and new changes, one JSON object per line.
 
 mod form;
-mod hub;
 
 use std::sync::Arc;
 
@@ -9,9 +8,6 @@ use axum::{extract::State, response::Response};
 use bytes::Bytes;
 use futures::{StreamExt, stream};
 use time::OffsetDateTime;
-use waxseal_cluster::events::Event;
-
-pub(crate) use hub::Hub;
 
 use form::{EventFormat, JSON_LINES};
 
@@ -19,8 +15,8 @@ use crate::{
     cluster::Cluster,
     http::{
         error::ApiError,
+        event_hub::EventFilter,
         extract::Params,
-        filters::Filters,
         respond,
         routes::{Routes, doc},
         shared::Shared,
@@ -40,19 +36,6 @@ const FILTERS: &[&str] = &[
     "label",
     "container",
     "image",
-    "volume",
-    "plugin",
-    "daemon",
-];
-/// Filter keys that are compared with the start of an object's id or name, whatever its kind: an
-/// engine ignores the kind too.
-const NAMES: &[&str] = &[
-    "secret",
-    "config",
-    "node",
-    "service",
-    "network",
-    "container",
     "volume",
     "plugin",
     "daemon",
@@ -129,41 +112,6 @@ async fn events<C: Cluster>(
             };
             Ok(respond::stream(&api, content_type, both.take_until(ended)))
         }
-    }
-}
-
-/// The events that a reader asks for.
-#[derive(Debug)]
-struct EventFilter {
-    since: Option<OffsetDateTime>,
-    until: Option<OffsetDateTime>,
-    filters: Filters,
-}
-
-impl EventFilter {
-    /// Returns true if past events are asked for.
-    fn past(&self) -> bool {
-        self.since.is_some() || self.until.is_some()
-    }
-
-    fn in_time(&self, event: &Event) -> bool {
-        let time = event.time;
-        self.since.is_none_or(|since| time >= since) && self.until.is_none_or(|until| time <= until)
-    }
-
-    fn passes(&self, event: &Event) -> bool {
-        let filters = &self.filters;
-        if filters.is_empty() {
-            return true;
-        }
-        let name = event.attributes.get("name").map_or("", String::as_str);
-        let is_named = |key: &&str| filters.prefix(key, &event.id) || filters.prefix(key, name);
-        filters.any("type", |kind| kind == event.kind)
-            && filters.any("event", |action| action == event.action.as_str())
-            && filters.any("scope", |scope| scope == "swarm")
-            && filters.labels("label", &event.attributes)
-            && filters.any("image", |image| image == event.id)
-            && NAMES.iter().all(is_named)
     }
 }
 

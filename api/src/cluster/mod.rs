@@ -1,5 +1,7 @@
 //! The interface that the API needs from the cluster behind it.
 
+mod registry;
+
 use std::{future::Future, time::Duration};
 
 use bytes::Bytes;
@@ -19,7 +21,7 @@ use waxseal_cluster::{
 };
 use zeroize::Zeroizing;
 
-use crate::images::{ImageDescription, RegistryCredentials, RegistryError};
+pub use self::registry::*;
 
 /// Whether the local node is in a cluster, and as what.
 #[derive(Clone, Copy, Debug)]

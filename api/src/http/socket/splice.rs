@@ -22,7 +22,7 @@ use rustix::{
 };
 use tokio::sync::oneshot;
 
-use crate::http::unix::enlarge_send_buffer;
+use crate::http::socket::unix::enlarge_send_buffer;
 
 /// The most that is on its way from one socket to the other.
 const PIPE_BYTES: usize = 1 << 20;

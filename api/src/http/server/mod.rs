@@ -1,5 +1,14 @@
 //! The server: accept loop, version prefix, headers, limits.
 
+mod connection;
+mod hangup;
+mod http2;
+pub(crate) mod listen;
+mod path;
+mod repoll;
+mod request_body;
+mod request_line;
+
 use std::{
     convert::Infallible,
     future::Future,
@@ -17,20 +26,20 @@ use tokio::{sync::Semaphore, task::JoinSet};
 use tower::Service;
 use tracing::{debug, warn};
 
+use self::{
+    connection::ConnectionServer,
+    listen::{Accepted, Listener},
+};
 use crate::{
     cluster::Cluster,
     docker::{distribution, events, lists, logs, networks, nodes, payloads, swarm, system, tasks},
     engine::{WholeApi, WholeRouter},
     http::{
-        connection::ConnectionServer,
         extract::Peer,
-        fallback,
-        listen::{Accepted, Listener},
-        node_start::NodeStart,
-        openapi, path,
+        openapi,
         routes::Routes,
         shared::{Api, Shared},
-        swarm_api::SwarmApi,
+        swarm_api::{SwarmApi, fallback, node_start::NodeStart},
     },
     services,
     waxseal::{

@@ -16,7 +16,7 @@ use tokio::{
 };
 use tracing::debug;
 
-use crate::http::unix::second_descriptor;
+use crate::http::socket::unix::second_descriptor;
 
 /// Interval between checks of a client that has closed its sending side.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

@@ -1,5 +1,8 @@
 //! The swarm's part of the API: version prefix, headers, routes.
 
+pub(crate) mod fallback;
+pub(crate) mod node_start;
+
 use std::{convert::Infallible, sync::Arc};
 
 use axum::{
@@ -11,12 +14,11 @@ use futures::future::{Either, ready};
 use http::{HeaderMap, HeaderValue, Method, Request, StatusCode, header};
 use tower::Service;
 
+use self::node_start::NodeStart;
 use crate::http::{
     commit,
     error::{ApiError, PageNotFound},
     extract::{Peer, RequestInfo},
-    fallback,
-    node_start::NodeStart,
     respond,
     version::{ApiVersion, Prefix, ServedVersions, VersionRange, Versions, prefix, with_path},
 };

@@ -22,7 +22,7 @@ use super::idle::IdleSockets;
 
 /// The task of a request's connection, which is closed on drop; that ends the request in the engine.
 /// `None` if the connection has no task and is polled with the answer's body.
-pub(super) type Connection = Option<Arc<AbortOnDropHandle<()>>>;
+pub(crate) type Connection = Option<Arc<AbortOnDropHandle<()>>>;
 
 /// Sends and receives over a connection until it ends.
 pub(super) type Driver = Pin<Box<dyn Future<Output = ()> + Send>>;

@@ -1,5 +1,9 @@
 //! Requests to the engine.
 
+mod bodies;
+mod idle;
+mod stream;
+
 use std::{
     io, os::unix::net::UnixStream as StdUnixStream, path::PathBuf, pin::pin, sync::Arc,
     time::Duration,
@@ -16,12 +20,13 @@ use tokio::{
 };
 use tokio_util::task::AbortOnDropHandle;
 
-use super::{
-    bodies::{AnswerBody, Connection, Driver, Reuse, Upload},
+pub(super) use self::bodies::Connection;
+use self::{
+    bodies::{AnswerBody, Driver, Reuse, Upload},
     idle::IdleSockets,
     stream::EngineWriter,
 };
-use crate::http::{error::ApiError, unix};
+use crate::http::{error::ApiError, socket::unix};
 
 /// Time for an engine that starts to open its socket. From then on it holds requests by itself.
 const START_TIMEOUT: Duration = Duration::from_secs(5);

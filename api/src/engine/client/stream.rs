@@ -8,7 +8,7 @@ use std::{
 
 use tokio::io::AsyncWrite;
 
-use crate::http::{tunnel::is_closed, unix::UnixWriter};
+use crate::http::socket::{tunnel::is_closed, unix::UnixWriter};
 
 /// The sending side of a connection to the engine.
 ///

@@ -5,14 +5,17 @@ use std::{collections::VecDeque, sync::Arc, time::Duration};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use serde::Serialize;
+use time::OffsetDateTime;
 use tokio::sync::broadcast::error::RecvError;
 use tracing::warn;
 use waxseal_cluster::{ChangeRecord, events::Event};
 
-use super::EventFilter;
 use crate::{
     cluster::Cluster,
-    http::bounded_stream::{self, ChunkReceiver, ChunkSender, TrySendError},
+    http::{
+        bounded_stream::{self, ChunkReceiver, ChunkSender, TrySendError},
+        filters::Filters,
+    },
 };
 
 /// Events kept for `since` (the Docker Engine's number).
@@ -21,6 +24,19 @@ const MAX_RECENT_EVENTS: usize = 256;
 const TOO_SLOW: &[u8] = b"{\"errorDetail\":{\"message\":\"events came faster than they were read; ask again with since\"},\"error\":\"events came faster than they were read; ask again with since\"}\n";
 /// Delay before following the cluster again after its stream of changes ended.
 const FOLLOW_RETRY_DELAY: Duration = Duration::from_secs(1);
+/// Filter keys that are compared with the start of an object's id or name, whatever its kind: an
+/// engine ignores the kind too.
+const NAMES: &[&str] = &[
+    "secret",
+    "config",
+    "node",
+    "service",
+    "network",
+    "container",
+    "volume",
+    "plugin",
+    "daemon",
+];
 
 /// The last events and the readers of new ones.
 #[derive(Default)]
@@ -73,13 +89,13 @@ impl Hub {
     }
 
     /// The kept events that match a reader's filter.
-    pub(super) fn recent(&self, wanted: &EventFilter) -> Vec<Bytes> {
+    pub(crate) fn recent(&self, wanted: &EventFilter) -> Vec<Bytes> {
         self.inner.lock().recent(wanted)
     }
 
     /// The kept events and all new ones, as lines, without a gap between them. The stream ends if
     /// it is read too slowly.
-    pub(super) fn subscribe(&self, wanted: Arc<EventFilter>) -> (Vec<Bytes>, ChunkReceiver) {
+    pub(crate) fn subscribe(&self, wanted: Arc<EventFilter>) -> (Vec<Bytes>, ChunkReceiver) {
         let mut inner = self.inner.lock();
         inner.readers.retain(|reader| !reader.lines.is_closed());
         let past = inner.recent(&wanted);
@@ -93,6 +109,41 @@ impl Hub {
         for event in Event::of_record(record) {
             inner.publish(event);
         }
+    }
+}
+
+/// The events that a reader asks for.
+#[derive(Debug)]
+pub(crate) struct EventFilter {
+    pub(crate) since: Option<OffsetDateTime>,
+    pub(crate) until: Option<OffsetDateTime>,
+    pub(crate) filters: Filters,
+}
+
+impl EventFilter {
+    /// Returns true if past events are asked for.
+    fn past(&self) -> bool {
+        self.since.is_some() || self.until.is_some()
+    }
+
+    fn in_time(&self, event: &Event) -> bool {
+        let time = event.time;
+        self.since.is_none_or(|since| time >= since) && self.until.is_none_or(|until| time <= until)
+    }
+
+    fn passes(&self, event: &Event) -> bool {
+        let filters = &self.filters;
+        if filters.is_empty() {
+            return true;
+        }
+        let name = event.attributes.get("name").map_or("", String::as_str);
+        let is_named = |key: &&str| filters.prefix(key, &event.id) || filters.prefix(key, name);
+        filters.any("type", |kind| kind == event.kind)
+            && filters.any("event", |action| action == event.action.as_str())
+            && filters.any("scope", |scope| scope == "swarm")
+            && filters.labels("label", &event.attributes)
+            && filters.any("image", |image| image == event.id)
+            && NAMES.iter().all(is_named)
     }
 }
 
@@ -172,14 +223,13 @@ mod tests {
     use std::sync::Arc;
 
     use futures::StreamExt;
-    use time::OffsetDateTime;
     use waxseal_cluster::{
         Change,
         objects::{Annotations, Secret, SecretSpec},
     };
 
     use super::*;
-    use crate::http::{bounded_stream::READER_BYTES, filters::Filters};
+    use crate::http::bounded_stream::READER_BYTES;
 
     fn created(name: &str, second: i64) -> ChangeRecord {
         let secret = Secret {
