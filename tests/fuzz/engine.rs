@@ -2,6 +2,7 @@
 
 use std::{cell::RefCell, sync::Arc};
 
+use async_trait::async_trait;
 use bytes::Bytes;
 use futures::stream::{self, BoxStream, StreamExt};
 use http::{Request, StatusCode, header::CONTENT_TYPE};
@@ -9,11 +10,14 @@ use http_body_util::{BodyExt, Full};
 use parking_lot::{Mutex, MutexGuard};
 use time::{OffsetDateTime, macros::datetime};
 use tokio::{runtime::Runtime, sync::broadcast};
+use tokio_util::sync::CancellationToken;
 use waxseal_api::{
-    Cluster, ClusterError, DaemonInfo, EngineService, InitRequest, JoinRequest, LocalNode,
-    LocalNodeState, LogLine, LogRequest, Server,
+    ClusterError, DaemonInfo, EngineService, ImageDescription, InitRequest, JoinRequest, LocalNode,
+    LocalNodeState, LogLine, LogRequest, ManagerGroup, Membership, NodeControl, Registry,
+    RegistryCredentials, RegistryError, RestoreRequest, Restored, Server, ShareProgress,
+    StateReader, Store, Unlocked,
 };
-use waxseal_ca::{JoinToken, JoinTokens, RootAuthority};
+use waxseal_ca::{JoinToken, JoinTokens, RootAuthority, rotation::UnsignedRoot};
 use waxseal_cluster::{
     Applied, ChangeRecord, NewCluster, PlainVault, State, default_cluster_spec, new_cluster,
     objects::{
@@ -121,7 +125,7 @@ impl World {
             cluster.apply(actor.clone(), op).expect("the beginning");
         }
         let start = cluster.state().clone();
-        let service = Server::new(Arc::clone(&cluster)).service(Some(0));
+        let service = Server::new(Arc::clone(&cluster).into()).service(Some(0));
         World {
             runtime,
             start,
@@ -247,7 +251,8 @@ fn judge(cluster: &InMemory, start: &State, status: StatusCode, answer: &[u8]) {
     );
 }
 
-impl Cluster for InMemory {
+#[async_trait]
+impl NodeControl for InMemory {
     fn daemon(&self) -> DaemonInfo {
         DaemonInfo {
             id: "FUZZ".to_owned(),
@@ -282,12 +287,69 @@ impl Cluster for InMemory {
         }
     }
 
+    fn membership(&self) -> Membership {
+        let local = self.local();
+        Membership {
+            state: local.state,
+            control_available: local.control_available,
+        }
+    }
+
     fn now(&self) -> OffsetDateTime {
         NOW
     }
 
+    fn certificate_expiry(&self) -> Option<OffsetDateTime> {
+        None
+    }
+
+    fn certificate_renewal(&self) -> Option<OffsetDateTime> {
+        None
+    }
+
+    fn is_settled(&self) -> bool {
+        true
+    }
+
+    fn settled(&self) -> Option<CancellationToken> {
+        None
+    }
+
+    fn has_session(&self) -> bool {
+        true
+    }
+
+    fn managers(&self) -> Option<ManagerGroup> {
+        None
+    }
+
+    async fn contact_manager(&self, _: String) -> Result<(), ClusterError> {
+        Err(ClusterError::NotManager)
+    }
+
+    async fn reaches_signer(&self, _: Vec<String>, _: Vec<u8>) -> Result<bool, ClusterError> {
+        Err(ClusterError::NotManager)
+    }
+
+    async fn cross_sign(
+        &self,
+        _: Vec<String>,
+        _: Vec<u8>,
+        _: &UnsignedRoot,
+    ) -> Result<String, ClusterError> {
+        Err(ClusterError::NotManager)
+    }
+
+    fn check_native(&self, _: &objects::ContainerSpec) -> Result<(), String> {
+        Ok(())
+    }
+
     async fn init(&self, _: InitRequest) -> Result<String, ClusterError> {
         Err(ClusterError::AlreadyInSwarm)
+    }
+
+    async fn restore(&self, _: RestoreRequest) -> Result<Restored, ClusterError> {
+        Err(ClusterError::Internal("there is no daemon".to_owned()))
     }
 
     async fn join(&self, _: JoinRequest) -> Result<(), ClusterError> {
@@ -302,11 +364,36 @@ impl Cluster for InMemory {
         Err(ClusterError::NotLocked)
     }
 
-    async fn read<R: Send + 'static>(
-        &self,
-        read: impl FnOnce(&State) -> R + Send + 'static,
-    ) -> Result<R, ClusterError> {
-        Ok(read(&self.state()))
+    async fn unlock_with_share(&self, _: Zeroizing<String>) -> Result<ShareProgress, ClusterError> {
+        Err(ClusterError::NotManager)
+    }
+
+    fn collected_shares(&self) -> Option<waxseal_autolock::ShareProgress> {
+        None
+    }
+
+    async fn wait_until_unlockable(&self, _: Option<String>) -> Result<(), ClusterError> {
+        Ok(())
+    }
+
+    fn unlocks(&self) -> Vec<Unlocked> {
+        Vec::new()
+    }
+}
+
+#[async_trait]
+impl Store for InMemory {
+    async fn with_state(&self, read: StateReader<'_>) -> Result<(), ClusterError> {
+        read(&self.state());
+        Ok(())
+    }
+
+    fn with_applied_state(&self, _: u64, _: StateReader<'_>) -> bool {
+        false
+    }
+
+    fn local_cluster_object(&self) -> Option<Arc<objects::Cluster>> {
+        None
     }
 
     async fn propose(&self, actor: Actor, op: Op) -> Result<Applied, ClusterError> {
@@ -335,5 +422,20 @@ impl Cluster for InMemory {
         _: LogRequest,
     ) -> Result<BoxStream<'static, Result<LogLine, ClusterError>>, ClusterError> {
         Ok(stream::empty().boxed())
+    }
+}
+
+#[async_trait]
+impl Registry for InMemory {
+    async fn describe_image(
+        &self,
+        _: String,
+        _: RegistryCredentials,
+    ) -> Result<ImageDescription, RegistryError> {
+        Err(RegistryError::NotFound("there is no registry".to_owned()))
+    }
+
+    async fn log_in(&self, _: RegistryCredentials) -> Result<String, RegistryError> {
+        Err(RegistryError::NotFound("there is no registry".to_owned()))
     }
 }

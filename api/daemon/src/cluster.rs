@@ -1,7 +1,6 @@
 //! The API's view of the daemon.
 
-use std::time::Duration;
-
+use async_trait::async_trait;
 use futures::{
     StreamExt,
     stream::{self, BoxStream},
@@ -10,9 +9,9 @@ use time::OffsetDateTime;
 use tokio::sync::broadcast;
 use tokio_util::sync::CancellationToken;
 use waxseal_api::{
-    Cluster, ClusterError, DaemonInfo, ImageDescription, InitRequest, JoinRequest, LocalNode,
-    LogLine, LogRequest, ManagerGroup, Membership, RegistryCredentials, RegistryError,
-    RestoreRequest, Restored, ShareProgress, Unlocked,
+    ClusterError, DaemonInfo, ImageDescription, InitRequest, JoinRequest, LocalNode, LogLine,
+    LogRequest, ManagerGroup, Membership, NodeControl, Registry, RegistryCredentials,
+    RegistryError, RestoreRequest, Restored, ShareProgress, StateReader, Store, Unlocked,
 };
 use waxseal_ca::rotation::UnsignedRoot;
 use waxseal_cluster::{
@@ -33,7 +32,8 @@ use crate::{daemon::Daemon, error_text::chain_text, status::host::with_live};
 #[derive(Clone)]
 pub struct DaemonCluster(pub std::sync::Arc<Daemon>);
 
-impl Cluster for DaemonCluster {
+#[async_trait]
+impl NodeControl for DaemonCluster {
     fn daemon(&self) -> DaemonInfo {
         let shared = &self.0.shared;
         with_live(&shared.info, &shared.config.live.borrow())
@@ -81,10 +81,6 @@ impl Cluster for DaemonCluster {
         self.0.manager_group()
     }
 
-    fn check_native(&self, spec: &ContainerSpec) -> Result<(), String> {
-        check_spec(spec).map_err(|error| chain_text(&error))
-    }
-
     async fn contact_manager(&self, addr: String) -> Result<(), ClusterError> {
         match self.0.manager() {
             Ok(manager) => {
@@ -119,18 +115,8 @@ impl Cluster for DaemonCluster {
         signed.await.map_err(|error| internal(&error))
     }
 
-    async fn describe_image(
-        &self,
-        image: String,
-        credentials: RegistryCredentials,
-    ) -> Result<ImageDescription, RegistryError> {
-        let registries = self.0.shared.config.registries();
-        registries.describe(&image, &credentials).await
-    }
-
-    async fn log_in(&self, credentials: RegistryCredentials) -> Result<String, RegistryError> {
-        let registries = self.0.shared.config.registries();
-        registries.log_in(&credentials).await
+    fn check_native(&self, spec: &ContainerSpec) -> Result<(), String> {
+        check_spec(spec).map_err(|error| chain_text(&error))
     }
 
     async fn init(&self, request: InitRequest) -> Result<String, ClusterError> {
@@ -193,6 +179,30 @@ impl Cluster for DaemonCluster {
         self.0.wait_until_unlockable(new_manager.as_deref()).await
     }
 
+    fn unlocks(&self) -> Vec<Unlocked> {
+        self.0.shared.unlocks.entries()
+    }
+}
+
+#[async_trait]
+impl Store for DaemonCluster {
+    async fn with_state(&self, read: StateReader<'_>) -> Result<(), ClusterError> {
+        let manager = self.0.manager()?;
+        manager.linearize().await.map_err(read_error)?;
+        manager.read(read);
+        Ok(())
+    }
+
+    fn with_applied_state(&self, version: u64, read: StateReader<'_>) -> bool {
+        match self.0.manager() {
+            Ok(manager) if manager.read(State::version) >= version => {
+                manager.read(read);
+                true
+            }
+            _ => false,
+        }
+    }
+
     fn local_cluster_object(&self) -> Option<std::sync::Arc<ClusterObject>> {
         self.0
             .view()
@@ -200,33 +210,9 @@ impl Cluster for DaemonCluster {
             .read(|state| state.cluster().cloned())
     }
 
-    fn unlocks(&self) -> Vec<Unlocked> {
-        self.0.shared.unlocks.entries()
-    }
-
-    async fn read<R: Send + 'static>(
-        &self,
-        read: impl FnOnce(&State) -> R + Send + 'static,
-    ) -> Result<R, ClusterError> {
-        let manager = self.0.manager()?;
-        manager.linearize().await.map_err(read_error)?;
-        Ok(manager.read(read))
-    }
-
-    fn read_applied<R, F: FnOnce(&State) -> R>(&self, version: u64, read: F) -> Result<R, F> {
-        match self.0.manager() {
-            Ok(manager) if manager.read(State::version) >= version => Ok(manager.read(read)),
-            _ => Err(read),
-        }
-    }
-
-    fn propose(
-        &self,
-        actor: Actor,
-        op: Op,
-    ) -> impl Future<Output = Result<Applied, ClusterError>> + Send {
-        let proposed = self.0.manager().map(|manager| manager.propose(actor, op));
-        async move { proposed?.await.map_err(cluster_error) }
+    async fn propose(&self, actor: Actor, op: Op) -> Result<Applied, ClusterError> {
+        let proposed = self.0.manager()?.propose(actor, op);
+        proposed.await.map_err(cluster_error)
     }
 
     async fn update_cluster(
@@ -284,9 +270,22 @@ impl Cluster for DaemonCluster {
         });
         Ok(lines.boxed())
     }
+}
 
-    fn deadline(&self) -> Duration {
-        Duration::from_secs(20)
+#[async_trait]
+impl Registry for DaemonCluster {
+    async fn describe_image(
+        &self,
+        image: String,
+        credentials: RegistryCredentials,
+    ) -> Result<ImageDescription, RegistryError> {
+        let registries = self.0.shared.config.registries();
+        registries.describe(&image, &credentials).await
+    }
+
+    async fn log_in(&self, credentials: RegistryCredentials) -> Result<String, RegistryError> {
+        let registries = self.0.shared.config.registries();
+        registries.log_in(&credentials).await
     }
 }
 

@@ -146,7 +146,7 @@ pub async fn run(
     let executor: Arc<dyn Executor> = Arc::new(native);
     let shared = Daemon::shared_parts(config, root, clock, executor, gate, facts, info);
     let daemon = Daemon::new(shared, stopped.clone());
-    let mut server = Server::new(Arc::new(DaemonCluster(Arc::clone(&daemon))));
+    let mut server = Server::new(Arc::new(DaemonCluster(Arc::clone(&daemon))).into());
     if let Some(socket) = engine {
         server = server.with_engine(socket, version_file);
     }

@@ -1,6 +1,7 @@
 //! What the API asks of registries of images: what a name stands for, and whether
-//! credentials are accepted. The daemon answers through [`Cluster`](crate::Cluster).
+//! credentials are accepted. The daemon answers through [`Registry`].
 
+use async_trait::async_trait;
 use base64::{
     Engine as _, alphabet,
     engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig},
@@ -18,6 +19,20 @@ const LENIENT: GeneralPurposeConfig =
     GeneralPurposeConfig::new().with_decode_padding_mode(DecodePaddingMode::Indifferent);
 const URL_SAFE: GeneralPurpose = GeneralPurpose::new(&alphabet::URL_SAFE, LENIENT);
 const STANDARD: GeneralPurpose = GeneralPurpose::new(&alphabet::STANDARD, LENIENT);
+
+/// Queries image registries.
+#[async_trait]
+pub trait Registry: Send + Sync {
+    /// The description of an image in its registry.
+    async fn describe_image(
+        &self,
+        image: String,
+        credentials: RegistryCredentials,
+    ) -> Result<ImageDescription, RegistryError>;
+    /// Checks credentials with a registry. Returns the identity token that replaces them, if the
+    /// registry issues one.
+    async fn log_in(&self, credentials: RegistryCredentials) -> Result<String, RegistryError>;
+}
 
 /// Why JSON was not taken. What stands in it is not repeated: it may be a password.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

@@ -5,26 +5,30 @@
 //! the CLI continues without a warning.
 
 use axum::{
-    extract::{Path, State},
+    extract::{FromRequestParts, Path, State},
     response::Response,
 };
-use http::StatusCode;
+use http::{StatusCode, request::Parts};
 use serde::Serialize;
-use waxseal_cluster::{ImageReference, objects::ServiceSpec, plan::is_host_image};
+use waxseal_cluster::{
+    ImageReference, MAX_REGISTRY_AUTH_BYTES, objects::ServiceSpec, plan::is_host_image,
+};
+use zeroize::Zeroizing;
 
 use crate::{
-    cluster::{Cluster, ImageDescription, ImageDescriptor, RegistryCredentials, RegistryError},
+    cluster::{ImageDescription, ImageDescriptor, Registry, RegistryCredentials, RegistryError},
     http::{
         error::ApiError,
         extract::Json,
         respond,
-        routes::{Routes, doc},
+        routes::{Extracted, Routes, Takes, doc},
         shared::Shared,
         version::ApiVersion,
     },
-    services::RegistryAuth,
 };
 
+/// The header with registry credentials, which are base64url JSON and stored unchanged.
+const REGISTRY_AUTH: &str = "x-registry-auth";
 /// The end of a lookup's path; the name before it may have slashes.
 const SUFFIX: &str = "/json";
 /// SHA-256 of the four bytes `host`; the image `host` with this digest is still `host`.
@@ -39,7 +43,7 @@ const CLIENTS_PIN_SINCE: ApiVersion = ApiVersion::new(30);
 const ID_DIGITS: usize = 64;
 
 /// The routes of this module.
-pub(crate) fn routes<C: Cluster>() -> Routes<C> {
+pub(crate) fn routes() -> Routes {
     Routes::new()
         .get(
             "/distribution/{*image}",
@@ -53,8 +57,38 @@ pub(crate) fn routes<C: Cluster>() -> Routes<C> {
         )
 }
 
-async fn inspect<C: Cluster>(
-    State(api): State<Shared<C>>,
+/// The credentials that came with the request, if any.
+pub(crate) struct RegistryAuth(pub(crate) Option<Zeroizing<String>>);
+
+impl<S: Send + Sync> FromRequestParts<S> for RegistryAuth {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<RegistryAuth, ApiError> {
+        let Some(value) = parts.headers.get(REGISTRY_AUTH) else {
+            return Ok(RegistryAuth(None));
+        };
+        let text = value.to_str().map_err(|_| {
+            ApiError::bad_request("invalid X-Registry-Auth header: not printable text")
+        })?;
+        if text.len() > MAX_REGISTRY_AUTH_BYTES {
+            return Err(ApiError::bad_request(format!(
+                "X-Registry-Auth has {} bytes, at most {MAX_REGISTRY_AUTH_BYTES} are allowed",
+                text.len()
+            )));
+        }
+        let auth = (!text.is_empty()).then(|| Zeroizing::new(text.to_owned()));
+        Ok(RegistryAuth(auth))
+    }
+}
+
+impl Extracted for RegistryAuth {
+    fn describe(takes: &mut Takes) {
+        takes.headers.push(REGISTRY_AUTH);
+    }
+}
+
+async fn inspect(
+    State(api): State<Shared>,
     Path(path): Path<String>,
     RegistryAuth(auth): RegistryAuth,
 ) -> Result<Response, ApiError> {
@@ -68,15 +102,15 @@ async fn inspect<C: Cluster>(
     check_reference(image)?;
     let credentials = auth.map(|text| RegistryCredentials::from_header(&text));
     let described = api
-        .cluster
+        .registry
         .describe_image(image.to_owned(), credentials.unwrap_or_default());
     respond::ok(&described.await.map_err(refused)?)
 }
 
 /// Adds the digest of an image for clients of older versions, which do not look it up themselves.
 /// Returns a warning if the registry does not report it, because each node then pulls by itself.
-pub(crate) async fn pin_image<C: Cluster>(
-    cluster: &C,
+pub(crate) async fn pin_image(
+    registry: &dyn Registry,
     version: ApiVersion,
     spec: &mut ServiceSpec,
     auth: Option<&str>,
@@ -88,7 +122,7 @@ pub(crate) async fn pin_image<C: Cluster>(
         return None;
     }
     let credentials = RegistryCredentials::from_header(auth.unwrap_or_default());
-    match cluster.describe_image(image.clone(), credentials).await {
+    match registry.describe_image(image.clone(), credentials).await {
         Ok(found) => {
             container.image = reference.pinned(&found.descriptor.digest);
             None
@@ -137,11 +171,11 @@ struct Login {
     status: &'static str,
 }
 
-async fn log_in<C: Cluster>(
-    State(api): State<Shared<C>>,
+async fn log_in(
+    State(api): State<Shared>,
     Json(credentials): Json<RegistryCredentials>,
 ) -> Result<Response, ApiError> {
-    let accepted = api.cluster.log_in(credentials.normalized());
+    let accepted = api.registry.log_in(credentials.normalized());
     let token = accepted.await.map_err(refused)?;
     respond::ok(&Login {
         identity_token: token,

@@ -8,7 +8,7 @@ use serde_json::{Map, Value, json};
 use waxseal_cluster::objects;
 
 use crate::{
-    cluster::{Cluster, ClusterError, DaemonInfo, LocalNode, LocalNodeState},
+    cluster::{ClusterError, DaemonInfo, LocalNode, LocalNodeState, Store},
     docker::system::VERSION,
     http::{
         error::{ApiError, LOCKED},
@@ -71,22 +71,22 @@ struct ManagerView {
 }
 
 /// `GET /info`; works in every state.
-pub(crate) async fn info<C: Cluster>(
-    State(api): State<Shared<C>>,
+pub(crate) async fn info(
+    State(api): State<Shared>,
     NamedVersion(version): NamedVersion,
 ) -> Result<Response, ApiError> {
-    let daemon = api.cluster.daemon();
-    let mut local = api.cluster.local();
+    let daemon = api.node.daemon();
+    let mut local = api.node.local();
     let mut view = None;
     if api
-        .cluster
+        .node
         .managers()
         .is_some_and(|group| group.leader.is_none())
     {
         // Reading the state would wait for a leader.
         local.error = ApiError::from(ClusterError::NoLeader).message;
     } else if local.control_available {
-        match view_of(&*api.cluster).await {
+        match view_of(&*api.store).await {
             Ok(seen) => view = Some(seen),
             // The node may have been demoted meanwhile, or the swarm has no leader.
             Err(error) => local.error = ApiError::from(error).message,
@@ -95,7 +95,7 @@ pub(crate) async fn info<C: Cluster>(
     if local.state == LocalNodeState::Locked && local.error.is_empty() {
         LOCKED.clone_into(&mut local.error);
     }
-    let now = api.cluster.now();
+    let now = api.node.now();
     let swarm = swarm_info(&local, view.as_ref(), now);
     let mut warnings = vec![SOCKET_WARNING.to_owned()];
     warnings.extend(local.warnings.iter().map(|text| match text.as_str() {
@@ -132,8 +132,8 @@ fn signer_warning(view: &ManagerView) -> Option<String> {
     ))
 }
 
-async fn view_of<C: Cluster>(cluster: &C) -> Result<ManagerView, ClusterError> {
-    cluster
+async fn view_of(store: &dyn Store) -> Result<ManagerView, ClusterError> {
+    store
         .read(|state| ManagerView {
             nodes: state.nodes().count(),
             managers: state

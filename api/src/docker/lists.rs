@@ -7,15 +7,12 @@
 use axum::response::Response;
 use serde_json::{Map, Value, json};
 
-use crate::{
-    cluster::Cluster,
-    http::{
-        error::ApiError,
-        extract::Params,
-        respond,
-        routes::{Routes, doc},
-        version::ApiVersion,
-    },
+use crate::http::{
+    error::ApiError,
+    extract::Params,
+    respond,
+    routes::{Routes, doc},
+    version::ApiVersion,
 };
 
 const CONTAINER_FILTERS: &[&str] = &[
@@ -52,7 +49,7 @@ const TYPES_SINCE: ApiVersion = ApiVersion::new(42);
 const SUMS_SINCE: ApiVersion = ApiVersion::new(52);
 
 /// The routes of this module.
-pub(crate) fn routes<C: Cluster>() -> Routes<C> {
+pub(crate) fn routes() -> Routes {
     Routes::new()
         .get(
             "/containers/json",

@@ -19,7 +19,7 @@ use tokio::task::JoinSet;
 use waxseal_cluster::objects::{Service, Task, TaskSpec};
 
 use crate::{
-    cluster::{Cluster, ClusterError, LogLine, LogRequest},
+    cluster::{ClusterError, LogLine, LogRequest},
     http::{
         bounded_stream::{self, ChunkSender},
         error::{ApiError, found},
@@ -69,7 +69,7 @@ const QUERY: [&str; 8] = [
 ];
 
 /// The routes of this module.
-pub(crate) fn routes<C: Cluster>() -> Routes<C> {
+pub(crate) fn routes() -> Routes {
     Routes::new()
         .get(
             "/services/{id}/logs",
@@ -87,15 +87,15 @@ pub(crate) fn routes<C: Cluster>() -> Routes<C> {
         )
 }
 
-async fn of_service<C: Cluster>(
-    Shares(api): Shares<Shared<C>>,
+async fn of_service(
+    Shares(api): Shares<Shared>,
     version: ApiVersion,
     Id(id): Id,
     params: Params,
 ) -> Result<Response, ApiError> {
     let query = Query::of(&params)?;
     let (id, tty) = api
-        .cluster
+        .store
         .read(move |state| {
             let service = found(state.find_service(&id), "service", &id)?;
             Ok::<_, ApiError>((service.id.clone(), service_has_tty(&service)))
@@ -104,15 +104,15 @@ async fn of_service<C: Cluster>(
     answer(&api, version, tty, query.of_service(id)).await
 }
 
-async fn of_task<C: Cluster>(
-    Shares(api): Shares<Shared<C>>,
+async fn of_task(
+    Shares(api): Shares<Shared>,
     version: ApiVersion,
     Id(id): Id,
     params: Params,
 ) -> Result<Response, ApiError> {
     let query = Query::of(&params)?;
     let (id, tty) = api
-        .cluster
+        .store
         .read(move |state| {
             let task = found(state.find_task(&id), "task", &id)?;
             Ok::<_, ApiError>((task.id.clone(), task_has_tty(&task)))
@@ -139,14 +139,14 @@ fn has_tty(spec: &TaskSpec) -> bool {
 
 /// Requests the lines and sends them as they come. When the client disconnects, the body is dropped
 /// and the request for lines ends.
-async fn answer<C: Cluster>(
-    api: &Shared<C>,
+async fn answer(
+    api: &Shared,
     version: ApiVersion,
     tty: bool,
     mut query: Query,
 ) -> Result<Response, ApiError> {
     let place = api.reserve_reader()?;
-    let now = api.cluster.now();
+    let now = api.node.now();
     let until = query.until;
     // There are no new lines if `until` is in the past.
     query.request.follow &= until.is_none_or(|until| until > now);
@@ -159,7 +159,7 @@ async fn answer<C: Cluster>(
         live_since: follow.then_some(now),
         sender,
     };
-    let lines = api.cluster.logs(query.request).await?;
+    let lines = api.store.logs(query.request).await?;
     let ended = match until.filter(|_| follow) {
         Some(until) => Either::Left(tokio::time::sleep((until - now).unsigned_abs())),
         None => Either::Right(future::pending()),
@@ -185,7 +185,7 @@ async fn answer<C: Cluster>(
         let _held = (&place, &tasks);
         Ok(chunk)
     });
-    Ok(respond::self_ending_stream(content_type, chunks))
+    Ok(respond::stream(content_type, chunks))
 }
 
 /// Formats log lines and sends them to a reader's queue.

@@ -12,7 +12,6 @@ use waxseal_cluster::{
 };
 
 use crate::{
-    cluster::Cluster,
     http::{
         error::{ApiError, found},
         extract::{Caller, Id, Json, Params},
@@ -31,7 +30,7 @@ const FILTERS: &[&str] = &["id", "name", "label", "node.label", "role", "members
 const UNCERTIFIED_BAN: time::Duration = time::Duration::days(91);
 
 /// The routes of this module.
-pub(crate) fn routes<C: Cluster>() -> Routes<C> {
+pub(crate) fn routes() -> Routes {
     Routes::new()
         .get(
             "/nodes",
@@ -55,13 +54,10 @@ pub(crate) fn routes<C: Cluster>() -> Routes<C> {
         )
 }
 
-async fn list<C: Cluster>(
-    State(api): State<Shared<C>>,
-    params: Params,
-) -> Result<Response, ApiError> {
+async fn list(State(api): State<Shared>, params: Params) -> Result<Response, ApiError> {
     let filters = params.filters(FILTERS)?;
     check_values(&filters)?;
-    let now = timestamp(api.cluster.now());
+    let now = timestamp(api.node.now());
     let nodes = api
         .read(move |state| {
             let shown = state.nodes().filter(|node| passes(&filters, node));
@@ -130,19 +126,16 @@ fn passes(filters: &Filters, node: &objects::Node) -> bool {
         && filters.word("membership", membership)
 }
 
-async fn inspect<C: Cluster>(
-    State(api): State<Shared<C>>,
-    Id(id): Id,
-) -> Result<Response, ApiError> {
+async fn inspect(State(api): State<Shared>, Id(id): Id) -> Result<Response, ApiError> {
     let node = api.find(KIND, &id, |state, id| state.find_node(id)).await?;
-    let now = timestamp(api.cluster.now());
+    let now = timestamp(api.node.now());
     let read = Arc::clone(&node);
     let standing = api.read(move |state| standing(state, &read, &now)).await?;
     respond::ok(&Node::from(&*node).with_message(standing.as_deref()))
 }
 
-async fn update<C: Cluster>(
-    State(api): State<Shared<C>>,
+async fn update(
+    State(api): State<Shared>,
     Id(id): Id,
     params: Params,
     Caller(actor): Caller,
@@ -171,15 +164,15 @@ async fn update<C: Cluster>(
     let present = move |state: &_, read| ClusterState::node_version_to_replace(state, &id, read);
     api.replace_spec(actor, read, present, op).await?;
     if is_promotion {
-        api.cluster
+        api.node
             .wait_until_unlockable(Some(node.id.clone()))
             .await?;
     }
     Ok(respond::empty(StatusCode::OK))
 }
 
-async fn remove<C: Cluster>(
-    State(api): State<Shared<C>>,
+async fn remove(
+    State(api): State<Shared>,
     Id(id): Id,
     params: Params,
     Caller(actor): Caller,
@@ -189,7 +182,7 @@ async fn remove<C: Cluster>(
     let recorded = api.read(|state| state.last_time().copied()).await?;
     let recorded = recorded.as_ref().and_then(date_time);
     let ban_expires_at = node.certified_until.unwrap_or_else(|| {
-        let now = recorded.unwrap_or_else(|| api.cluster.now());
+        let now = recorded.unwrap_or_else(|| api.node.now());
         timestamp(now + UNCERTIFIED_BAN)
     });
     let op = Op::RemoveNode(RemoveNode {

@@ -17,7 +17,6 @@ use waxseal_cluster::{
 };
 
 use crate::{
-    cluster::Cluster,
     http::{
         error::ApiError,
         extract::{Caller, Id, Json, Params},
@@ -38,61 +37,61 @@ use crate::{
 const TEMPLATING_SINCE: ApiVersion = ApiVersion::new(37);
 
 /// The routes of this module.
-pub(crate) fn routes<C: Cluster>() -> Routes<C> {
+pub(crate) fn routes() -> Routes {
     Routes::new()
         .get(
             "/secrets",
             doc("List secrets").query(&["filters"]).lists("Secret"),
-            list::<C, Secret>,
+            list::<Secret>,
         )
         .post(
             "/secrets/create",
             doc("Create a secret").creates("IdResponse"),
-            create::<C, Secret>,
+            create::<Secret>,
         )
         .get(
             "/secrets/{id}",
             doc("Inspect a secret").answers("Secret"),
-            inspect::<C, Secret>,
+            inspect::<Secret>,
         )
         .delete(
             "/secrets/{id}",
             doc("Remove a secret").no_content(),
-            remove::<C, Secret>,
+            remove::<Secret>,
         )
         .post(
             "/secrets/{id}/update",
             doc("Update the labels of a secret, or deploy a new file for a stack's secret")
                 .query(&["version"])
                 .empty(),
-            update::<C, Secret>,
+            update::<Secret>,
         )
         .get(
             "/configs",
             doc("List configs").query(&["filters"]).lists("Config"),
-            list::<C, Config>,
+            list::<Config>,
         )
         .post(
             "/configs/create",
             doc("Create a config").creates("IdResponse"),
-            create::<C, Config>,
+            create::<Config>,
         )
         .get(
             "/configs/{id}",
             doc("Inspect a config").answers("Config"),
-            inspect::<C, Config>,
+            inspect::<Config>,
         )
         .delete(
             "/configs/{id}",
             doc("Remove a config").no_content(),
-            remove::<C, Config>,
+            remove::<Config>,
         )
         .post(
             "/configs/{id}/update",
             doc("Update the labels of a config, or deploy a new file for a stack's config")
                 .query(&["version"])
                 .empty(),
-            update::<C, Config>,
+            update::<Config>,
         )
 }
 
@@ -226,10 +225,7 @@ impl Payload for Config {
     }
 }
 
-async fn list<C: Cluster, P: Payload>(
-    State(api): State<Shared<C>>,
-    params: Params,
-) -> Result<Response, ApiError> {
+async fn list<P: Payload>(State(api): State<Shared>, params: Params) -> Result<Response, ApiError> {
     let filters = params.filters(P::FILTERS)?;
     let payloads = api
         .read(move |state| {
@@ -240,8 +236,8 @@ async fn list<C: Cluster, P: Payload>(
     respond::list(payloads.iter().map(|payload| payload.shown()))
 }
 
-async fn create<C: Cluster, P: Payload>(
-    State(api): State<Shared<C>>,
+async fn create<P: Payload>(
+    State(api): State<Shared>,
     version: ApiVersion,
     Caller(actor): Caller,
     Json(spec): Json<P::Spec>,
@@ -264,15 +260,12 @@ async fn create<C: Cluster, P: Payload>(
     respond::json(StatusCode::CREATED, &json!({ "ID": id }))
 }
 
-async fn inspect<C: Cluster, P: Payload>(
-    State(api): State<Shared<C>>,
-    Id(id): Id,
-) -> Result<Response, ApiError> {
+async fn inspect<P: Payload>(State(api): State<Shared>, Id(id): Id) -> Result<Response, ApiError> {
     respond::ok(&api.find(P::KIND, &id, P::find).await?.shown())
 }
 
-async fn remove<C: Cluster, P: Payload>(
-    State(api): State<Shared<C>>,
+async fn remove<P: Payload>(
+    State(api): State<Shared>,
     Id(id): Id,
     Caller(actor): Caller,
 ) -> Result<Response, ApiError> {
@@ -281,8 +274,8 @@ async fn remove<C: Cluster, P: Payload>(
     Ok(respond::empty(StatusCode::NO_CONTENT))
 }
 
-async fn update<C: Cluster, P: Payload>(
-    State(api): State<Shared<C>>,
+async fn update<P: Payload>(
+    State(api): State<Shared>,
     Id(id): Id,
     params: Params,
     Caller(actor): Caller,

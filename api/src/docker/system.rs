@@ -6,7 +6,7 @@ use serde::Serialize;
 use time::OffsetDateTime;
 
 use crate::{
-    cluster::{Cluster, LocalNodeState, Membership},
+    cluster::{LocalNodeState, Membership},
     docker::info,
     http::{
         error::ApiError,
@@ -19,7 +19,7 @@ use crate::{
 };
 
 /// The routes of this module.
-pub(crate) fn routes<C: Cluster>() -> Routes<C> {
+pub(crate) fn routes() -> Routes {
     Routes::new()
         .get(
             "/_ping",
@@ -39,13 +39,13 @@ pub(crate) fn routes<C: Cluster>() -> Routes<C> {
         )
 }
 
-async fn ping<C: Cluster>(State(api): State<Shared<C>>) -> Response {
-    pong(api.cluster.membership(), "OK")
+async fn ping(State(api): State<Shared>) -> Response {
+    pong(api.node.membership(), "OK")
 }
 
 /// `HEAD` answers a length of 0, not that of the body of `GET`.
-async fn head_ping<C: Cluster>(State(api): State<Shared<C>>) -> Response {
-    let mut response = pong(api.cluster.membership(), "");
+async fn head_ping(State(api): State<Shared>) -> Response {
+    let mut response = pong(api.node.membership(), "");
     response
         .headers_mut()
         .insert(header::CONTENT_LENGTH, HeaderValue::from_static("0"));
@@ -151,8 +151,8 @@ struct Details<'a> {
     os: &'a str,
 }
 
-async fn version<C: Cluster>(State(api): State<Shared<C>>) -> Result<Response, ApiError> {
-    let daemon = api.cluster.daemon();
+async fn version(State(api): State<Shared>) -> Result<Response, ApiError> {
+    let daemon = api.node.daemon();
     let arch = go_arch(&daemon.architecture);
     let kernel_version = &daemon.kernel_version;
     let build_time = &build_time(option_env!("SOURCE_DATE_EPOCH"));

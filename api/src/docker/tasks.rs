@@ -13,7 +13,6 @@ use waxseal_cluster::{
 };
 
 use crate::{
-    cluster::Cluster,
     http::{
         error::{ApiError, found},
         extract::{Id, Params},
@@ -44,7 +43,7 @@ const FILTERS: [&str; 8] = [
 ];
 
 /// The routes of this module.
-pub(crate) fn routes<C: Cluster>() -> Routes<C> {
+pub(crate) fn routes() -> Routes {
     Routes::new()
         .get(
             "/tasks",
@@ -332,8 +331,8 @@ const STATES: [TaskState; 14] = [
     TaskState::Orphaned,
 ];
 
-async fn list<C: Cluster>(
-    Shares(api): Shares<Shared<C>>,
+async fn list(
+    Shares(api): Shares<Shared>,
     version: ApiVersion,
     params: Params,
 ) -> Result<Response, ApiError> {
@@ -343,7 +342,7 @@ async fn list<C: Cluster>(
         let tasks = select(state, &filters)?;
         Ok::<_, ApiError>((tasks, state.network_table()))
     };
-    let (tasks, networks) = api.cluster.read(select).await??;
+    let (tasks, networks) = api.store.read(select).await??;
     respond::list(tasks.iter().map(|task| task_json(&networks, task, version)))
 }
 
@@ -436,8 +435,8 @@ fn is_listed(state: &State, task: &Task, filters: &Filters) -> bool {
             }))
 }
 
-async fn inspect<C: Cluster>(
-    Shares(api): Shares<Shared<C>>,
+async fn inspect(
+    Shares(api): Shares<Shared>,
     version: ApiVersion,
     Id(id): Id,
 ) -> Result<Response, ApiError> {
@@ -445,7 +444,7 @@ async fn inspect<C: Cluster>(
         let task = found(state.find_task(&id), "task", &id)?;
         Ok::<_, ApiError>((task, state.network_table()))
     };
-    let (task, networks) = api.cluster.read(find).await??;
+    let (task, networks) = api.store.read(find).await??;
     respond::ok(&task_json(&networks, &task, version))
 }
 

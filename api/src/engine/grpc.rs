@@ -9,7 +9,7 @@ use tokio::net::UnixStream;
 use super::{WholeApi, client::IfDown};
 use crate::http::{
     error::ApiError,
-    server::http2::{CONNECTION_WINDOW_BYTES, STREAM_WINDOW_BYTES},
+    socket::{CONNECTION_WINDOW_BYTES, STREAM_WINDOW_BYTES},
 };
 
 /// Returns true if an engine would give this request to its gRPC server instead of its API routes.

@@ -18,7 +18,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
-use self::find::{Network, Purpose, find};
+use self::find::{Network, Purpose, SWARM, find};
 use super::{
     WholeApi,
     client::{IfDown, NoAnswer},
@@ -27,16 +27,10 @@ use super::{
 };
 use crate::{
     docker::networks::{CompleteList, taken},
-    http::{
-        error::ApiError,
-        extract::{MAX_BODY_BYTES, Params},
-        respond,
-    },
+    http::{error::ApiError, extract::Params, respond, shared::MAX_BODY_BYTES},
     json::decode::{Rest, decode},
 };
 
-/// The scope of the cluster's networks.
-const SWARM: &str = "swarm";
 /// The scope of the engine's own.
 const LOCAL: &str = "local";
 /// The driver of networks that span hosts.

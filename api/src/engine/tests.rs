@@ -45,7 +45,7 @@ async fn before(engine: &FakeEngine) -> Running {
 }
 
 fn serve(cluster: Arc<FakeCluster>, engine: &FakeEngine) -> Running {
-    let server = Server::new(cluster).with_engine(engine.socket(), engine.version_file());
+    let server = Server::new(cluster.into()).with_engine(engine.socket(), engine.version_file());
     Running::serve(&format!("before-{}", engine.name), server)
 }
 

@@ -12,7 +12,7 @@ use http::{HeaderValue, StatusCode, header::CONTENT_TYPE};
 use serde::Serialize;
 use waxseal_cluster::{Lookup, Refusal};
 
-use crate::{cluster::ClusterError, http::respond::APPLICATION_JSON};
+use crate::{cluster::ClusterError, http::APPLICATION_JSON};
 
 /// A manager-only call on a node that is in no swarm (or in state error).
 pub(crate) const NOT_A_MANAGER: &str = "This node is not a swarm manager. Use \"docker swarm init\" or \"docker swarm join\" to connect this node to swarm and try again.";
@@ -143,6 +143,21 @@ impl ApiError {
     /// This error as a problem document (RFC 9457), for `/waxseal/v1/`.
     pub(crate) fn into_problem(self) -> Response {
         problem(self.status, &self.message, &())
+    }
+}
+
+/// An error of a `/waxseal/v1/` route, which is sent as a problem document.
+pub(crate) struct Problem(ApiError);
+
+impl From<ApiError> for Problem {
+    fn from(error: ApiError) -> Problem {
+        Problem(error)
+    }
+}
+
+impl IntoResponse for Problem {
+    fn into_response(self) -> Response {
+        self.0.into_problem()
     }
 }
 

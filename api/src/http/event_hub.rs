@@ -11,7 +11,7 @@ use tracing::warn;
 use waxseal_cluster::{ChangeRecord, events::Event};
 
 use crate::{
-    cluster::Cluster,
+    cluster::Store,
     http::{
         bounded_stream::{self, ChunkReceiver, ChunkSender, TrySendError},
         filters::Filters,
@@ -57,9 +57,9 @@ struct Reader {
 
 impl Hub {
     /// Turns changes into events, for as long as it is polled.
-    pub(crate) async fn follow<C: Cluster>(&self, cluster: &C) {
+    pub(crate) async fn follow(&self, store: &dyn Store) {
         loop {
-            let mut changes = cluster.changes();
+            let mut changes = store.changes();
             loop {
                 match changes.recv().await {
                     Ok(record) => self.publish(&record),

@@ -1,6 +1,6 @@
 //! Extractors for handlers: id, query, caller, version, body.
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
 use axum::{
     body::Body,
@@ -15,19 +15,22 @@ use http::{
 use http_body_util::BodyExt;
 use hyper::body::Body as _;
 use serde::de::DeserializeOwned;
-use tokio::time::{Instant, timeout_at};
+use tokio::{
+    sync::SemaphorePermit,
+    time::{Instant, timeout_at},
+};
 use waxseal_cluster::objects::{Actor, actor::Who};
 use zeroize::Zeroize;
 
 use crate::{
-    cluster::Cluster,
-    http::{error::ApiError, filters::Filters, shared::Api, version::ApiVersion},
+    http::{
+        error::ApiError,
+        filters::Filters,
+        shared::{Api, MAX_BODY_BYTES, Shared},
+        version::ApiVersion,
+    },
     json::decode::{DecodeError, Rest, decode},
 };
-
-/// Largest request body. The CLI sends up to twice the size limit of a config
-/// in base64 (2.7 MB) and leaves the refusal to the daemon.
-pub(crate) const MAX_BODY_BYTES: usize = 4 << 20;
 
 /// Time for a whole body, because it holds a part of the budget that others wait for.
 const BODY_TIMEOUT: Duration = Duration::from_secs(60);
@@ -282,34 +285,47 @@ fn unescape(text: &str) -> Result<String, ApiError> {
 /// token or a key.
 pub(crate) struct Json<T>(pub(crate) T);
 
-impl<T: DeserializeOwned + Default, C: Cluster> FromRequest<Arc<Api<C>>> for Json<T> {
+impl<T: DeserializeOwned + Default> FromRequest<Shared> for Json<T> {
     type Rejection = ApiError;
 
-    async fn from_request(request: Request<Body>, api: &Arc<Api<C>>) -> Result<Json<T>, ApiError> {
+    async fn from_request(request: Request<Body>, api: &Shared) -> Result<Json<T>, ApiError> {
         let (parts, body) = request.into_parts();
         let modern = RequestInfo::of(&parts).version.is_modern();
-        let length = content_length(&parts.headers);
-        if modern {
-            check_content_type(&parts.headers, !body.is_end_stream())?;
-        }
-        let _room = api.reserve_body(length).await;
-        let bytes = read_body(body, length).await?;
+        let (bytes, _room) = read_json_body(api, &parts.headers, body, modern).await?;
         let rest = if modern { Rest::Refused } else { Rest::Ignored };
         let decoded = decode::<T>(&bytes, rest);
         wipe(bytes);
         match decoded {
             Ok(value) => Ok(Json(value)),
             Err(DecodeError::Empty) if modern => Ok(Json(T::default())),
-            Err(DecodeError::Empty) => {
-                Err(ApiError::bad_request("got EOF while reading request body"))
-            }
-            Err(DecodeError::Trailing) => {
-                Err(ApiError::bad_request(DecodeError::Trailing.to_string()))
-            }
-            Err(error) if modern => Err(ApiError::bad_request(format!("invalid JSON: {error}"))),
-            Err(error) => Err(ApiError::bad_request(error.to_string())),
+            Err(error) => Err(invalid_json(&error, modern)),
         }
     }
+}
+
+/// Reads a body within the memory budget. This isn't part of [`Json`], so that it's compiled once
+/// instead of once per body type.
+async fn read_json_body<'a>(
+    api: &'a Api,
+    headers: &HeaderMap,
+    body: Body,
+    modern: bool,
+) -> Result<(Bytes, Option<SemaphorePermit<'a>>), ApiError> {
+    let length = content_length(headers);
+    if modern {
+        check_content_type(headers, !body.is_end_stream())?;
+    }
+    let room = api.reserve_body(length).await;
+    Ok((read_body(body, length).await?, room))
+}
+
+fn invalid_json(error: &DecodeError, modern: bool) -> ApiError {
+    ApiError::bad_request(match error {
+        DecodeError::Empty => "got EOF while reading request body".to_owned(),
+        DecodeError::Trailing => error.to_string(),
+        _ if modern => format!("invalid JSON: {error}"),
+        _ => error.to_string(),
+    })
 }
 
 fn content_length(headers: &HeaderMap) -> Option<usize> {

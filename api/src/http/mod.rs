@@ -16,3 +16,8 @@ pub(crate) mod shared;
 pub(crate) mod socket;
 pub(crate) mod swarm_api;
 pub(crate) mod version;
+
+use http::HeaderValue;
+
+/// The exact content type, without a charset, because clients compare the whole string.
+pub(crate) const APPLICATION_JSON: HeaderValue = HeaderValue::from_static("application/json");

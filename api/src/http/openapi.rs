@@ -11,10 +11,9 @@ use http::{Method, header::CONTENT_TYPE};
 use serde_json::{Map, Value, json};
 
 use crate::{
-    cluster::Cluster,
     docker::system::VERSION,
     http::{
-        respond::APPLICATION_JSON,
+        APPLICATION_JSON,
         routes::{Operation, Routes, doc},
         schema::nullable,
         shared::Shared,
@@ -26,15 +25,15 @@ use crate::{
 const WAXSEAL_PREFIX: &str = "/waxseal/";
 
 /// The routes of this module.
-pub(crate) fn routes<C: Cluster>() -> Routes<C> {
+pub(crate) fn routes() -> Routes {
     Routes::new().get(
         "/waxseal/v1/openapi.json",
         doc("This document").answers("Document"),
-        document::<C>,
+        document,
     )
 }
 
-async fn document<C: Cluster>(State(api): State<Shared<C>>) -> Response {
+async fn document(State(api): State<Shared>) -> Response {
     let mut response = Response::new(api.openapi.clone().into());
     response
         .headers_mut()

@@ -6,13 +6,7 @@ use futures::{Stream, StreamExt};
 use http::{HeaderValue, StatusCode, header::CONTENT_TYPE};
 use serde::{Serialize, Serializer as _};
 
-use crate::{
-    cluster::Cluster,
-    http::{error::ApiError, shared::Shared},
-};
-
-/// The exact content type, without a charset, because clients compare the whole string.
-pub(crate) const APPLICATION_JSON: HeaderValue = HeaderValue::from_static("application/json");
+use crate::http::{APPLICATION_JSON, error::ApiError};
 
 /// Initial size of a buffer, which most objects fit into after growing once or twice.
 const USUAL_BYTES: usize = 512;
@@ -62,18 +56,9 @@ pub(crate) fn empty(status: StatusCode) -> Response {
 #[derive(Clone, Copy)]
 pub(crate) struct Streamed;
 
-/// 200 with a chunked body. Each item is flushed by itself, and the body ends with the stream or
-/// when the server stops.
-pub(crate) fn stream<C: Cluster>(
-    api: &Shared<C>,
-    content_type: Option<HeaderValue>,
-    chunks: impl Stream<Item = Result<Bytes, std::io::Error>> + Send + 'static,
-) -> Response {
-    self_ending_stream(content_type, chunks.take_until(api.stopped()))
-}
-
-/// Like [`stream`], for chunks that handle a server shutdown themselves.
-pub(crate) fn self_ending_stream(
+/// 200 with a chunked body. Each item is flushed by itself. The caller must end `chunks` when the
+/// server stops.
+pub(crate) fn stream(
     content_type: Option<HeaderValue>,
     chunks: impl Stream<Item = Result<Bytes, std::io::Error>> + Send + 'static,
 ) -> Response {

@@ -4,29 +4,30 @@
 //! matches the type that is decoded. Names of query parameters, the status of success and a summary
 //! are part of the entry.
 
+use std::sync::Arc;
+
 use axum::{
     Router,
-    extract::{Path, State},
+    extract::{Path, Request, State},
     handler::Handler,
+    response::Response,
     routing::{MethodFilter, on},
 };
+use futures::future::BoxFuture;
 use http::{Method, StatusCode, Uri};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use crate::{
-    cluster::Cluster,
-    http::{
-        extract::{Caller, Id, Json, NamedVersion, Params},
-        schema::schema_of,
-        shared::Shared,
-        version::ApiVersion,
-    },
+use crate::http::{
+    extract::{Caller, Id, Json, NamedVersion, Params},
+    schema::schema_of,
+    shared::Shared,
+    version::ApiVersion,
 };
 
 /// Routes with their descriptions.
-pub(crate) struct Routes<C: Cluster> {
-    router: Router<Shared<C>>,
+pub(crate) struct Routes {
+    router: Router<Shared>,
     operations: Vec<Operation>,
 }
 
@@ -136,60 +137,49 @@ impl Doc {
     }
 }
 
-impl<C: Cluster> Routes<C> {
-    pub(crate) fn new() -> Routes<C> {
+impl Routes {
+    pub(crate) fn new() -> Routes {
         Routes {
             router: Router::new(),
             operations: Vec::new(),
         }
     }
 
-    pub(crate) fn get<H, T>(self, path: &'static str, doc: Doc, handler: H) -> Routes<C>
-    where
-        H: Handler<T, Shared<C>>,
-        T: Extracted + 'static,
-    {
-        self.on(Method::GET, MethodFilter::GET, path, doc, handler)
+    pub(crate) fn get<T>(self, path: &'static str, doc: Doc, handler: impl Endpoint<T>) -> Routes {
+        self.on(Method::GET, MethodFilter::GET, path, doc, handler.erase())
     }
 
-    pub(crate) fn head<H, T>(self, path: &'static str, doc: Doc, handler: H) -> Routes<C>
-    where
-        H: Handler<T, Shared<C>>,
-        T: Extracted + 'static,
-    {
-        self.on(Method::HEAD, MethodFilter::HEAD, path, doc, handler)
+    pub(crate) fn head<T>(self, path: &'static str, doc: Doc, handler: impl Endpoint<T>) -> Routes {
+        self.on(Method::HEAD, MethodFilter::HEAD, path, doc, handler.erase())
     }
 
-    pub(crate) fn post<H, T>(self, path: &'static str, doc: Doc, handler: H) -> Routes<C>
-    where
-        H: Handler<T, Shared<C>>,
-        T: Extracted + 'static,
-    {
-        self.on(Method::POST, MethodFilter::POST, path, doc, handler)
+    pub(crate) fn post<T>(self, path: &'static str, doc: Doc, handler: impl Endpoint<T>) -> Routes {
+        self.on(Method::POST, MethodFilter::POST, path, doc, handler.erase())
     }
 
-    pub(crate) fn delete<H, T>(self, path: &'static str, doc: Doc, handler: H) -> Routes<C>
-    where
-        H: Handler<T, Shared<C>>,
-        T: Extracted + 'static,
-    {
-        self.on(Method::DELETE, MethodFilter::DELETE, path, doc, handler)
+    pub(crate) fn delete<T>(
+        self,
+        path: &'static str,
+        doc: Doc,
+        handler: impl Endpoint<T>,
+    ) -> Routes {
+        self.on(
+            Method::DELETE,
+            MethodFilter::DELETE,
+            path,
+            doc,
+            handler.erase(),
+        )
     }
 
-    fn on<H, T>(
+    fn on(
         mut self,
         method: Method,
         filter: MethodFilter,
         path: &'static str,
         doc: Doc,
-        handler: H,
-    ) -> Routes<C>
-    where
-        H: Handler<T, Shared<C>>,
-        T: Extracted + 'static,
-    {
-        let mut takes = Takes::default();
-        T::describe(&mut takes);
+        (handler, takes): (BoxedHandler, Takes),
+    ) -> Routes {
         self.operations.push(Operation {
             method,
             path,
@@ -200,15 +190,44 @@ impl<C: Cluster> Routes<C> {
         self
     }
 
-    pub(crate) fn merge(mut self, other: Routes<C>) -> Routes<C> {
+    pub(crate) fn merge(mut self, other: Routes) -> Routes {
         self.operations.extend(other.operations);
         self.router = self.router.merge(other.router);
         self
     }
 
     /// The router and the operations that it routes.
-    pub(crate) fn into_parts(self) -> (Router<Shared<C>>, Vec<Operation>) {
+    pub(crate) fn into_parts(self) -> (Router<Shared>, Vec<Operation>) {
         (self.router, self.operations)
+    }
+}
+
+/// A handler function whose parameters `T` can be described.
+pub(crate) trait Endpoint<T> {
+    /// Returns the handler without its type, and the description of its parameters.
+    fn erase(self) -> (BoxedHandler, Takes);
+}
+
+impl<T: Extracted, H: Handler<T, Shared, Future = ResponseFuture>> Endpoint<T> for H {
+    fn erase(self) -> (BoxedHandler, Takes) {
+        let mut takes = Takes::default();
+        T::describe(&mut takes);
+        let call = move |request, api| self.clone().call(request, api);
+        (BoxedHandler(Arc::new(call)), takes)
+    }
+}
+
+type ResponseFuture = BoxFuture<'static, Response>;
+
+/// One type for all handlers. Otherwise, axum's service layers are compiled again for every route.
+#[derive(Clone)]
+pub(crate) struct BoxedHandler(Arc<dyn Fn(Request, Shared) -> ResponseFuture + Send + Sync>);
+
+impl Handler<(), Shared> for BoxedHandler {
+    type Future = ResponseFuture;
+
+    fn call(self, request: Request, api: Shared) -> ResponseFuture {
+        (self.0)(request, api)
     }
 }
 
@@ -226,7 +245,7 @@ impl Extracted for Caller {}
 impl Extracted for Id {}
 impl Extracted for Uri {}
 /// A body that is read as it comes.
-impl Extracted for http::Request<axum::body::Body> {}
+impl Extracted for Request {}
 
 impl Extracted for Params {
     fn describe(takes: &mut Takes) {

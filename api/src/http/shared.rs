@@ -1,6 +1,6 @@
 //! State shared by all handlers: the cluster, the event hub, and limits.
 
-use std::{future::Future, sync::Arc};
+use std::{future::Future, sync::Arc, time::Duration};
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit, watch};
 use waxseal_cluster::{
@@ -9,15 +9,17 @@ use waxseal_cluster::{
 };
 
 use crate::{
-    cluster::{Cluster, ClusterError},
+    cluster::{Cluster, ClusterError, NodeControl, Registry, StateReader, Store},
     http::{
         commit,
         error::{ApiError, Code, found},
         event_hub::Hub,
-        extract::MAX_BODY_BYTES,
     },
 };
 
+/// Largest request body. The CLI sends up to twice the size limit of a config
+/// in base64 (2.7 MB) and leaves the refusal to the daemon.
+pub(crate) const MAX_BODY_BYTES: usize = 4 << 20;
 /// Bodies up to this size do not count towards the budget.
 const SMALL_BODY_BYTES: usize = 64 << 10;
 /// Budget for larger bodies of all requests together, in KiB.
@@ -26,18 +28,21 @@ const BODY_BUDGET_KIB: usize = 64 << 10;
 const REPLACE_ATTEMPTS: usize = 10;
 /// Most clients that read events or logs at once.
 const MAX_READERS: usize = 256;
+/// The timeout of a control call.
+const CONTROL_TIMEOUT: Duration = Duration::from_secs(20);
 /// Docker's error text for a call that timed out.
 const READ_TIMED_OUT: &str = "context deadline exceeded";
 /// A proposal that timed out may still be committed.
 const PROPOSAL_TIMED_OUT: &str = "context deadline exceeded, so this may or may not have taken effect; check whether it did before you try again";
 
 /// The state shared by all handlers.
-pub(crate) type Shared<C> = Arc<Api<C>>;
+pub(crate) type Shared = Arc<Api>;
 
 /// The cluster behind the API, and limits on what clients use at once.
-pub(crate) struct Api<C> {
-    /// The cluster behind the API.
-    pub(crate) cluster: Arc<C>,
+pub(crate) struct Api {
+    pub(crate) store: Arc<dyn Store>,
+    pub(crate) node: Arc<dyn NodeControl>,
+    pub(crate) registry: Arc<dyn Registry>,
     /// Recent events, and the readers of new ones.
     pub(crate) hub: Hub,
     /// The OpenAPI document.
@@ -47,11 +52,13 @@ pub(crate) struct Api<C> {
     stop: watch::Sender<bool>,
 }
 
-impl<C: Cluster> Api<C> {
+impl Api {
     /// The state of a server with this OpenAPI document.
-    pub(crate) fn new(cluster: Arc<C>, openapi: bytes::Bytes) -> Api<C> {
+    pub(crate) fn new(cluster: Cluster, openapi: bytes::Bytes) -> Api {
         Api {
-            cluster,
+            store: cluster.store,
+            node: cluster.node,
+            registry: cluster.registry,
             openapi,
             hub: Hub::default(),
             bodies: Semaphore::new(BODY_BUDGET_KIB),
@@ -90,19 +97,29 @@ impl<C: Cluster> Api<C> {
 
     /// Reads the state, within the timeout of control calls. After the request has committed a
     /// change, this doesn't need a leader (see [`commit`]).
-    pub(crate) async fn read<R: Send + 'static>(
+    pub(crate) async fn read<R: Send>(
         &self,
-        read: impl FnOnce(&State) -> R + Send + 'static,
+        read: impl FnOnce(&State) -> R + Send,
     ) -> Result<R, ApiError> {
-        let read = match commit::version() {
-            Some(version) => match self.cluster.read_applied(version, read) {
-                Ok(value) => return Ok(value),
-                Err(read) => read,
-            },
-            None => read,
-        };
-        let reading = self.with_timeout(self.cluster.read(read), READ_TIMED_OUT);
+        let (mut read, mut value) = (Some(read), None);
+        self.with_state(&mut |state| value = read.take().map(|read| read(state)))
+            .await?;
+        Ok(value.expect("a successful read calls its `StateReader` once"))
+    }
+
+    /// The part of [`Api::read`] that is the same for every caller.
+    async fn with_state(&self, read: StateReader<'_>) -> Result<(), ApiError> {
+        if commit::version().is_some_and(|version| self.store.with_applied_state(version, read)) {
+            return Ok(());
+        }
+        let reading = with_timeout(self.store.with_state(read), READ_TIMED_OUT);
         reading.await.map_err(commit::read_error)
+    }
+
+    /// The cluster object as it is now.
+    pub(crate) async fn cluster_object(&self) -> Result<Arc<ClusterObject>, ApiError> {
+        let cluster = self.read(|state| state.cluster().cloned()).await?;
+        cluster.ok_or_else(|| ClusterError::Preparing.into())
     }
 
     /// Looks up an object of this kind by the name or id that a client gave.
@@ -115,27 +132,24 @@ impl<C: Cluster> Api<C> {
         input: &str,
         find: fn(&State, &str) -> Lookup<T>,
     ) -> Result<Arc<T>, ApiError> {
-        let wanted = input.to_owned();
-        let lookup = self.read(move |state| find(state, &wanted)).await?;
+        let lookup = self.read(|state| find(state, input)).await?;
         found(lookup, kind, input)
     }
 
     /// Makes a command durable, within the timeout of control calls.
     pub(crate) async fn propose(&self, actor: Actor, op: Op) -> Result<Applied, ApiError> {
-        let proposing = self.cluster.propose(actor, op);
-        commit::record(self.with_timeout(proposing, PROPOSAL_TIMED_OUT).await)
+        let proposing = self.store.propose(actor, op);
+        commit::record(with_timeout(proposing, PROPOSAL_TIMED_OUT).await)
     }
 
-    /// Replaces the cluster object, as [`Cluster::update_cluster`] does.
+    /// Replaces the cluster object, as [`Store::update_cluster`] does.
     pub(crate) async fn update_cluster(
         &self,
         actor: Actor,
         cluster: ClusterObject,
         expected_version: u64,
     ) -> Result<(), ApiError> {
-        let updating = self
-            .cluster
-            .update_cluster(actor, cluster, expected_version);
+        let updating = self.store.update_cluster(actor, cluster, expected_version);
         commit::record(updating.await.map_err(ApiError::from)).map(drop)
     }
 
@@ -146,16 +160,15 @@ impl<C: Cluster> Api<C> {
         &self,
         actor: Actor,
         read: u64,
-        present: impl Fn(&State, u64) -> Option<u64> + Clone + Send + 'static,
+        present: impl Fn(&State, u64) -> Option<u64> + Sync,
         op: impl Fn(u64) -> Op,
     ) -> Result<(), ApiError> {
         let replacing = async {
             for _ in 0..REPLACE_ATTEMPTS {
-                let present = present.clone();
-                let version = self.cluster.read(move |state| present(state, read)).await?;
+                let version = self.store.read(|state| present(state, read)).await?;
                 // The state itself says why it is refused.
                 let Some(version) = version else { break };
-                match self.cluster.propose(actor.clone(), op(version)).await {
+                match self.store.propose(actor.clone(), op(version)).await {
                     // Something else of it changed in between.
                     Err(ClusterError::Refused(Refusal::Stale)) => {}
                     outcome => return outcome,
@@ -163,28 +176,27 @@ impl<C: Cluster> Api<C> {
             }
             // For commands, 0 stands for any version.
             let read = if read == 0 { u64::MAX } else { read };
-            self.cluster.propose(actor, op(read)).await
+            self.store.propose(actor, op(read)).await
         };
-        commit::record(self.with_timeout(replacing, PROPOSAL_TIMED_OUT).await).map(drop)
+        commit::record(with_timeout(replacing, PROPOSAL_TIMED_OUT).await).map(drop)
     }
 
     /// Completes when the server is told to stop; for responses that never end by themselves.
-    pub(crate) fn stopped(&self) -> impl Future<Output = ()> + Send + use<C> {
+    pub(crate) fn stopped(&self) -> impl Future<Output = ()> + Send + use<> {
         let mut stop = self.stop.subscribe();
         async move {
             // An error means that the server is gone, which counts as a stop.
             let _ = stop.wait_for(|stop| *stop).await;
         }
     }
+}
 
-    async fn with_timeout<R>(
-        &self,
-        call: impl Future<Output = Result<R, ClusterError>>,
-        timed_out: &str,
-    ) -> Result<R, ApiError> {
-        match tokio::time::timeout(self.cluster.deadline(), call).await {
-            Ok(outcome) => outcome.map_err(ApiError::from),
-            Err(_) => Err(ApiError::rpc(Code::DeadlineExceeded, timed_out)),
-        }
+async fn with_timeout<R>(
+    call: impl Future<Output = Result<R, ClusterError>>,
+    timed_out: &str,
+) -> Result<R, ApiError> {
+    match tokio::time::timeout(CONTROL_TIMEOUT, call).await {
+        Ok(outcome) => outcome.map_err(ApiError::from),
+        Err(_) => Err(ApiError::rpc(Code::DeadlineExceeded, timed_out)),
     }
 }

@@ -18,15 +18,12 @@ mod warnings;
 
 use std::sync::Arc;
 
-use axum::{
-    extract::{FromRequestParts, State as Shares},
-    response::Response,
-};
-use http::{StatusCode, request::Parts};
+use axum::{extract::State as Shares, response::Response};
+use http::StatusCode;
 use serde::Serialize;
 use time::OffsetDateTime;
 use waxseal_cluster::{
-    MAX_REGISTRY_AUTH_BYTES, State,
+    State,
     objects::{
         CreateService, RemoveService, Service, ServiceSpec, UpdateService, command::Op,
         container_spec::PullOptions, service_spec::Mode,
@@ -43,27 +40,28 @@ pub(crate) use spec::{GenericResourceJson, PortConfigJson, ServiceSpecJson, Task
 pub(crate) use view::IterationJson;
 
 use crate::{
-    cluster::Cluster,
-    docker::{distribution::pin_image, networks},
+    cluster::NodeControl,
+    docker::{
+        distribution::{RegistryAuth, pin_image},
+        networks,
+    },
     http::{
         error::{ApiError, found},
         extract::{Caller, Id, Json, Params},
         filters::Filters,
         respond,
-        routes::{Extracted, Routes, Takes, doc},
+        routes::{Routes, doc},
         shared::Shared,
         version::ApiVersion,
     },
     json::common::{new_id, random_bytes},
 };
 
-/// The header with registry credentials, which are base64url JSON and stored unchanged.
-const REGISTRY_AUTH: &str = "x-registry-auth";
 /// Filters of the list.
 const FILTERS: [&str; 5] = ["id", "label", "mode", "name", "runtime"];
 
 /// The routes of this module.
-pub(crate) fn routes<C: Cluster>() -> Routes<C> {
+pub(crate) fn routes() -> Routes {
     Routes::new()
         .get(
             "/services",
@@ -96,8 +94,8 @@ pub(crate) fn routes<C: Cluster>() -> Routes<C> {
         )
 }
 
-async fn list<C: Cluster>(
-    Shares(api): Shares<Shared<C>>,
+async fn list(
+    Shares(api): Shares<Shared>,
     version: ApiVersion,
     params: Params,
 ) -> Result<Response, ApiError> {
@@ -108,7 +106,7 @@ async fn list<C: Cluster>(
     // Clients before 1.41 do not know the field.
     let with_status = version >= ApiVersion::new(41) && params.flag("status")?;
     let services = api
-        .cluster
+        .store
         .read(move |state| {
             state
                 .services()
@@ -150,15 +148,15 @@ fn is_listed(service: &Service, filters: &Filters) -> bool {
         }
 }
 
-async fn inspect<C: Cluster>(
-    Shares(api): Shares<Shared<C>>,
+async fn inspect(
+    Shares(api): Shares<Shared>,
     version: ApiVersion,
     Id(id): Id,
     params: Params,
 ) -> Result<Response, ApiError> {
     let fill = params.flag("insertDefaults")?;
     let (service, ips) = api
-        .cluster
+        .store
         .read(move |state| {
             let service = found(state.find_service(&id), "service", &id)?;
             let ips = view::virtual_ips(state, &service);
@@ -192,24 +190,24 @@ impl Warnings {
     }
 }
 
-async fn create<C: Cluster>(
-    Shares(api): Shares<Shared<C>>,
+async fn create(
+    Shares(api): Shares<Shared>,
     Caller(actor): Caller,
     version: ApiVersion,
     RegistryAuth(auth): RegistryAuth,
     Json(spec): Json<ServiceSpecJson>,
 ) -> Result<Response, ApiError> {
     let mut spec = into_object::service_spec(spec)?;
-    check_native(&*api.cluster, &spec)?;
+    check_native(&*api.node, &spec)?;
     let sent = auth.as_ref().map(|auth| auth.as_str());
-    let unpinned = pin_image(&*api.cluster, version, &mut spec, sent).await;
+    let unpinned = pin_image(&*api.registry, version, &mut spec, sent).await;
     if let Some(auth) = auth {
         set_registry_auth(&mut spec, Some(auth));
     }
     let random = random_bytes()?;
-    let now = api.cluster.now();
+    let now = api.node.now();
     let (spec, mut warnings) = api
-        .cluster
+        .store
         .read(move |state| {
             ensure_name(state, &mut spec, random);
             networks::resolve(state, &mut spec)?;
@@ -244,10 +242,10 @@ async fn create<C: Cluster>(
 }
 
 /// Refuses at once what every node would reject.
-fn check_native<C: Cluster>(cluster: &C, spec: &ServiceSpec) -> Result<(), ApiError> {
+fn check_native(node: &dyn NodeControl, spec: &ServiceSpec) -> Result<(), ApiError> {
     let container = spec.task.as_ref().and_then(|task| task.container.as_ref());
     match container.filter(|container| is_host_image(&container.image)) {
-        Some(container) => cluster
+        Some(container) => node
             .check_native(container)
             .map_err(|why| ApiError::invalid_argument(format!("ContainerSpec: {why}"))),
         None => Ok(()),
@@ -262,36 +260,6 @@ fn ensure_name(state: &State, spec: &mut ServiceSpec, random: [u8; names::RANDOM
                 .services()
                 .any(|service| service_name(service).eq_ignore_ascii_case(name))
         });
-    }
-}
-
-/// The credentials that came with the request, if any.
-pub(crate) struct RegistryAuth(pub(crate) Option<Zeroizing<String>>);
-
-impl<S: Send + Sync> FromRequestParts<S> for RegistryAuth {
-    type Rejection = ApiError;
-
-    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<RegistryAuth, ApiError> {
-        let Some(value) = parts.headers.get(REGISTRY_AUTH) else {
-            return Ok(RegistryAuth(None));
-        };
-        let text = value.to_str().map_err(|_| {
-            ApiError::bad_request("invalid X-Registry-Auth header: not printable text")
-        })?;
-        if text.len() > MAX_REGISTRY_AUTH_BYTES {
-            return Err(ApiError::bad_request(format!(
-                "X-Registry-Auth has {} bytes, at most {MAX_REGISTRY_AUTH_BYTES} are allowed",
-                text.len()
-            )));
-        }
-        let auth = (!text.is_empty()).then(|| Zeroizing::new(text.to_owned()));
-        Ok(RegistryAuth(auth))
-    }
-}
-
-impl Extracted for RegistryAuth {
-    fn describe(takes: &mut Takes) {
-        takes.headers.push(REGISTRY_AUTH);
     }
 }
 
@@ -352,8 +320,8 @@ impl Auth {
     }
 }
 
-async fn update<C: Cluster>(
-    Shares(api): Shares<Shared<C>>,
+async fn update(
+    Shares(api): Shares<Shared>,
     Caller(actor): Caller,
     Id(id): Id,
     params: Params,
@@ -366,9 +334,9 @@ async fn update<C: Cluster>(
     let change = match params.text("rollback") {
         "" | "none" => {
             let mut spec = into_object::service_spec(spec)?;
-            check_native(&*api.cluster, &spec)?;
+            check_native(&*api.node, &spec)?;
             let sent = auth.as_ref().map(|auth| auth.as_str());
-            unpinned = pin_image(&*api.cluster, version, &mut spec, sent).await;
+            unpinned = pin_image(&*api.registry, version, &mut spec, sent).await;
             Change::Replace(Box::new(spec), Auth::of(auth, &params)?)
         }
         "previous" => Change::Rollback,
@@ -378,9 +346,9 @@ async fn update<C: Cluster>(
             )));
         }
     };
-    let now = api.cluster.now();
+    let now = api.node.now();
     let (update, mut warnings) = api
-        .cluster
+        .store
         .read(move |state| plan_update(state, &id, change, now))
         .await??;
     let service = update.service_id.clone();
@@ -431,13 +399,13 @@ fn plan_update(
     }
 }
 
-async fn remove<C: Cluster>(
-    Shares(api): Shares<Shared<C>>,
+async fn remove(
+    Shares(api): Shares<Shared>,
     Caller(actor): Caller,
     Id(id): Id,
 ) -> Result<Response, ApiError> {
     let service = api
-        .cluster
+        .store
         .read(move |state| found(state.find_service(&id), "service", &id))
         .await??;
     let op = Op::RemoveService(RemoveService {

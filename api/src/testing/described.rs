@@ -5,11 +5,9 @@ use std::sync::LazyLock;
 use http::StatusCode;
 use serde_json::Value;
 
-use super::FakeCluster;
 use crate::http::{openapi, routes::Operation, server::routes, version};
 
-static OPERATIONS: LazyLock<Vec<Operation>> =
-    LazyLock::new(|| routes::<FakeCluster>().into_parts().1);
+static OPERATIONS: LazyLock<Vec<Operation>> = LazyLock::new(|| routes().into_parts().1);
 static DOCUMENT: LazyLock<Value> = LazyLock::new(|| {
     let rendered = openapi::render(&OPERATIONS);
     serde_json::from_slice(&rendered).unwrap()

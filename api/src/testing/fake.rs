@@ -1,11 +1,13 @@
-//! A [`Cluster`] of one state behind a mutex; commands apply at once.
+//! A [`Cluster`](crate::Cluster) of one state behind a mutex; commands apply at once.
 
 use std::sync::Arc;
 
+use async_trait::async_trait;
 use futures::stream::{self, BoxStream, StreamExt};
 use parking_lot::{Mutex, MutexGuard};
 use time::OffsetDateTime;
 use tokio::sync::broadcast;
+use tokio_util::sync::CancellationToken;
 use waxseal_autolock::UnlockKey;
 use waxseal_ca::{JoinToken, RootAuthority, rotation::UnsignedRoot};
 use waxseal_cluster::{
@@ -21,8 +23,10 @@ use waxseal_cluster::{
 use zeroize::Zeroizing;
 
 use crate::cluster::{
-    Cluster, ClusterError, DaemonInfo, InitRequest, JoinRequest, LocalNode, LocalNodeState,
-    LogLine, LogRequest, ManagerGroup,
+    ClusterError, DaemonInfo, ImageDescription, InitRequest, JoinRequest, LocalNode,
+    LocalNodeState, LogLine, LogRequest, ManagerGroup, Membership, NodeControl, Registry,
+    RegistryCredentials, RegistryError, RestoreRequest, Restored, ShareProgress, StateReader,
+    Store, Unlocked,
 };
 
 /// The time at which tests begin: 2026-11-20T04:35:41Z.
@@ -390,7 +394,8 @@ pub(super) fn node(id: &str, hostname: &str, role: objects::NodeRole) -> objects
     node
 }
 
-impl Cluster for FakeCluster {
+#[async_trait]
+impl NodeControl for FakeCluster {
     fn daemon(&self) -> DaemonInfo {
         DaemonInfo {
             id: "OADW:RTU4".to_owned(),
@@ -413,12 +418,32 @@ impl Cluster for FakeCluster {
         self.lock().local.clone()
     }
 
+    fn membership(&self) -> Membership {
+        let local = self.local();
+        Membership {
+            state: local.state,
+            control_available: local.control_available,
+        }
+    }
+
     fn now(&self) -> OffsetDateTime {
         self.lock().time()
     }
 
+    fn certificate_expiry(&self) -> Option<OffsetDateTime> {
+        None
+    }
+
+    fn certificate_renewal(&self) -> Option<OffsetDateTime> {
+        None
+    }
+
     fn is_settled(&self) -> bool {
         self.lock().is_settled
+    }
+
+    fn settled(&self) -> Option<CancellationToken> {
+        None
     }
 
     fn has_session(&self) -> bool {
@@ -429,6 +454,12 @@ impl Cluster for FakeCluster {
         let inner = self.lock();
         let group = inner.group.clone();
         group.filter(|_| inner.local.control_available)
+    }
+
+    async fn contact_manager(&self, addr: String) -> Result<(), ClusterError> {
+        self.check_manager()?;
+        self.lock().contacts.push(addr);
+        Ok(())
     }
 
     async fn reaches_signer(&self, _: Vec<String>, _: Vec<u8>) -> Result<bool, ClusterError> {
@@ -452,12 +483,6 @@ impl Cluster for FakeCluster {
             Some(why) => Err(why.to_owned()),
             None => Ok(()),
         }
-    }
-
-    async fn contact_manager(&self, addr: String) -> Result<(), ClusterError> {
-        self.check_manager()?;
-        self.lock().contacts.push(addr);
-        Ok(())
     }
 
     async fn init(&self, request: InitRequest) -> Result<String, ClusterError> {
@@ -530,9 +555,8 @@ impl Cluster for FakeCluster {
         Ok(node_id)
     }
 
-    fn local_cluster_object(&self) -> Option<Arc<objects::Cluster>> {
-        self.check_manager().ok()?;
-        self.look(|state| state.cluster().cloned())
+    async fn restore(&self, _: RestoreRequest) -> Result<Restored, ClusterError> {
+        Err(ClusterError::Internal("there is no daemon".to_owned()))
     }
 
     async fn join(&self, request: JoinRequest) -> Result<(), ClusterError> {
@@ -586,20 +610,43 @@ impl Cluster for FakeCluster {
         }
     }
 
-    async fn read<R: Send + 'static>(
-        &self,
-        read: impl FnOnce(&State) -> R + Send + 'static,
-    ) -> Result<R, ClusterError> {
-        self.check_manager()?;
-        Ok(self.look(read))
+    async fn unlock_with_share(&self, _: Zeroizing<String>) -> Result<ShareProgress, ClusterError> {
+        Err(ClusterError::NotManager)
     }
 
-    fn read_applied<R, F: FnOnce(&State) -> R>(&self, version: u64, read: F) -> Result<R, F> {
+    fn collected_shares(&self) -> Option<waxseal_autolock::ShareProgress> {
+        None
+    }
+
+    async fn wait_until_unlockable(&self, _: Option<String>) -> Result<(), ClusterError> {
+        Ok(())
+    }
+
+    fn unlocks(&self) -> Vec<Unlocked> {
+        Vec::new()
+    }
+}
+
+#[async_trait]
+impl Store for FakeCluster {
+    async fn with_state(&self, read: StateReader<'_>) -> Result<(), ClusterError> {
+        self.check_manager()?;
+        self.look(read);
+        Ok(())
+    }
+
+    fn with_applied_state(&self, version: u64, read: StateReader<'_>) -> bool {
         let inner = self.lock();
         if inner.is_lagging || inner.state.version() < version {
-            return Err(read);
+            return false;
         }
-        Ok(read(&inner.state))
+        read(&inner.state);
+        true
+    }
+
+    fn local_cluster_object(&self) -> Option<Arc<objects::Cluster>> {
+        self.check_manager().ok()?;
+        self.look(|state| state.cluster().cloned())
     }
 
     async fn propose(&self, actor: Actor, op: Op) -> Result<Applied, ClusterError> {
@@ -631,5 +678,20 @@ impl Cluster for FakeCluster {
     ) -> Result<BoxStream<'static, Result<LogLine, ClusterError>>, ClusterError> {
         let lines = self.lock().log.clone();
         Ok(stream::iter(lines.into_iter().map(Ok)).boxed())
+    }
+}
+
+#[async_trait]
+impl Registry for FakeCluster {
+    async fn describe_image(
+        &self,
+        _: String,
+        _: RegistryCredentials,
+    ) -> Result<ImageDescription, RegistryError> {
+        Err(RegistryError::NotFound("there is no registry".to_owned()))
+    }
+
+    async fn log_in(&self, _: RegistryCredentials) -> Result<String, RegistryError> {
+        Err(RegistryError::NotFound("there is no registry".to_owned()))
     }
 }

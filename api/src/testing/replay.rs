@@ -76,7 +76,7 @@ impl Answer {
 
 impl Client {
     pub(crate) fn of(cluster: &Arc<FakeCluster>) -> Client {
-        Client::over(Server::new(Arc::clone(cluster)).service(Some(1000)))
+        Client::over(Server::new(Arc::clone(cluster).into()).service(Some(1000)))
     }
 
     pub(crate) fn over(service: EngineService) -> Client {

@@ -20,10 +20,10 @@ pub(crate) struct Running {
 
 impl Running {
     pub(crate) fn start(name: &str, cluster: &Arc<FakeCluster>) -> Running {
-        Running::serve(name, Server::new(Arc::clone(cluster)))
+        Running::serve(name, Server::new(Arc::clone(cluster).into()))
     }
 
-    pub(crate) fn serve(name: &str, server: Server<FakeCluster>) -> Running {
+    pub(crate) fn serve(name: &str, server: Server) -> Running {
         let directory =
             std::env::temp_dir().join(format!("waxseal-api-{name}-{}", std::process::id()));
         std::fs::create_dir_all(&directory).unwrap();

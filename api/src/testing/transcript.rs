@@ -31,7 +31,7 @@ use super::{
     replay::{Client, Exchange},
     world,
 };
-use crate::cluster::{Cluster, ClusterError, LocalNode, LogLine};
+use crate::cluster::{ClusterError, LocalNode, LogLine, NodeControl};
 
 /// Requests that change the state of a node.
 const MOVES: [&str; 4] = [

@@ -19,7 +19,7 @@ pub(super) use networks::{attached, ingress, init_request};
 
 use super::FakeCluster;
 use crate::{
-    cluster::{Cluster, LocalNode, LocalNodeState},
+    cluster::{LocalNode, LocalNodeState, NodeControl},
     services::{ServiceSpecJson, service_spec},
 };
 

@@ -30,16 +30,15 @@ use waxseal_cluster::{
 use zeroize::Zeroizing;
 
 use crate::{
-    cluster::{Cluster, RestoreRequest},
+    cluster::RestoreRequest,
     http::{
-        error::ApiError,
+        error::{ApiError, Problem},
         extract::{Caller, Json},
         respond,
         routes::{Routes, doc},
         shared::Shared,
     },
     json::{common::Time, swarm::Concealed},
-    waxseal::status::Problem,
 };
 
 /// Most who can open one backup.
@@ -58,7 +57,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 const MAX_OPTIONS_BYTES: usize = 4096;
 
 /// The routes of this module.
-pub(crate) fn routes<C: Cluster>() -> Routes<C> {
+pub(crate) fn routes() -> Routes {
     Routes::new()
         .post(
             "/waxseal/v1/backup",
@@ -102,8 +101,8 @@ struct Source {
     unlock_key: Option<Zeroizing<Vec<u8>>>,
 }
 
-async fn create<C: Cluster>(
-    State(api): State<Shared<C>>,
+async fn create(
+    State(api): State<Shared>,
     Json(body): Json<BackupBody>,
 ) -> Result<Response, Problem> {
     if body.recipients.len() > MAX_RECIPIENTS {
@@ -113,7 +112,7 @@ async fn create<C: Cluster>(
     let recipients: Result<Vec<_>, _> = body.recipients.into_iter().map(recipient).collect();
     let mut recipients = recipients?;
     check_passphrase_cost(&recipients).map_err(|error| ApiError::bad_request(error.to_string()))?;
-    let (now, node_id) = (api.cluster.now(), api.cluster.local().node_id);
+    let (now, node_id) = (api.node.now(), api.node.local().node_id);
     let source = api
         .read(move |state| {
             let cluster = state.cluster();
@@ -184,10 +183,7 @@ async fn create<C: Cluster>(
 }
 
 /// Only the client knows whether the backup reached its disk, so it reports that separately.
-async fn record<C: Cluster>(
-    State(api): State<Shared<C>>,
-    Caller(actor): Caller,
-) -> Result<Response, Problem> {
+async fn record(State(api): State<Shared>, Caller(actor): Caller) -> Result<Response, Problem> {
     api.propose(actor, Op::RecordBackup(RecordBackup {}))
         .await?;
     Ok(respond::empty(StatusCode::OK))
@@ -280,10 +276,7 @@ struct Answer {
     changes: Vec<String>,
 }
 
-async fn restore<C: Cluster>(
-    State(api): State<Shared<C>>,
-    request: Request<Body>,
-) -> Result<Response, Problem> {
+async fn restore(State(api): State<Shared>, request: Request<Body>) -> Result<Response, Problem> {
     let body = request.into_body().into_data_stream();
     let body = body.map(|part| part.map_err(io::Error::other)).boxed();
     // The node does nothing else meanwhile, so a silent client must not hold it.
@@ -321,7 +314,7 @@ async fn restore<C: Cluster>(
         file_key: FileKey::new(&key),
         content: first.chain(body).boxed(),
     };
-    let restored = api.cluster.restore(request).await.map_err(ApiError::from)?;
+    let restored = api.node.restore(request).await.map_err(ApiError::from)?;
     let answer = Answer {
         node_id: restored.node_id,
         backup_at: restored.backup_at.map(Time::from),

@@ -11,9 +11,8 @@ use waxseal_cluster::{
 };
 
 use crate::{
-    cluster::Cluster,
     http::{
-        error::{ApiError, found},
+        error::{ApiError, Problem, found},
         extract::{Caller, Id, Json, Params},
         filters::Filters,
         respond,
@@ -21,7 +20,6 @@ use crate::{
         shared::Shared,
     },
     json::common::Time,
-    waxseal::status::Problem,
 };
 
 const KIND: &str = "certificate";
@@ -32,7 +30,7 @@ const DEFAULT_SHOWN: usize = 1000;
 const MAX_SHOWN: usize = 10_000;
 
 /// The routes of this module.
-pub(crate) fn routes<C: Cluster>() -> Routes<C> {
+pub(crate) fn routes() -> Routes {
     Routes::new()
         .get(
             "/waxseal/v1/certificates",
@@ -96,10 +94,7 @@ struct List {
 }
 
 /// Returns the newest certificates first. `?limit=` bounds the response.
-async fn list<C: Cluster>(
-    State(api): State<Shared<C>>,
-    params: Params,
-) -> Result<Response, Problem> {
+async fn list(State(api): State<Shared>, params: Params) -> Result<Response, Problem> {
     let filters = params.filters(FILTERS)?;
     let limit = match params.text("limit") {
         "" => DEFAULT_SHOWN,
@@ -109,7 +104,7 @@ async fn list<C: Cluster>(
             .filter(|limit| (1..=MAX_SHOWN).contains(limit))
             .ok_or_else(|| ApiError::bad_request(format!("limit is 1 to {MAX_SHOWN}")))?,
     };
-    let now = api.cluster.now().unix_timestamp();
+    let now = api.node.now().unix_timestamp();
     let list = api
         .read(move |state| {
             let nodes = filters.values("node").iter();
@@ -139,11 +134,8 @@ async fn list<C: Cluster>(
     Ok(respond::ok(&list)?)
 }
 
-async fn inspect<C: Cluster>(
-    State(api): State<Shared<C>>,
-    Id(serial): Id,
-) -> Result<Response, Problem> {
-    let now = api.cluster.now().unix_timestamp();
+async fn inspect(State(api): State<Shared>, Id(serial): Id) -> Result<Response, Problem> {
+    let now = api.node.now().unix_timestamp();
     let wanted = serial.clone();
     let lookup = api
         .read(move |state| match find(state, &wanted) {
@@ -175,8 +167,8 @@ struct Revocation {
     managers: Vec<String>,
 }
 
-async fn revoke<C: Cluster>(
-    State(api): State<Shared<C>>,
+async fn revoke(
+    State(api): State<Shared>,
     Caller(actor): Caller,
     Json(body): Json<RevokeBody>,
 ) -> Result<Response, Problem> {
@@ -214,7 +206,7 @@ async fn revoke<C: Cluster>(
     api.propose(actor, Op::RevokeCertificates(op.clone()))
         .await?;
     // 3. Describe the consequences.
-    let now = api.cluster.now().unix_timestamp();
+    let now = api.node.now().unix_timestamp();
     let answer = api.read(move |state| revocation(state, &op, now)).await?;
     Ok(respond::ok(&answer)?)
 }

@@ -11,67 +11,63 @@ use waxseal_cluster::{
 use waxseal_secrets::Kind;
 
 use crate::{
-    cluster::Cluster,
     http::{
-        error::ApiError,
+        error::{ApiError, Problem},
         extract::{Caller, Id, Json, Params},
         respond,
         routes::{Routes, doc},
         shared::Shared,
     },
     json::common::{Base64, Time, random_bytes},
-    waxseal::{
-        status::Problem,
-        task_versions::{TaskVersion, name_of, restored_tasks},
-    },
+    waxseal::task_versions::{TaskVersion, name_of, restored_tasks},
 };
 
 /// The routes of this module.
-pub(crate) fn routes<C: Cluster>() -> Routes<C> {
+pub(crate) fn routes() -> Routes {
     Routes::new()
         .post(
             "/waxseal/v1/secrets/versions",
             doc("Change the data of secrets, all of them or none")
                 .success(http::StatusCode::OK)
                 .lists("PresentVersion"),
-            change_secrets::<C>,
+            change_secrets,
         )
         .post(
             "/waxseal/v1/configs/versions",
             doc("Change the data of configs, all of them or none")
                 .success(http::StatusCode::OK)
                 .lists("PresentVersion"),
-            change_configs::<C>,
+            change_configs,
         )
         .get(
             "/waxseal/v1/secrets/unused",
             doc("List secrets that nobody has used for a time")
                 .query(&["seconds"])
                 .lists("Unused"),
-            unused_secrets::<C>,
+            unused_secrets,
         )
         .get(
             "/waxseal/v1/configs/unused",
             doc("List configs that nobody has used for a time")
                 .query(&["seconds"])
                 .lists("Unused"),
-            unused_configs::<C>,
+            unused_configs,
         )
         .get(
             "/waxseal/v1/secrets/{id}/versions",
             doc("The versions of a secret, and the tasks that have them").answers("Versions"),
-            inspect_secret::<C>,
+            inspect_secret,
         )
         .get(
             "/waxseal/v1/configs/{id}/versions",
             doc("The versions of a config, and the tasks that have them").answers("Versions"),
-            inspect_config::<C>,
+            inspect_config,
         )
         .get(
             "/waxseal/v1/restore/tasks",
             doc("List tasks that may hold newer data than the restored backup")
                 .lists("RestoredTask"),
-            list_restored_tasks::<C>,
+            list_restored_tasks,
         )
 }
 
@@ -87,26 +83,16 @@ struct Unused {
     service: String,
 }
 
-async fn unused_secrets<C: Cluster>(
-    State(api): State<Shared<C>>,
-    params: Params,
-) -> Result<Response, Problem> {
+async fn unused_secrets(State(api): State<Shared>, params: Params) -> Result<Response, Problem> {
     unused(&api, Kind::Secret, &params).await
 }
 
-async fn unused_configs<C: Cluster>(
-    State(api): State<Shared<C>>,
-    params: Params,
-) -> Result<Response, Problem> {
+async fn unused_configs(State(api): State<Shared>, params: Params) -> Result<Response, Problem> {
     unused(&api, Kind::Config, &params).await
 }
 
 /// Lists what nobody has used for so many seconds. What was never in use counts from its creation.
-async fn unused<C: Cluster>(
-    api: &Shared<C>,
-    kind: Kind,
-    params: &Params,
-) -> Result<Response, Problem> {
+async fn unused(api: &Shared, kind: Kind, params: &Params) -> Result<Response, Problem> {
     let seconds = params
         .text("seconds")
         .parse::<i64>()
@@ -114,7 +100,7 @@ async fn unused<C: Cluster>(
         .filter(|seconds| *seconds >= 0);
     let seconds = seconds
         .ok_or_else(|| ApiError::bad_request("seconds is missing; give a number of seconds"))?;
-    let before = api.cluster.now().unix_timestamp().saturating_sub(seconds);
+    let before = api.node.now().unix_timestamp().saturating_sub(seconds);
     let listed = api.read(move |state| {
         let objects: Vec<(&str, Option<&Meta>)> = match kind {
             Kind::Secret => state
@@ -171,24 +157,24 @@ struct Present {
     version: u64,
 }
 
-async fn change_secrets<C: Cluster>(
-    State(api): State<Shared<C>>,
+async fn change_secrets(
+    State(api): State<Shared>,
     Caller(actor): Caller,
     Json(body): Json<ContentChanges>,
 ) -> Result<Response, Problem> {
     change(&api, actor, Kind::Secret, body.changes).await
 }
 
-async fn change_configs<C: Cluster>(
-    State(api): State<Shared<C>>,
+async fn change_configs(
+    State(api): State<Shared>,
     Caller(actor): Caller,
     Json(body): Json<ContentChanges>,
 ) -> Result<Response, Problem> {
     change(&api, actor, Kind::Config, body.changes).await
 }
 
-async fn change<C: Cluster>(
-    api: &Shared<C>,
+async fn change(
+    api: &Shared,
     actor: Actor,
     kind: Kind,
     bodies: Vec<NewContent>,
@@ -246,7 +232,7 @@ async fn change<C: Cluster>(
     Ok(respond::ok(&present.collect::<Vec<_>>())?)
 }
 
-async fn id_of<C: Cluster>(api: &Shared<C>, kind: Kind, input: &str) -> Result<String, ApiError> {
+async fn id_of(api: &Shared, kind: Kind, input: &str) -> Result<String, ApiError> {
     Ok(match kind {
         Kind::Secret => {
             let found = api.find("secret", input, ClusterState::find_secret).await?;
@@ -283,25 +269,15 @@ struct Version {
     problem: String,
 }
 
-async fn inspect_secret<C: Cluster>(
-    State(api): State<Shared<C>>,
-    Id(id): Id,
-) -> Result<Response, Problem> {
+async fn inspect_secret(State(api): State<Shared>, Id(id): Id) -> Result<Response, Problem> {
     inspect(&api, Kind::Secret, &id).await
 }
 
-async fn inspect_config<C: Cluster>(
-    State(api): State<Shared<C>>,
-    Id(id): Id,
-) -> Result<Response, Problem> {
+async fn inspect_config(State(api): State<Shared>, Id(id): Id) -> Result<Response, Problem> {
     inspect(&api, Kind::Config, &id).await
 }
 
-async fn inspect<C: Cluster>(
-    api: &Shared<C>,
-    kind: Kind,
-    input: &str,
-) -> Result<Response, Problem> {
+async fn inspect(api: &Shared, kind: Kind, input: &str) -> Result<Response, Problem> {
     let id = id_of(api, kind, input).await?;
     let versions = api.read(move |state| versions(state, kind, id)).await?;
     let versions = versions.ok_or_else(|| ApiError::not_found(kind.as_str(), input))?;
@@ -344,8 +320,6 @@ fn versions(state: &ClusterState, kind: Kind, id: String) -> Option<Versions> {
     })
 }
 
-async fn list_restored_tasks<C: Cluster>(
-    State(api): State<Shared<C>>,
-) -> Result<Response, Problem> {
+async fn list_restored_tasks(State(api): State<Shared>) -> Result<Response, Problem> {
     Ok(respond::ok(&api.read(restored_tasks).await?)?)
 }

@@ -6,26 +6,22 @@ use http::StatusCode;
 use serde::Serialize;
 use waxseal_cluster::objects::{MoveEngine, command::Op};
 
-use crate::{
-    cluster::Cluster,
-    http::{
-        error::ApiError,
-        extract::{Caller, Id},
-        respond,
-        routes::{Routes, doc},
-        shared::Shared,
-    },
-    waxseal::status::Problem,
+use crate::http::{
+    error::{ApiError, Problem},
+    extract::{Caller, Id},
+    respond,
+    routes::{Routes, doc},
+    shared::Shared,
 };
 
 /// The routes of this module.
-pub(crate) fn routes<C: Cluster>() -> Routes<C> {
+pub(crate) fn routes() -> Routes {
     Routes::new().post(
         "/waxseal/v1/nodes/{id}/adopt",
         doc("Move a Docker Engine behind the daemon of its host")
             .success(StatusCode::OK)
             .answers("EngineHost"),
-        adopt::<C>,
+        adopt,
     )
 }
 
@@ -35,8 +31,8 @@ struct Host<'a> {
     node_id: &'a str,
 }
 
-async fn adopt<C: Cluster>(
-    State(api): State<Shared<C>>,
+async fn adopt(
+    State(api): State<Shared>,
     Id(id): Id,
     Caller(actor): Caller,
 ) -> Result<Response, Problem> {

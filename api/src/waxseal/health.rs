@@ -9,18 +9,17 @@ use http::StatusCode;
 use serde::Serialize;
 
 use crate::{
-    cluster::{Cluster, ClusterError, LocalNode, LocalNodeState},
+    cluster::{ClusterError, LocalNode, LocalNodeState, NodeControl},
     http::{
-        error::{ApiError, LOCKED, problem},
+        error::{ApiError, LOCKED, Problem, problem},
         respond,
         routes::{Routes, doc},
         shared::Shared,
     },
-    waxseal::status::Problem,
 };
 
 /// The routes of this module.
-pub(crate) fn routes<C: Cluster>() -> Routes<C> {
+pub(crate) fn routes() -> Routes {
     Routes::new().get(
         "/waxseal/v1/healthz",
         doc("Check the health of this node: 200, or 503 or 500 with its state and the cause")
@@ -60,14 +59,14 @@ impl Cause {
     }
 }
 
-async fn healthz<C: Cluster>(State(api): State<Shared<C>>) -> Result<Response, Problem> {
-    let mut local = api.cluster.local();
+async fn healthz(State(api): State<Shared>) -> Result<Response, Problem> {
+    let mut local = api.node.local();
     let warnings = std::mem::take(&mut local.warnings);
     let Some(Cause {
         state,
         status,
         detail,
-    }) = cause(&*api.cluster, local)
+    }) = cause(&*api.node, local)
     else {
         return Ok(respond::ok(&Health {
             state: "healthy",
@@ -82,8 +81,8 @@ async fn healthz<C: Cluster>(State(api): State<Shared<C>>) -> Result<Response, P
     Ok(problem(status, &detail, &ill))
 }
 
-fn cause<C: Cluster>(cluster: &C, local: LocalNode) -> Option<Cause> {
-    if !cluster.is_settled() {
+fn cause(node: &dyn NodeControl, local: LocalNode) -> Option<Cause> {
+    if !node.is_settled() {
         return Some(Cause::unavailable(
             "starting",
             "the daemon has just started",
@@ -109,14 +108,14 @@ fn cause<C: Cluster>(cluster: &C, local: LocalNode) -> Option<Cause> {
             "this node's manager does not serve yet; waxseal status shows more",
         )),
         LocalNodeState::Active if local.control_available => {
-            let group = cluster.managers()?;
+            let group = node.managers()?;
             let no_leader = || ApiError::from(ClusterError::NoLeader).message;
             group
                 .leader
                 .is_none()
                 .then(|| Cause::unavailable("no-leader", no_leader()))
         }
-        LocalNodeState::Active => (!cluster.has_session()).then(|| {
+        LocalNodeState::Active => (!node.has_session()).then(|| {
             Cause::unavailable(
                 "no-session",
                 "this node has no session with a manager; its tasks keep running, and it keeps trying",

@@ -15,22 +15,20 @@ use waxseal_cluster::{
 use zeroize::Zeroizing;
 
 use crate::{
-    cluster::Cluster,
     http::{
-        error::ApiError,
+        error::{ApiError, Problem},
         extract::{Caller, Id, Json},
         respond,
         routes::{Routes, doc},
         shared::Shared,
     },
     json::common::{Meta, Time},
-    waxseal::status::Problem,
 };
 
 const KIND: &str = "join token";
 
 /// The routes of this module.
-pub(crate) fn routes<C: Cluster>() -> Routes<C> {
+pub(crate) fn routes() -> Routes {
     Routes::new()
         .get(
             "/waxseal/v1/join-tokens",
@@ -74,8 +72,8 @@ struct Reservation {
     reserved_at: Time,
 }
 
-async fn list<C: Cluster>(State(api): State<Shared<C>>) -> Result<Response, Problem> {
-    let now = api.cluster.now().unix_timestamp();
+async fn list(State(api): State<Shared>) -> Result<Response, Problem> {
+    let now = api.node.now().unix_timestamp();
     let tokens = api
         .read(move |state| {
             let shown = |token: &Arc<LimitedToken>| Token::of(state, token, now);
@@ -106,8 +104,8 @@ struct Created<'a> {
     expires_at: Time,
 }
 
-async fn create<C: Cluster>(
-    State(api): State<Shared<C>>,
+async fn create(
+    State(api): State<Shared>,
     Caller(actor): Caller,
     Json(body): Json<CreateBody>,
 ) -> Result<Response, Problem> {
@@ -136,7 +134,7 @@ async fn create<C: Cluster>(
         .and_then(|()| getrandom::fill(&mut random))
         .map_err(|error| ApiError::internal(format!("no random bytes from the system: {error}")))?;
     let (token, secret_digest) = generate_limited(digest, &secret);
-    let now = timestamp(api.cluster.now());
+    let now = timestamp(api.node.now());
     let expires_at = Timestamp {
         seconds: now.seconds.saturating_add(body.ttl_secs),
         nanos: now.nanos,
@@ -164,8 +162,8 @@ async fn create<C: Cluster>(
     Ok(respond::json(StatusCode::CREATED, &created)?)
 }
 
-async fn revoke<C: Cluster>(
-    State(api): State<Shared<C>>,
+async fn revoke(
+    State(api): State<Shared>,
     Id(id): Id,
     Caller(actor): Caller,
 ) -> Result<Response, Problem> {

@@ -14,20 +14,19 @@ use waxseal_cluster::{
 };
 
 use crate::{
-    cluster::{Cluster, ClusterError, ManagerGroup},
+    cluster::{ClusterError, ManagerGroup},
     docker::swarm::remote,
     http::{
-        error::ApiError,
+        error::{ApiError, Problem},
         extract::Json,
         respond,
         routes::{Routes, doc},
         shared::Shared,
     },
-    waxseal::status::Problem,
 };
 
 /// The routes of this module.
-pub(crate) fn routes<C: Cluster>() -> Routes<C> {
+pub(crate) fn routes() -> Routes {
     Routes::new()
         .get(
             "/waxseal/v1/managers",
@@ -88,8 +87,8 @@ struct Manager {
 /// Host name and status of managers in the state, which the leader writes.
 type Known = BTreeMap<String, (String, Option<ManagerStatus>)>;
 
-async fn list<C: Cluster>(State(api): State<Shared<C>>) -> Result<Response, Problem> {
-    let Some(group) = api.cluster.managers() else {
+async fn list(State(api): State<Shared>) -> Result<Response, Problem> {
+    let Some(group) = api.node.managers() else {
         // Without a manager, the error is the same as for other routes.
         api.read(|_| ()).await?;
         return Err(ApiError::from(ClusterError::Preparing).into());
@@ -99,7 +98,7 @@ async fn list<C: Cluster>(State(api): State<Shared<C>>) -> Result<Response, Prob
         Some(_) => api.read(known).await.unwrap_or_default(),
         None => Known::new(),
     };
-    let own_id = api.cluster.local().node_id;
+    let own_id = api.node.local().node_id;
     let quorum = Quorum::of(&group);
     let managers = group
         .members
@@ -158,12 +157,9 @@ struct PeerBody {
 
 /// Adds the address of another manager, if the known addresses no longer work. Returns 202, and the
 /// manager connects to it from now on.
-async fn peer<C: Cluster>(
-    State(api): State<Shared<C>>,
-    Json(body): Json<PeerBody>,
-) -> Result<Response, Problem> {
+async fn peer(State(api): State<Shared>, Json(body): Json<PeerBody>) -> Result<Response, Problem> {
     let addr = remote(&body.addr)?;
-    api.cluster
+    api.node
         .contact_manager(addr)
         .await
         .map_err(ApiError::from)?;

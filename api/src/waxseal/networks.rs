@@ -11,28 +11,26 @@ use waxseal_cluster::{
 };
 
 use crate::{
-    cluster::Cluster,
     http::{
-        error::ApiError,
+        error::{ApiError, Problem},
         extract::{Caller, Json, Params},
         respond,
         routes::{Routes, doc},
         shared::Shared,
     },
     json::common::{Time, random_bytes},
-    waxseal::status::Problem,
 };
 
 /// Bytes of a key.
 const KEY_BYTES: usize = 16;
 
 /// The routes of this module.
-pub(crate) fn routes<C: Cluster>() -> Routes<C> {
+pub(crate) fn routes() -> Routes {
     Routes::new()
         .get(
             "/waxseal/v1/networks/keys",
             doc("Show the progress of a network key rotation").answers("NetworkKeyProgress"),
-            progress::<C>,
+            progress,
         )
         .post(
             "/waxseal/v1/networks/keys/rotate",
@@ -40,17 +38,17 @@ pub(crate) fn routes<C: Cluster>() -> Routes<C> {
                 .query(&["all"])
                 .success(StatusCode::OK)
                 .answers("NetworkKeys"),
-            rotate::<C>,
+            rotate,
         )
         .get(
             "/waxseal/v1/networks/mtu",
             doc("The MTU between nodes, for new overlay networks").answers("NetworkMtu"),
-            mtu::<C>,
+            mtu,
         )
         .post(
             "/waxseal/v1/networks/mtu",
             doc("Set the MTU between nodes, for new overlay networks").empty(),
-            set_mtu::<C>,
+            set_mtu,
         )
 }
 
@@ -62,14 +60,14 @@ struct Mtu {
     mtu: Option<u32>,
 }
 
-async fn mtu<C: Cluster>(State(api): State<Shared<C>>) -> Result<Response, Problem> {
+async fn mtu(State(api): State<Shared>) -> Result<Response, Problem> {
     let mtu = api.read(|state| state.cluster().map_or(0, |cluster| cluster.network_mtu));
     let mtu = Some(mtu.await?);
     Ok(respond::ok(&Mtu { mtu })?)
 }
 
-async fn set_mtu<C: Cluster>(
-    State(api): State<Shared<C>>,
+async fn set_mtu(
+    State(api): State<Shared>,
     Caller(actor): Caller,
     Json(body): Json<Mtu>,
 ) -> Result<Response, Problem> {
@@ -94,7 +92,7 @@ struct KeyProgress {
     offline: Vec<String>,
 }
 
-async fn progress<C: Cluster>(State(api): State<Shared<C>>) -> Result<Response, Problem> {
+async fn progress(State(api): State<Shared>) -> Result<Response, Problem> {
     let progress = api.read(|state| {
         let cluster = state.cluster();
         let keys = cluster.and_then(|cluster| cluster.network_keys.as_ref());
@@ -118,8 +116,8 @@ struct Rotated {
 
 /// Rotates once, or with `all` retires every key in use. A cluster whose feature level doesn't
 /// support `all` rotates once, and the response shows that.
-async fn rotate<C: Cluster>(
-    State(api): State<Shared<C>>,
+async fn rotate(
+    State(api): State<Shared>,
     Caller(actor): Caller,
     params: Params,
 ) -> Result<Response, Problem> {
@@ -131,14 +129,14 @@ async fn rotate<C: Cluster>(
     };
     api.propose(actor, op).await?;
     let rotated = Rotated {
-        rotated_at: api.cluster.now().into(),
+        rotated_at: api.node.now().into(),
         all,
     };
     Ok(respond::ok(&rotated)?)
 }
 
 /// An engine follows one rotation at a time, so all connected engines must have confirmed the last.
-async fn single_rotation<C: Cluster>(api: &Shared<C>) -> Result<Op, Problem> {
+async fn single_rotation(api: &Shared) -> Result<Op, Problem> {
     let random: [u8; 2 * KEY_BYTES] = random_bytes()?;
     let (gossip, ipsec) = random.split_at(KEY_BYTES);
     let keys = [gossip.to_vec(), ipsec.to_vec()];

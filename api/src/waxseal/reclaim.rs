@@ -16,20 +16,18 @@ use waxseal_cluster::{
 };
 
 use crate::{
-    cluster::Cluster,
     http::{
-        error::{ApiError, Code},
+        error::{ApiError, Code, Problem},
         extract::{Caller, Id, Json},
         respond,
         routes::{Routes, doc},
         shared::Shared,
     },
     json::common::{Time, hex},
-    waxseal::status::Problem,
 };
 
 /// The routes of this module.
-pub(crate) fn routes<C: Cluster>() -> Routes<C> {
+pub(crate) fn routes() -> Routes {
     Routes::new()
         .get(
             "/waxseal/v1/returns",
@@ -92,8 +90,8 @@ struct PossibleClone {
     replaced: bool,
 }
 
-async fn list<C: Cluster>(State(api): State<Shared<C>>) -> Result<Response, Problem> {
-    let now = timestamp(api.cluster.now());
+async fn list(State(api): State<Shared>) -> Result<Response, Problem> {
+    let now = timestamp(api.node.now());
     let listed = api
         .read(move |state| {
             let window = state
@@ -146,8 +144,8 @@ struct WindowBody {
     secs: Option<u64>,
 }
 
-async fn set_window<C: Cluster>(
-    State(api): State<Shared<C>>,
+async fn set_window(
+    State(api): State<Shared>,
     Caller(actor): Caller,
     Json(body): Json<WindowBody>,
 ) -> Result<Response, Problem> {
@@ -179,8 +177,8 @@ struct Approved {
 }
 
 /// Approves a node that waits; it asks again within seconds.
-async fn approve<C: Cluster>(
-    State(api): State<Shared<C>>,
+async fn approve(
+    State(api): State<Shared>,
     Id(id): Id,
     Caller(actor): Caller,
     Json(body): Json<ApproveBody>,
@@ -201,7 +199,7 @@ async fn approve<C: Cluster>(
         };
         return Ok(respond::ok(&approved)?);
     }
-    let now = api.cluster.now();
+    let now = api.node.now();
     let refuse = |text: String| ApiError::rpc(Code::FailedPrecondition, text);
     let Some(pending) = reclaim::pending_return(&node, &timestamp(now)) else {
         return Err(refuse(format!(
@@ -239,8 +237,8 @@ struct Approvals {
     node_ids: Vec<String>,
 }
 
-async fn approve_restored<C: Cluster>(
-    State(api): State<Shared<C>>,
+async fn approve_restored(
+    State(api): State<Shared>,
     Caller(actor): Caller,
 ) -> Result<Response, Problem> {
     let waiting = |state: &waxseal_cluster::State| {
@@ -258,7 +256,7 @@ async fn approve_restored<C: Cluster>(
 }
 
 /// Refuses the change while older managers cannot record it.
-async fn check_level<C: Cluster>(api: &Shared<C>) -> Result<(), Problem> {
+async fn check_level(api: &Shared) -> Result<(), Problem> {
     if api.read(reclaim::are_on_record).await? {
         return Ok(());
     }
@@ -280,7 +278,7 @@ mod tests {
     use waxseal_cluster::objects::{Actor, NoteReturn, PendingReturn};
 
     use super::*;
-    use crate::{Server, testing::FakeCluster};
+    use crate::{Server, cluster::Store, testing::FakeCluster};
 
     async fn call(cluster: &Arc<FakeCluster>, path: &str, body: Option<&Value>) -> (u16, Value) {
         let request = Request::builder().uri(format!("/waxseal/v1/{path}"));
@@ -291,7 +289,7 @@ mod tests {
                 .header("content-type", "application/json")
                 .body(Full::from(body.to_string())),
         };
-        let service = Server::new(Arc::clone(cluster)).service(Some(0));
+        let service = Server::new(Arc::clone(cluster).into()).service(Some(0));
         let answer = service.answer(request.unwrap()).await;
         let status = answer.status().as_u16();
         let body = answer.into_body().collect().await.unwrap().to_bytes();
@@ -358,7 +356,7 @@ mod tests {
         assert_eq!(shown["nodes"][0]["waiting"]["approved"], true);
         // The Engine API shows it, too.
         let request = Request::get(format!("/nodes/{id}")).body(Full::<Bytes>::default());
-        let service = Server::new(Arc::clone(&cluster)).service(Some(0));
+        let service = Server::new(Arc::clone(&cluster).into()).service(Some(0));
         let answer = service.answer(request.unwrap()).await.into_body();
         let node: Value =
             serde_json::from_slice(&answer.collect().await.unwrap().to_bytes()).unwrap();

@@ -18,20 +18,18 @@ use waxseal_cluster::{
 };
 
 use crate::{
-    cluster::Cluster,
     http::{
-        error::{ApiError, Code},
+        error::{ApiError, Code, Problem},
         extract::{Caller, Id},
         respond,
         routes::{Routes, doc},
         shared::Shared,
     },
     json::common::{Time, hex},
-    waxseal::status::Problem,
 };
 
 /// The routes of this module.
-pub(crate) fn routes<C: Cluster>() -> Routes<C> {
+pub(crate) fn routes() -> Routes {
     Routes::new()
         .post(
             "/waxseal/v1/nodes/{id}/renew",
@@ -67,8 +65,8 @@ struct Newest {
     standing: Option<String>,
 }
 
-async fn list<C: Cluster>(State(api): State<Shared<C>>) -> Result<Response, Problem> {
-    let now = timestamp(api.cluster.now());
+async fn list(State(api): State<Shared>) -> Result<Response, Problem> {
+    let now = timestamp(api.node.now());
     let listed: Vec<_> = api
         .read(move |state| {
             let standing = |node: &Node| reclaim::standing(node, state.cluster()?, &now);
@@ -110,8 +108,8 @@ fn newest(node: &Node, standing: Option<String>) -> Newest {
 }
 
 /// Returns 202 if the node has been asked, or a renewal was already in progress.
-async fn renew<C: Cluster>(
-    State(api): State<Shared<C>>,
+async fn renew(
+    State(api): State<Shared>,
     Id(id): Id,
     Caller(actor): Caller,
 ) -> Result<Response, Problem> {
@@ -162,13 +160,17 @@ mod tests {
     use waxseal_cluster::objects::{Actor, StoreCertificate};
 
     use super::*;
-    use crate::{Server, testing::FakeCluster};
+    use crate::{
+        Server,
+        cluster::{NodeControl, Store},
+        testing::FakeCluster,
+    };
 
     async fn ask(cluster: &std::sync::Arc<FakeCluster>, id: &str) -> StatusCode {
         let request = Request::post(format!("/waxseal/v1/nodes/{id}/renew"))
             .body(Full::<Bytes>::default())
             .unwrap();
-        let service = Server::new(std::sync::Arc::clone(cluster)).service(Some(0));
+        let service = Server::new(std::sync::Arc::clone(cluster).into()).service(Some(0));
         service.answer(request).await.status()
     }
 

@@ -19,20 +19,16 @@ use waxseal_cluster::{
 };
 
 use crate::{
-    cluster::{Cluster, ClusterError},
-    docker::swarm::{
-        ca::{change_root, wanted},
-        cluster_object,
-    },
+    cluster::ClusterError,
+    docker::swarm::ca::{change_root, wanted},
     http::{
-        error::{ApiError, Code},
+        error::{ApiError, Code, Problem},
         extract::{Caller, Json},
         respond,
         routes::{Routes, doc},
         shared::Shared,
     },
     json::{common::Time, swarm::Concealed},
-    waxseal::status::Problem,
 };
 
 /// Default deadline of a rotation, after which it ends without the remaining nodes.
@@ -43,7 +39,7 @@ const MAX_DEADLINE_SECS: u64 = 365 * 24 * 60 * 60;
 const MAX_ATTEMPTS: usize = 4;
 
 /// The routes of this module.
-pub(crate) fn routes<C: Cluster>() -> Routes<C> {
+pub(crate) fn routes() -> Routes {
     Routes::new()
         .get(
             "/waxseal/v1/ca",
@@ -148,8 +144,8 @@ struct Node {
     since: Option<Time>,
 }
 
-async fn status<C: Cluster>(State(api): State<Shared<C>>) -> Result<Response, Problem> {
-    let now = api.cluster.now();
+async fn status(State(api): State<Shared>) -> Result<Response, Problem> {
+    let now = api.node.now();
     let status = api.read(move |state| status_of(state, now)).await?;
     let status = status.ok_or_else(|| ApiError::from(ClusterError::Preparing))?;
     Ok(respond::ok(&status)?)
@@ -493,12 +489,12 @@ impl RotateBody {
 }
 
 /// Starts a rotation, or changes the deadline of the running one. Returns 202.
-async fn rotate<C: Cluster>(
-    State(api): State<Shared<C>>,
+async fn rotate(
+    State(api): State<Shared>,
     Caller(actor): Caller,
     Json(body): Json<RotateBody>,
 ) -> Result<Response, Problem> {
-    let options = body.options(api.cluster.now())?;
+    let options = body.options(api.node.now())?;
     let edit = match body.running {
         true => Edit::End(options),
         false => Edit::Rotate {
@@ -515,11 +511,7 @@ async fn rotate<C: Cluster>(
 ///
 /// # Errors
 /// The same errors as for the cluster's settings.
-pub(crate) async fn rotate_to<C: Cluster>(
-    api: &Shared<C>,
-    actor: Actor,
-    cert: String,
-) -> Result<(), ApiError> {
+pub(crate) async fn rotate_to(api: &Shared, actor: Actor, cert: String) -> Result<(), ApiError> {
     let edit = Edit::Rotate {
         cert,
         key: Concealed::default(),
@@ -539,11 +531,7 @@ enum Edit {
     Abort,
 }
 
-async fn make<C: Cluster>(
-    api: &Shared<C>,
-    cluster: &mut ClusterObject,
-    edit: &Edit,
-) -> Result<(), ApiError> {
+async fn make(api: &Shared, cluster: &mut ClusterObject, edit: &Edit) -> Result<(), ApiError> {
     match edit {
         Edit::Rotate { cert, key, options } => {
             let root = cluster.root_ca.as_ref();
@@ -565,7 +553,7 @@ async fn make<C: Cluster>(
         Edit::End(options) => change_end(cluster, *options),
         Edit::Abort => {
             running(cluster)?;
-            abort_rotation(cluster, timestamp(api.cluster.now()));
+            abort_rotation(cluster, timestamp(api.node.now()));
             Ok(())
         }
     }
@@ -592,18 +580,15 @@ fn running(cluster: &mut ClusterObject) -> Result<&mut RootRotation, ApiError> {
 }
 
 /// Aborts a rotation and keeps the present root. Returns 202.
-async fn abort<C: Cluster>(
-    State(api): State<Shared<C>>,
-    Caller(actor): Caller,
-) -> Result<Response, Problem> {
+async fn abort(State(api): State<Shared>, Caller(actor): Caller) -> Result<Response, Problem> {
     change(&api, actor, &Edit::Abort).await?;
     Ok(respond::empty(StatusCode::ACCEPTED))
 }
 
 /// Changes the present cluster object, and tries again if another change came first.
-async fn change<C: Cluster>(api: &Shared<C>, actor: Actor, edit: &Edit) -> Result<(), ApiError> {
+async fn change(api: &Shared, actor: Actor, edit: &Edit) -> Result<(), ApiError> {
     for _ in 0..MAX_ATTEMPTS {
-        let old = cluster_object(api).await?;
+        let old = api.cluster_object().await?;
         let mut new = ClusterObject::clone(&old);
         make(api, &mut new, edit).await?;
         let version = version_of(old.meta.as_ref());
@@ -620,7 +605,10 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::testing::{Client, FakeCluster};
+    use crate::{
+        cluster::{NodeControl, Store},
+        testing::{Client, FakeCluster},
+    };
 
     #[tokio::test]
     async fn options_that_contradict_each_other_are_refused() {

@@ -7,18 +7,15 @@ mod concerns;
 
 use std::time::Duration;
 
-use axum::{
-    extract::State,
-    response::{IntoResponse, Response},
-};
+use axum::{extract::State, response::Response};
 use serde::Serialize;
 
 use self::concerns::Health;
 use crate::{
-    cluster::{Cluster, LocalNode, LocalNodeState},
+    cluster::{LocalNode, LocalNodeState},
     docker::{info::state_word, system::VERSION},
     http::{
-        error::{ApiError, LOCKED},
+        error::{LOCKED, Problem},
         respond,
         routes::{Routes, doc},
         shared::Shared,
@@ -31,27 +28,12 @@ use crate::{
 const STATE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The routes of this module.
-pub(crate) fn routes<C: Cluster>() -> Routes<C> {
+pub(crate) fn routes() -> Routes {
     Routes::new().get(
         "/waxseal/v1/status",
         doc("Show the status of this node and the next steps").answers("OwnStatus"),
         status,
     )
-}
-
-/// An error of this part of the API.
-pub(crate) struct Problem(ApiError);
-
-impl From<ApiError> for Problem {
-    fn from(error: ApiError) -> Problem {
-        Problem(error)
-    }
-}
-
-impl IntoResponse for Problem {
-    fn into_response(self) -> Response {
-        self.0.into_problem()
-    }
 }
 
 #[derive(Serialize)]
@@ -130,12 +112,12 @@ struct Manager<'a> {
     addr: &'a str,
 }
 
-async fn status<C: Cluster>(State(api): State<Shared<C>>) -> Result<Response, Problem> {
-    let mut local = api.cluster.local();
+async fn status(State(api): State<Shared>) -> Result<Response, Problem> {
+    let mut local = api.node.local();
     if local.state == LocalNodeState::Locked && local.error.is_empty() {
         LOCKED.clone_into(&mut local.error);
     }
-    let group = api.cluster.managers();
+    let group = api.node.managers();
     // Without a leader the state may be old, and a read would wait in vain.
     let health = match group.as_ref().and_then(|group| group.leader.as_ref()) {
         Some(_) => health(&api, has_two_swarms(&local)).await,
@@ -153,7 +135,7 @@ async fn status<C: Cluster>(State(api): State<Shared<C>>) -> Result<Response, Pr
     let steps = next_steps(&local, group.as_ref()).into_iter();
     let steps = warned_steps(&local).into_iter().chain(steps);
     let mut next: Vec<String> = steps.map(str::to_owned).collect();
-    let shares = api.cluster.collected_shares();
+    let shares = api.node.collected_shares();
     if shares.is_some() {
         next.insert(
             0,
@@ -170,8 +152,8 @@ async fn status<C: Cluster>(State(api): State<Shared<C>>) -> Result<Response, Pr
         node_id: node_id.as_deref(),
         node_addr: node_addr.as_deref(),
         role: role(&local),
-        certificate_expires_at: api.cluster.certificate_expiry().map(Time::from),
-        certificate_renews_at: api.cluster.certificate_renewal().map(Time::from),
+        certificate_expires_at: api.node.certificate_expiry().map(Time::from),
+        certificate_renews_at: api.node.certificate_renewal().map(Time::from),
         managers: local
             .remote_managers
             .iter()
@@ -205,8 +187,8 @@ async fn status<C: Cluster>(State(api): State<Shared<C>>) -> Result<Response, Pr
 }
 
 /// The cluster's health, if it is known before the timeout.
-async fn health<C: Cluster>(api: &Shared<C>, two_swarms: bool) -> Option<Health> {
-    let now = api.cluster.now();
+async fn health(api: &Shared, two_swarms: bool) -> Option<Health> {
+    let now = api.node.now();
     let look = api.read(move |state| Health::of(state, now, two_swarms));
     tokio::time::timeout(STATE_TIMEOUT, look).await.ok()?.ok()
 }

@@ -20,21 +20,18 @@ use waxseal_cluster::{
 use zeroize::Zeroizing;
 
 use crate::{
-    cluster::Cluster,
-    docker::swarm::cluster_object,
     http::{
-        error::ApiError,
+        error::{ApiError, Problem},
         extract::{Caller, Json},
         respond,
         routes::{Routes, doc},
         shared::Shared,
     },
     json::{common::Time, swarm::Concealed},
-    waxseal::status::Problem,
 };
 
 /// The routes of this module.
-pub(crate) fn routes<C: Cluster>() -> Routes<C> {
+pub(crate) fn routes() -> Routes {
     Routes::new()
         .get(
             "/waxseal/v1/unlocks",
@@ -77,8 +74,8 @@ struct Entry {
     from: String,
 }
 
-async fn unlocks<C: Cluster>(State(api): State<Shared<C>>) -> Result<Response, Problem> {
-    let entries = api.cluster.unlocks().into_iter().map(|entry| Entry {
+async fn unlocks(State(api): State<Shared>) -> Result<Response, Problem> {
+    let entries = api.node.unlocks().into_iter().map(|entry| Entry {
         at: Time::from(entry.at),
         way: entry.way,
         from: entry.from,
@@ -101,14 +98,11 @@ struct Progress {
     unlocked: bool,
 }
 
-async fn add_share<C: Cluster>(
-    State(api): State<Shared<C>>,
+async fn add_share(
+    State(api): State<Shared>,
     Json(body): Json<ShareBody>,
 ) -> Result<Response, Problem> {
-    let added = api
-        .cluster
-        .unlock_with_share(body.share.in_one_line())
-        .await;
+    let added = api.node.unlock_with_share(body.share.in_one_line()).await;
     let progress = added.map_err(ApiError::from)?;
     Ok(respond::ok(&Progress {
         number: progress.number,
@@ -133,12 +127,12 @@ struct Split<'a> {
     shares: Vec<&'a str>,
 }
 
-async fn split_key<C: Cluster>(
-    State(api): State<Shared<C>>,
+async fn split_key(
+    State(api): State<Shared>,
     Caller(actor): Caller,
     Json(body): Json<SplitBody>,
 ) -> Result<Response, Problem> {
-    let cluster = cluster_object(&api).await?;
+    let cluster = api.cluster_object().await?;
     let (key, epoch) = unlock_key(&cluster)?;
     let owner = ShareOwner {
         cluster_id: &cluster.id,
@@ -176,7 +170,7 @@ fn unlock_key(cluster: &ClusterObject) -> Result<(UnlockKey, u64), ApiError> {
     Ok((key, record.epoch))
 }
 
-async fn warnings<C: Cluster>(State(api): State<Shared<C>>) -> Result<Response, Problem> {
+async fn warnings(State(api): State<Shared>) -> Result<Response, Problem> {
     let warnings = api
         .read(waxseal_cluster::trust::unlock_key::warnings)
         .await?;
@@ -208,8 +202,8 @@ struct PeerUnlocked {
     addr: String,
 }
 
-async fn peers<C: Cluster>(State(api): State<Shared<C>>) -> Result<Response, Problem> {
-    let now = timestamp(api.cluster.now());
+async fn peers(State(api): State<Shared>) -> Result<Response, Problem> {
+    let now = timestamp(api.node.now());
     let shown = api.read(move |state| {
         let cluster = state.cluster();
         let policy = cluster.and_then(|cluster| cluster.peer_unlock.clone());
@@ -251,13 +245,13 @@ struct PeersBody {
     networks: Vec<String>,
 }
 
-async fn set_peers<C: Cluster>(
-    State(api): State<Shared<C>>,
+async fn set_peers(
+    State(api): State<Shared>,
     Caller(actor): Caller,
     Json(body): Json<PeersBody>,
 ) -> Result<Response, Problem> {
     if body.enabled {
-        unlock_key(&*cluster_object(&api).await?)?;
+        unlock_key(&*api.cluster_object().await?)?;
     }
     let policy = body.enabled.then_some(PeerUnlockPolicy {
         max_absence: Some(prost_types::Duration {
@@ -270,7 +264,7 @@ async fn set_peers<C: Cluster>(
     api.propose(actor, Op::SetPeerUnlock(SetPeerUnlock { policy }))
         .await?;
     if body.enabled {
-        let enrolled = api.cluster.wait_until_unlockable(None).await;
+        let enrolled = api.node.wait_until_unlockable(None).await;
         enrolled.map_err(ApiError::from)?;
     }
     Ok(respond::empty(StatusCode::OK))

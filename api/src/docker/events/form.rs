@@ -7,7 +7,7 @@ use axum::extract::FromRequestParts;
 use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, header::ACCEPT, request::Parts};
 
-use crate::http::{respond::APPLICATION_JSON, routes::Extracted, version::ApiVersion};
+use crate::http::{APPLICATION_JSON, routes::Extracted, version::ApiVersion};
 
 /// The supported media types; of equally weighted ones the first is used. Ranges such as `*/*` are
 /// ignored.

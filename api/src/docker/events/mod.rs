@@ -11,17 +11,14 @@ use time::OffsetDateTime;
 
 use form::{EventFormat, JSON_LINES};
 
-use crate::{
-    cluster::Cluster,
-    http::{
-        error::ApiError,
-        event_hub::EventFilter,
-        extract::Params,
-        respond,
-        routes::{Routes, doc},
-        shared::Shared,
-        version::ApiVersion,
-    },
+use crate::http::{
+    error::ApiError,
+    event_hub::EventFilter,
+    extract::Params,
+    respond,
+    routes::{Routes, doc},
+    shared::Shared,
+    version::ApiVersion,
 };
 
 const FILTERS: &[&str] = &[
@@ -45,7 +42,7 @@ const FILTERS: &[&str] = &[
 const BAD_REQUEST_SINCE: ApiVersion = ApiVersion::new(52);
 
 /// The routes of this module.
-pub(crate) fn routes<C: Cluster>() -> Routes<C> {
+pub(crate) fn routes() -> Routes {
     Routes::new().get(
         "/events",
         doc("Stream events, one JSON object per line")
@@ -56,8 +53,8 @@ pub(crate) fn routes<C: Cluster>() -> Routes<C> {
     )
 }
 
-async fn events<C: Cluster>(
-    State(api): State<Shared<C>>,
+async fn events(
+    State(api): State<Shared>,
     version: ApiVersion,
     form: EventFormat,
     params: Params,
@@ -83,7 +80,7 @@ async fn events<C: Cluster>(
         until,
         filters: params.filters(FILTERS)?,
     };
-    let now = api.cluster.now();
+    let now = api.node.now();
     let content_type = Some(form.content_type.clone());
     let written = form.clone();
     let lines = move |lines: Vec<Bytes>| {
@@ -93,7 +90,10 @@ async fn events<C: Cluster>(
         // The past has no new events.
         Some(until) if until <= now => {
             let past = api.hub.recent(&wanted);
-            Ok(respond::stream(&api, content_type, lines(past)))
+            Ok(respond::stream(
+                content_type,
+                lines(past).take_until(api.stopped()),
+            ))
         }
         _ => {
             let left = until.map(|until| (until - now).unsigned_abs());
@@ -110,7 +110,8 @@ async fn events<C: Cluster>(
                     None => std::future::pending().await,
                 }
             };
-            Ok(respond::stream(&api, content_type, both.take_until(ended)))
+            let chunks = both.take_until(ended).take_until(api.stopped());
+            Ok(respond::stream(content_type, chunks))
         }
     }
 }

@@ -15,7 +15,7 @@ use waxseal_cluster::{
 
 use super::{encryption, has_networks, json::LABEL_PREDEFINED, predefined};
 use crate::{
-    cluster::{Cluster, LocalNodeState},
+    cluster::LocalNodeState,
     http::{
         error::{ApiError, Code, NOT_A_MANAGER},
         extract::{Caller, Json},
@@ -88,8 +88,8 @@ struct CreatedJson {
     warning: String,
 }
 
-pub(super) async fn create<C: Cluster>(
-    Shares(api): Shares<Shared<C>>,
+pub(super) async fn create(
+    Shares(api): Shares<Shared>,
     Caller(actor): Caller,
     version: ApiVersion,
     Json(request): Json<CreateJson>,
@@ -243,8 +243,8 @@ fn check_labels(request: &CreateJson) -> Result<(), ApiError> {
 }
 
 /// Refuses on a node that is no manager, as the engine does.
-fn check_role<C: Cluster>(api: &Shared<C>) -> Result<(), ApiError> {
-    let local = api.cluster.local();
+fn check_role(api: &Shared) -> Result<(), ApiError> {
+    let local = api.node.local();
     match local.state {
         LocalNodeState::Inactive => Err(ApiError::internal(NOT_A_MANAGER)),
         LocalNodeState::Active if !local.control_available => Err(forbidden(

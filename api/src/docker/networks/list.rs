@@ -16,7 +16,6 @@ use super::{
     pruned,
 };
 use crate::{
-    cluster::Cluster,
     docker::events::unix_time,
     http::{
         error::ApiError,
@@ -39,8 +38,8 @@ const PRUNE_FILTERS: [&str; 3] = ["label", "label!", "until"];
 #[derive(Clone, Copy)]
 pub(crate) struct CompleteList;
 
-pub(super) async fn list<C: Cluster>(
-    Shares(api): Shares<Shared<C>>,
+pub(super) async fn list(
+    Shares(api): Shares<Shared>,
     version: ApiVersion,
     params: Params,
 ) -> Result<Response, ApiError> {
@@ -57,7 +56,7 @@ pub(super) async fn list<C: Cluster>(
         let networks = state.networks().filter(|of| is_listed(state, of, &filters));
         networks.cloned().collect::<Vec<_>>()
     };
-    let networks = api.cluster.read(select).await.ok();
+    let networks = api.store.read(select).await.ok();
     let shown = networks.iter().flatten();
     let shown = shown.map(|network| NetworkJson::of(network, None, version));
     let mut response = respond::list(shown.chain(predefined))?;
@@ -131,15 +130,15 @@ fn labels(network: &Network) -> &Labels {
 }
 
 /// Removes all networks that nobody uses, but for the ingress network.
-pub(super) async fn prune<C: Cluster>(
-    Shares(api): Shares<Shared<C>>,
+pub(super) async fn prune(
+    Shares(api): Shares<Shared>,
     Caller(actor): Caller,
     params: Params,
 ) -> Result<Response, ApiError> {
     let filters = params.filters(&PRUNE_FILTERS)?;
     let until = match filters.values("until") {
         [] => None,
-        [until] => Some(moment(until, api.cluster.now())?),
+        [until] => Some(moment(until, api.node.now())?),
         _ => {
             return Err(ApiError::bad_request(
                 "more than one until filter specified",

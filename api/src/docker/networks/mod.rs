@@ -22,7 +22,7 @@ use waxseal_cluster::{
 use self::json::{Details, NetworkJson, STATUS_SINCE};
 pub(crate) use self::{create::taken, list::CompleteList};
 use crate::{
-    cluster::{Cluster, LocalNodeState},
+    cluster::LocalNodeState,
     http::{
         error::ApiError,
         extract::{Caller, Id, NamedVersion, Params},
@@ -34,7 +34,7 @@ use crate::{
 };
 
 /// The routes of this module.
-pub(crate) fn routes<C: Cluster>() -> Routes<C> {
+pub(crate) fn routes() -> Routes {
     Routes::new()
         .get(
             "/networks",
@@ -103,8 +103,8 @@ pub(crate) fn resolve(state: &State, spec: &mut ServiceSpec) -> Result<(), ApiEr
 }
 
 /// Returns true on a manager. Other nodes have none of the cluster's networks.
-fn has_networks<C: Cluster>(api: &Shared<C>) -> bool {
-    let local = api.cluster.local();
+fn has_networks(api: &Shared) -> bool {
+    let local = api.node.local();
     match local.state {
         LocalNodeState::Inactive | LocalNodeState::Error => false,
         LocalNodeState::Active => local.control_available,
@@ -112,8 +112,8 @@ fn has_networks<C: Cluster>(api: &Shared<C>) -> bool {
     }
 }
 
-async fn inspect<C: Cluster>(
-    Shares(api): Shares<Shared<C>>,
+async fn inspect(
+    Shares(api): Shares<Shared>,
     version: ApiVersion,
     NamedVersion(named): NamedVersion,
     Id(id): Id,
@@ -137,8 +137,8 @@ async fn inspect<C: Cluster>(
     respond::ok(&api.read(lookup).await??)
 }
 
-async fn remove<C: Cluster>(
-    Shares(api): Shares<Shared<C>>,
+async fn remove(
+    Shares(api): Shares<Shared>,
     Caller(actor): Caller,
     Id(id): Id,
 ) -> Result<Response, ApiError> {

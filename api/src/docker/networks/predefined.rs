@@ -9,7 +9,6 @@ use axum::response::Response;
 
 use super::json::NetworkJson;
 use crate::{
-    cluster::Cluster,
     http::{error::ApiError, respond, shared::Shared, version::ApiVersion},
     json::common::Time,
 };
@@ -51,8 +50,8 @@ pub(crate) fn find(input: &str) -> Option<Predefined> {
 
 /// The creation time of the cluster, which is also that of its predefined networks; `None` if it is
 /// not known.
-pub(super) async fn created<C: Cluster>(api: &Shared<C>) -> Option<Time> {
-    let created = api.cluster.read(|state| {
+pub(super) async fn created(api: &Shared) -> Option<Time> {
+    let created = api.store.read(|state| {
         let meta = state.cluster().and_then(|cluster| cluster.meta.as_ref());
         Time::of(meta.and_then(|meta| meta.created_at.as_ref()))
     });
@@ -60,8 +59,8 @@ pub(super) async fn created<C: Cluster>(api: &Shared<C>) -> Option<Time> {
 }
 
 /// A network is in both scopes, and the local one comes first.
-pub(super) async fn inspect<C: Cluster>(
-    api: &Shared<C>,
+pub(super) async fn inspect(
+    api: &Shared,
     version: ApiVersion,
     scope: &str,
     network: Predefined,

@@ -13,7 +13,6 @@ use waxseal_cluster::{
 
 use super::signer::{Signers, external_cas_of};
 use crate::{
-    cluster::Cluster,
     http::{
         error::{ApiError, Code},
         shared::Shared,
@@ -35,13 +34,13 @@ pub(crate) fn wanted(cert: &str, key: &Concealed, forced: u64) -> Result<Request
 ///
 /// # Errors
 /// Errors with the engine's texts; the object must not be used then.
-pub(crate) async fn change_root<C: Cluster>(
-    api: &Shared<C>,
+pub(crate) async fn change_root(
+    api: &Shared,
     cluster: &mut ClusterObject,
     wanted: &RequestedCa,
     options: RotationOptions,
 ) -> Result<(), ApiError> {
-    let now = api.cluster.now();
+    let now = api.node.now();
     let Some(root) = &cluster.root_ca else {
         return Ok(());
     };
@@ -133,8 +132,8 @@ pub(super) fn refused(refusal: &ChangeRefusal) -> ApiError {
 }
 
 /// Checks that all managers can read the change.
-async fn check_level<C: Cluster>(
-    api: &Shared<C>,
+async fn check_level(
+    api: &Shared,
     cluster: &ClusterObject,
     change: &Change,
     is_supported: bool,

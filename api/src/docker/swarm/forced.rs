@@ -12,11 +12,11 @@ use waxseal_cluster::{
 
 use super::{
     ca::wanted,
-    cluster_object, overlay,
+    overlay,
     update::{Rotate, with_settings},
 };
 use crate::{
-    cluster::{Cluster, ClusterError, InitRequest},
+    cluster::{ClusterError, InitRequest},
     http::{error::ApiError, shared::Shared},
     json::swarm::{InitBody, Spec},
 };
@@ -53,9 +53,9 @@ impl ForcedSettings {
     }
 
     /// Applies the settings once this manager leads the cluster alone.
-    pub(super) async fn apply<C: Cluster>(
+    pub(super) async fn apply(
         &self,
-        api: &Shared<C>,
+        api: &Shared,
         actor: &Actor,
         node_id: &str,
     ) -> Result<(), ApiError> {
@@ -96,23 +96,15 @@ impl ForcedSettings {
         )))
     }
 
-    async fn update_cluster<C: Cluster>(
-        &self,
-        api: &Shared<C>,
-        actor: &Actor,
-    ) -> Result<(), ApiError> {
+    async fn update_cluster(&self, api: &Shared, actor: &Actor) -> Result<(), ApiError> {
         for _ in 0..MAX_ATTEMPTS {
-            let old = cluster_object(api).await?;
+            let old = api.cluster_object().await?;
             let Some((spec, root)) = self.merged(&old)? else {
                 return Ok(());
             };
             let new = with_settings(api, &old, spec, &root, Rotate::default()).await?;
             let version = version_of(old.meta.as_ref());
-            match api
-                .cluster
-                .update_cluster(actor.clone(), new, version)
-                .await
-            {
+            match api.store.update_cluster(actor.clone(), new, version).await {
                 Err(ClusterError::Refused(Refusal::Stale)) => {}
                 outcome => return Ok(outcome.map(drop)?),
             }
@@ -120,9 +112,9 @@ impl ForcedSettings {
         Err(Refusal::Stale.into())
     }
 
-    async fn update_node<C: Cluster>(
+    async fn update_node(
         &self,
-        api: &Shared<C>,
+        api: &Shared,
         actor: &Actor,
         node_id: &str,
     ) -> Result<(), ApiError> {

@@ -15,7 +15,7 @@ use super::forced::ForcedSettings;
 use super::overlay;
 use super::signer::{check_addresses, external_cas};
 use crate::{
-    cluster::{Cluster, ClusterError, InitRequest, JoinRequest, LocalNode, LocalNodeState},
+    cluster::{ClusterError, InitRequest, JoinRequest, LocalNode, LocalNodeState},
     http::{
         error::ApiError,
         extract::{Caller, Json},
@@ -27,14 +27,14 @@ use crate::{
 };
 
 /// `POST /swarm/init`. All checks come before the first change.
-pub(super) async fn init<C: Cluster>(
-    State(api): State<Shared<C>>,
+pub(super) async fn init(
+    State(api): State<Shared>,
     Caller(actor): Caller,
     Json(mut body): Json<InitBody>,
 ) -> Result<Response, ApiError> {
-    let was_member = api.cluster.local().state != LocalNodeState::Inactive;
+    let was_member = api.node.local().state != LocalNodeState::Inactive;
     if !body.force_new_cluster {
-        check_not_in_swarm(&api.cluster.local())?;
+        check_not_in_swarm(&api.node.local())?;
     }
     // The first manager's certificate is signed here. For a root whose key an external CA has, the
     // cluster starts with another root and rotates to it, as an engine does.
@@ -45,12 +45,12 @@ pub(super) async fn init<C: Cluster>(
     };
     let request = init_request(&body)?;
     let existing = api
-        .cluster
+        .store
         .local_cluster_object()
         .filter(|_| body.force_new_cluster);
     let forced = existing.map(|cluster| ForcedSettings::new(body, &request, &cluster));
     let forced = forced.transpose()?;
-    let node_id = api.cluster.init(request).await?;
+    let node_id = api.node.init(request).await?;
     if let Some(settings) = forced {
         settings.apply(&api, &actor, &node_id).await?;
     }
@@ -58,7 +58,7 @@ pub(super) async fn init<C: Cluster>(
         && let Err(error) = rotate_to(&api, actor, external_root).await
     {
         if !was_member {
-            api.cluster.leave(true).await?;
+            api.node.leave(true).await?;
             api.hub.forget();
         }
         return Err(settings_error(&error));
@@ -144,11 +144,11 @@ fn signing_ca(spec: &Spec) -> Result<CaConfig, ApiError> {
 }
 
 /// `POST /swarm/join`.
-pub(super) async fn join<C: Cluster>(
-    State(api): State<Shared<C>>,
+pub(super) async fn join(
+    State(api): State<Shared>,
     Json(body): Json<JoinBody>,
 ) -> Result<Response, ApiError> {
-    check_not_in_swarm(&api.cluster.local())?;
+    check_not_in_swarm(&api.node.local())?;
     not_empty("ListenAddr", &body.listen_addr)?;
     if body.remote_addrs.is_empty() {
         return Err(ApiError::bad_request(
@@ -168,7 +168,7 @@ pub(super) async fn join<C: Cluster>(
         join_token: body.join_token.in_one_line(),
         availability: availability(&body.availability)?,
     };
-    api.cluster.join(request).await?;
+    api.node.join(request).await?;
     Ok(respond::empty(StatusCode::OK))
 }
 

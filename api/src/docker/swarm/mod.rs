@@ -14,10 +14,9 @@ use axum::{extract::State, response::Response};
 use http::StatusCode;
 use serde::Serialize;
 use waxseal_autolock::UnlockKey;
-use waxseal_cluster::objects;
 
 use crate::{
-    cluster::{Cluster, ClusterError},
+    cluster::ClusterError,
     http::{
         error::{ApiError, NOT_A_MANAGER, NOT_PART},
         extract::{Json, Params},
@@ -29,7 +28,7 @@ use crate::{
 };
 
 /// The routes of this module.
-pub(crate) fn routes<C: Cluster>() -> Routes<C> {
+pub(crate) fn routes() -> Routes {
     Routes::new()
         .get(
             "/swarm",
@@ -67,25 +66,13 @@ pub(crate) fn routes<C: Cluster>() -> Routes<C> {
         .post("/swarm/unlock", doc("Unlock this manager").empty(), unlock)
 }
 
-/// The cluster object as it is now.
-pub(crate) async fn cluster_object<C: Cluster>(
-    api: &Shared<C>,
-) -> Result<std::sync::Arc<objects::Cluster>, ApiError> {
-    api.read(|state| state.cluster().cloned())
-        .await?
-        .ok_or_else(|| ClusterError::Preparing.into())
+async fn inspect(State(api): State<Shared>) -> Result<Response, ApiError> {
+    let cluster = api.cluster_object().await?;
+    respond::ok(&Swarm::with_tokens(&cluster, api.node.now()))
 }
 
-async fn inspect<C: Cluster>(State(api): State<Shared<C>>) -> Result<Response, ApiError> {
-    let cluster = cluster_object(&api).await?;
-    respond::ok(&Swarm::with_tokens(&cluster, api.cluster.now()))
-}
-
-async fn leave<C: Cluster>(
-    State(api): State<Shared<C>>,
-    params: Params,
-) -> Result<Response, ApiError> {
-    match api.cluster.leave(params.loose("force")).await {
+async fn leave(State(api): State<Shared>, params: Params) -> Result<Response, ApiError> {
+    match api.node.leave(params.loose("force")).await {
         Ok(()) => {
             api.hub.forget();
             Ok(respond::empty(StatusCode::OK))
@@ -95,13 +82,13 @@ async fn leave<C: Cluster>(
     }
 }
 
-async fn unlock_key<C: Cluster>(State(api): State<Shared<C>>) -> Result<Response, ApiError> {
+async fn unlock_key(State(api): State<Shared>) -> Result<Response, ApiError> {
     #[derive(Serialize)]
     struct Shown<'a> {
         #[serde(rename = "UnlockKey")]
         unlock_key: &'a str,
     }
-    let cluster = cluster_object(&api).await?;
+    let cluster = api.cluster_object().await?;
     let text = match cluster.unlock_key.as_ref() {
         Some(record) if !record.key.is_empty() => {
             let key = UnlockKey::from_slice(&record.key)
@@ -115,11 +102,11 @@ async fn unlock_key<C: Cluster>(State(api): State<Shared<C>>) -> Result<Response
     })
 }
 
-async fn unlock<C: Cluster>(
-    State(api): State<Shared<C>>,
+async fn unlock(
+    State(api): State<Shared>,
     Json(body): Json<UnlockBody>,
 ) -> Result<Response, ApiError> {
-    match api.cluster.unlock(body.unlock_key.in_one_line()).await {
+    match api.node.unlock(body.unlock_key.in_one_line()).await {
         Ok(()) => Ok(respond::empty(StatusCode::OK)),
         Err(ClusterError::NotInSwarm) => Err(ApiError::unavailable(NOT_A_MANAGER)),
         Err(error) => Err(error.into()),

@@ -10,7 +10,7 @@ use waxseal_cluster::{
 };
 
 use crate::{
-    cluster::{Cluster, ClusterError},
+    cluster::ClusterError,
     http::{
         error::{ApiError, Code},
         shared::Shared,
@@ -88,19 +88,19 @@ pub(super) fn external_cas_of(cluster: &ClusterObject) -> Vec<objects::ExternalC
 }
 
 /// The external CAs of a cluster with its new settings.
-pub(super) struct Signers<'a, C> {
-    pub(super) api: &'a Shared<C>,
+pub(super) struct Signers<'a> {
+    pub(super) api: &'a Shared,
     pub(super) cas: Vec<objects::ExternalCa>,
     /// The trusted root in PEM.
     pub(super) current: Vec<u8>,
 }
 
-impl<C: Cluster> Signers<'_, C> {
+impl Signers<'_> {
     /// Checks that a CA with the key of `root` answers; `which` names that root in the error.
     pub(super) async fn reach(&self, root: &[u8], which: &str) -> Result<(), ApiError> {
         let urls = signer_urls(&self.cas, root, &self.current);
-        let cluster = &self.api.cluster;
-        let reached = !urls.is_empty() && cluster.reaches_signer(urls, root.to_vec()).await?;
+        let node = &self.api.node;
+        let reached = !urls.is_empty() && node.reaches_signer(urls, root.to_vec()).await?;
         match reached {
             true => Ok(()),
             false => Err(ApiError::invalid_argument(format_args!(
@@ -115,7 +115,7 @@ impl<C: Cluster> Signers<'_, C> {
         let urls = signer_urls(&self.cas, &self.current, &self.current);
         let signed = self
             .api
-            .cluster
+            .node
             .cross_sign(urls, self.current.clone(), &new)
             .await;
         match signed {

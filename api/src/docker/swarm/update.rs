@@ -13,11 +13,9 @@ use zeroize::Zeroizing;
 
 use super::{
     ca::{change_root, wanted},
-    cluster_object,
     signer::{check_addresses, external_cas, external_cas_of},
 };
 use crate::{
-    cluster::Cluster,
     http::{
         error::ApiError,
         extract::{Caller, Json, Params},
@@ -55,8 +53,8 @@ impl Rotate {
 }
 
 /// `POST /swarm/update`. The body has all settings.
-pub(super) async fn update<C: Cluster>(
-    State(api): State<Shared<C>>,
+pub(super) async fn update(
+    State(api): State<Shared>,
     params: Params,
     Caller(actor): Caller,
     Json(mut spec): Json<Spec>,
@@ -65,7 +63,7 @@ pub(super) async fn update<C: Cluster>(
     let read = params.version("swarm")?;
     let rotate = Rotate::of(&params)?;
     // 2. Check this node's state, and read the present object.
-    let old = cluster_object(&api).await?;
+    let old = api.cluster_object().await?;
     // 3. Check the settings.
     if spec.name.is_empty() {
         "default".clone_into(&mut spec.name);
@@ -99,8 +97,8 @@ pub(super) async fn update<C: Cluster>(
 }
 
 /// The cluster object with new settings, and with the root, tokens, and unlock key that they imply.
-pub(super) async fn with_settings<C: Cluster>(
-    api: &Shared<C>,
+pub(super) async fn with_settings(
+    api: &Shared,
     old: &ClusterObject,
     spec: ClusterSpec,
     wanted: &RequestedCa,

@@ -4,6 +4,9 @@ use serde::Deserialize;
 
 use crate::http::error::ApiError;
 
+/// The scope of the cluster's networks.
+pub(super) const SWARM: &str = "swarm";
+
 /// What identifies a network.
 #[derive(Clone, Debug, Default, Deserialize, PartialEq, Eq)]
 #[serde(default, rename_all = "PascalCase")]
@@ -53,7 +56,7 @@ pub(super) fn find<'a>(
         let named = cluster().find(|network| network.name == input);
         let mut prefixed = cluster().filter(|network| network.id.starts_with(input));
         match (named, prefixed.next(), prefixed.next()) {
-            (Some(network), ..) if scope == super::SWARM => return Ok(network),
+            (Some(network), ..) if scope == SWARM => return Ok(network),
             (None, Some(network), None) => return Ok(network),
             _ => {}
         }

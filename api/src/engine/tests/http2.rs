@@ -18,7 +18,7 @@ use super::{
     fake::{FakeEngine, echo_targets},
 };
 use crate::{
-    http::server::http2::{CONNECTION_WINDOW_BYTES, STREAM_WINDOW_BYTES},
+    http::socket::{CONNECTION_WINDOW_BYTES, STREAM_WINDOW_BYTES},
     testing::running::Running,
 };
 

@@ -1,7 +1,11 @@
 //! Serves a single connection: its requests, and what follows an upgrade.
 
 use std::{
-    convert::Infallible, io, os::unix::net::UnixStream as StdUnixStream, pin::pin, sync::Arc,
+    convert::Infallible,
+    io,
+    os::unix::net::UnixStream as StdUnixStream,
+    pin::{Pin, pin},
+    sync::Arc,
     time::Duration,
 };
 
@@ -17,18 +21,18 @@ use tokio::{
 use tracing::{debug, warn};
 
 use crate::{
-    cluster::Cluster,
+    cluster::NodeControl,
     http::{
         extract::Peer,
         respond::Streamed,
         server::{
-            EngineService,
             hangup::{self, AnswerKind, CurrentAnswer},
             http2,
             listen::VerifiedConnection,
             repoll::repoll,
             request_body::RequestBody,
             request_line::{EscapedFlag, EscapedLine},
+            service::EngineService,
         },
         shared::Shared,
         socket::{
@@ -55,30 +59,30 @@ const MIN_EXPIRY_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// Time to pass on what a client sent over an upgraded connection before it disconnected.
 const LAST_BYTES_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// The two directions of a connection. They are boxed so that hyper's HTTP/1 and HTTP/2 servers are
+/// compiled once for both Unix sockets and TLS.
+type Halves = (
+    Box<dyn AsyncRead + Send + Unpin>,
+    Box<dyn AsyncWrite + Send + Unpin>,
+);
+
 /// Serves a single connection.
-pub(crate) struct ConnectionServer<C> {
-    pub(crate) api: Shared<C>,
+#[derive(Clone)]
+pub(crate) struct ConnectionServer {
+    pub(crate) api: Shared,
     pub(crate) service: EngineService,
 }
 
-impl<C> Clone for ConnectionServer<C> {
-    fn clone(&self) -> Self {
-        ConnectionServer {
-            api: Arc::clone(&self.api),
-            service: self.service.clone(),
-        }
-    }
-}
-
-impl<C: Cluster> ConnectionServer<C> {
+impl ConnectionServer {
     /// Serves a process of this host.
     pub(crate) async fn serve_unix(self, stream: UnixStream, peer: Option<Peer>) {
-        let gone = hangup::unix_closed(&stream);
+        let gone = pin!(hangup::unix_closed(&stream));
         match stream.into_std().and_then(unix::split) {
             Ok((reader, writer)) => {
                 let socket = Some(writer.socket());
                 let current = CurrentAnswer::default();
-                let served = pin!(self.serve((reader, writer), socket, peer, gone, current));
+                let halves: Halves = (Box::new(reader), Box::new(writer));
+                let served = pin!(self.serve(halves, socket, peer, gone, current));
                 repoll(served).await;
             }
             Err(error) => warn!(%error, "cannot serve an api connection"),
@@ -87,7 +91,7 @@ impl<C: Cluster> ConnectionServer<C> {
 
     /// Serves a caller with a certificate, for as long as that is valid.
     pub(crate) async fn serve_verified(self, connection: VerifiedConnection) {
-        let cluster = Arc::clone(&self.api.cluster);
+        let node = Arc::clone(&self.api.node);
         let VerifiedConnection {
             stream,
             peer,
@@ -95,11 +99,12 @@ impl<C: Cluster> ConnectionServer<C> {
             slot,
         } = connection;
         let current = CurrentAnswer::default();
-        let gone = hangup::tcp_closed(stream.get_ref().0, current.clone());
-        let halves = tokio::io::split(stream);
+        let gone = pin!(hangup::tcp_closed(stream.get_ref().0, current.clone()));
+        let (reader, writer) = tokio::io::split(stream);
+        let halves: Halves = (Box::new(reader), Box::new(writer));
         tokio::select! {
             () = self.serve(halves, None, peer, gone, current) => {}
-            () = expiry(&*cluster, not_after) => {
+            () = expiry(&*node, not_after) => {
                 debug!("the certificate of an api caller has expired; its connection is closed");
             }
         }
@@ -108,18 +113,14 @@ impl<C: Cluster> ConnectionServer<C> {
 
     /// Serves a connection to its end, or until the client has `gone`. `socket` is the client's, if it is
     /// a unix socket.
-    async fn serve<R, W>(
+    async fn serve(
         self,
-        (reader, writer): (R, W),
+        (reader, writer): Halves,
         socket: Option<Arc<StdUnixStream>>,
         peer: Option<Peer>,
-        gone: impl Future<Output = ()> + Send,
+        mut gone: Pin<&mut (dyn Future<Output = ()> + Send)>,
         current: CurrentAnswer,
-    ) where
-        R: AsyncRead + Send + Unpin + 'static,
-        W: AsyncWrite + Send + Unpin + 'static,
-    {
-        let mut gone = pin!(gone);
+    ) {
         let detected = tokio::select! {
             biased;
             detected = timeout(HEAD_TIMEOUT, http2::detect(reader)) => detected,
@@ -170,7 +171,7 @@ impl<C: Cluster> ConnectionServer<C> {
                 return;
             }
             () = self.api.stopped() => {
-                std::pin::Pin::new(&mut connection).graceful_shutdown();
+                Pin::new(&mut connection).graceful_shutdown();
                 until_raw(&mut connection, &mut raw_answers).await
             }
         };
@@ -248,9 +249,9 @@ fn kind_of(response: &Response) -> AnswerKind {
 }
 
 /// Completes at `not_after` by the cluster's clock, which may be set meanwhile.
-async fn expiry<C: Cluster>(cluster: &C, not_after: time::OffsetDateTime) {
+async fn expiry(node: &dyn NodeControl, not_after: time::OffsetDateTime) {
     loop {
-        let left = not_after - cluster.now();
+        let left = not_after - node.now();
         if left.is_negative() {
             return;
         }
@@ -272,7 +273,7 @@ mod tests {
 
     use super::*;
     use crate::{
-        http::{server::Answers, shared::Api, swarm_api::SwarmApi},
+        http::{server::service::Answers, shared::Api, swarm_api::SwarmApi},
         testing::FakeCluster,
     };
 
@@ -295,7 +296,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_handler_can_take_the_connection_over() {
-        let api = Arc::new(Api::new(FakeCluster::inactive(), Bytes::new()));
+        let api = Arc::new(Api::new(FakeCluster::inactive().into(), Bytes::new()));
         let routes = SwarmApi::new(Router::new().route("/echo", post(echo)), None);
         for stops in [false, true] {
             let (near, mut far) = UnixStream::pair().unwrap();

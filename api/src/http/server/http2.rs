@@ -11,7 +11,10 @@ use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
 use tracing::debug;
 
-use crate::http::server::{EngineService, request_body::RequestBody};
+use crate::http::{
+    server::{request_body::RequestBody, service::EngineService},
+    socket::{CONNECTION_WINDOW_BYTES, STREAM_WINDOW_BYTES},
+};
 
 /// The first bytes that an HTTP/2 client sends (RFC 9113, 3.4).
 const PREFACE: &[u8; 24] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
@@ -21,11 +24,6 @@ const MAX_STREAMS: u32 = 250;
 const MAX_HEADER_BYTES: u32 = 256 << 10;
 /// Interval between pings to a silent client, and the timeout for its reply.
 const KEEP_ALIVE: Duration = Duration::from_secs(5 * 60);
-/// Maximum amount of unread data per stream. This bounds the memory in use.
-pub(crate) const STREAM_WINDOW_BYTES: u32 = 256 << 10;
-/// `h2` counts each unread DATA frame as 256 bytes, and closes a connection when they exceed half
-/// of this window. At this size, a stream window full of tiny frames doesn't reach that limit.
-pub(crate) const CONNECTION_WINDOW_BYTES: u32 = 512 * STREAM_WINDOW_BYTES;
 
 /// Reads until it's clear whether the client speaks HTTP/2. Returns that, and the complete input.
 pub(crate) async fn detect<R: AsyncRead + Unpin>(mut reader: R) -> (bool, impl AsyncRead + Unpin) {

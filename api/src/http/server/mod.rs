@@ -8,32 +8,24 @@ mod path;
 mod repoll;
 mod request_body;
 mod request_line;
+mod service;
 
-use std::{
-    convert::Infallible,
-    future::Future,
-    path::PathBuf,
-    pin::{Pin, pin},
-    sync::Arc,
-    task::{Context, Poll},
-    time::Duration,
-};
+use std::{future::Future, path::PathBuf, pin::pin, sync::Arc, time::Duration};
 
-use axum::{body::Body, response::Response};
-use futures::future::{Either, ready};
-use http::Request;
+use futures::future::BoxFuture;
 use tokio::{sync::Semaphore, task::JoinSet};
-use tower::Service;
 use tracing::{debug, warn};
 
+pub use self::service::EngineService;
 use self::{
     connection::ConnectionServer,
     listen::{Accepted, Listener},
+    service::Answers,
 };
 use crate::{
     cluster::Cluster,
     docker::{distribution, events, lists, logs, networks, nodes, payloads, swarm, system, tasks},
-    engine::{WholeApi, WholeRouter},
+    engine::WholeApi,
     http::{
         extract::Peer,
         openapi,
@@ -55,17 +47,17 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The Engine API over a [`Cluster`].
-pub struct Server<C> {
-    api: Shared<C>,
+pub struct Server {
+    api: Shared,
     service: EngineService,
     whole: Option<Arc<WholeApi>>,
 }
 
-impl<C: Cluster> Server<C> {
+impl Server {
     /// Builds the routes; nothing runs yet.
-    pub fn new(cluster: Arc<C>) -> Server<C> {
-        let (router, operations) = routes::<C>().into_parts();
-        let start = cluster.settled().map(NodeStart::new);
+    pub fn new(cluster: Cluster) -> Server {
+        let (router, operations) = routes().into_parts();
+        let start = cluster.node.settled().map(NodeStart::new);
         let api = Arc::new(Api::new(cluster, openapi::render(&operations)));
         let router = router
             .fallback(fallback::fallback)
@@ -81,7 +73,7 @@ impl<C: Cluster> Server<C> {
     /// Serves the whole API: the Docker Engine on this socket answers what is not the swarm's.
     /// The engine's API version is saved in `version_file`, so that it's known at the next start.
     #[must_use]
-    pub fn with_engine(mut self, socket: PathBuf, version_file: PathBuf) -> Server<C> {
+    pub fn with_engine(mut self, socket: PathBuf, version_file: PathBuf) -> Server {
         if let Answers::Swarm(swarm) = self.service.answers {
             let whole = Arc::new(WholeApi::new(swarm, socket, version_file));
             self.service = EngineService::new(Answers::Whole(whole.router()));
@@ -99,7 +91,7 @@ impl<C: Cluster> Server<C> {
     /// by itself.
     pub async fn follow_changes(&self) {
         let stopped = pin!(self.api.stopped());
-        let follow = pin!(self.api.hub.follow(&*self.api.cluster));
+        let follow = pin!(self.api.hub.follow(&*self.api.store));
         futures::future::select(stopped, follow).await;
     }
 
@@ -113,6 +105,19 @@ impl<C: Cluster> Server<C> {
     /// Serves on all `listeners` until `shutdown` ends, then lets running
     /// requests finish for 5 s.
     pub async fn serve(&self, listeners: Vec<Listener>, shutdown: impl Future<Output = ()>) {
+        let stop = async {
+            shutdown.await;
+            self.api.stop();
+        };
+        tokio::join!(stop, self.serve_until_stopped(listeners));
+    }
+
+    /// The future is boxed so that the server is compiled in this crate, not in every caller's.
+    fn serve_until_stopped(&self, listeners: Vec<Listener>) -> BoxFuture<'_, ()> {
+        Box::pin(self.accept_and_drain(listeners))
+    }
+
+    async fn accept_and_drain(&self, listeners: Vec<Listener>) {
         let slots = Arc::new(Semaphore::new(MAX_CONNECTIONS));
         // Tasks of their own: the caller may be on the main thread, which each new connection would
         // have to wake.
@@ -120,12 +125,7 @@ impl<C: Cluster> Server<C> {
             .into_iter()
             .map(|listener| accept(self.connection_server(), listener, Arc::clone(&slots)))
             .collect();
-        let drained = async {
-            shutdown.await;
-            self.api.stop();
-        };
-        let ((), connections, (), ()) = tokio::join!(
-            drained,
+        let (connections, (), ()) = tokio::join!(
             accepting.join_all(),
             self.follow_changes(),
             self.follow_engine()
@@ -140,7 +140,7 @@ impl<C: Cluster> Server<C> {
         }
     }
 
-    fn connection_server(&self) -> ConnectionServer<C> {
+    fn connection_server(&self) -> ConnectionServer {
         ConnectionServer {
             api: Arc::clone(&self.api),
             service: self.service.clone(),
@@ -149,8 +149,8 @@ impl<C: Cluster> Server<C> {
 }
 
 /// Accepts connections until the server stops, and returns those still open.
-async fn accept<C: Cluster>(
-    server: ConnectionServer<C>,
+async fn accept(
+    server: ConnectionServer,
     listener: Listener,
     slots: Arc<Semaphore>,
 ) -> JoinSet<()> {
@@ -190,7 +190,7 @@ async fn accept<C: Cluster>(
 }
 
 /// All routes. Each module of this crate registers its own.
-pub(crate) fn routes<C: Cluster>() -> Routes<C> {
+pub(crate) fn routes() -> Routes {
     Routes::new()
         .merge(system::routes())
         .merge(events::routes())
@@ -217,69 +217,4 @@ pub(crate) fn routes<C: Cluster>() -> Routes<C> {
         .merge(crate::waxseal::engines::routes())
         .merge(crate::waxseal::backup::routes())
         .merge(openapi::routes())
-}
-
-/// The API as a tower service; cheap to clone.
-#[derive(Clone)]
-pub struct EngineService {
-    answers: Answers,
-    peer: Option<Peer>,
-}
-
-/// Who answers requests.
-#[derive(Clone)]
-pub(crate) enum Answers {
-    /// The swarm's part of the API is all there is.
-    Swarm(SwarmApi),
-    /// The engine of this host has the rest.
-    Whole(WholeRouter),
-}
-
-impl EngineService {
-    pub(crate) fn new(answers: Answers) -> EngineService {
-        EngineService {
-            answers,
-            peer: None,
-        }
-    }
-
-    /// The same service for a known caller.
-    pub(crate) fn for_peer(&self, peer: Option<Peer>) -> EngineService {
-        let answers = self.answers.clone();
-        EngineService { answers, peer }
-    }
-
-    /// Answers one request.
-    pub fn answer<B>(&self, request: Request<B>) -> impl Future<Output = Response> + Send + use<B>
-    where
-        B: hyper::body::Body<Data = bytes::Bytes> + Send + 'static,
-        B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
-    {
-        let mut request = request.map(Body::new);
-        if let Some(peer) = self.peer {
-            request.extensions_mut().insert(peer);
-        }
-        if let Some(response) = path::normalize(&mut request) {
-            return Either::Left(ready(response));
-        }
-        Either::Right(match &self.answers {
-            Answers::Swarm(swarm) => Either::Left(swarm.answer(request)),
-            Answers::Whole(whole) => Either::Right(whole.answer(request)),
-        })
-    }
-}
-
-impl Service<Request<Body>> for EngineService {
-    type Response = Response;
-    type Error = Infallible;
-    type Future = Pin<Box<dyn Future<Output = Result<Response, Infallible>> + Send>>;
-
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
-        Poll::Ready(Ok(()))
-    }
-
-    fn call(&mut self, request: Request<Body>) -> Self::Future {
-        let answer = self.answer(request);
-        Box::pin(async move { Ok(answer.await) })
-    }
 }

@@ -6,3 +6,9 @@ pub(crate) mod splice;
 pub(crate) mod tunnel;
 pub(crate) mod unix;
 pub(crate) mod upgrade;
+
+/// Maximum amount of unread data per stream. This bounds the memory in use.
+pub(crate) const STREAM_WINDOW_BYTES: u32 = 256 << 10;
+/// `h2` counts each unread DATA frame as 256 bytes, and closes a connection when they exceed half
+/// of this window. At this size, a stream window full of tiny frames doesn't reach that limit.
+pub(crate) const CONNECTION_WINDOW_BYTES: u32 = 512 * STREAM_WINDOW_BYTES;

@@ -10,7 +10,7 @@ use serde_json::Value;
 use crate::{
     cluster::Cluster,
     http::server::{EngineService, Server},
-    testing::compare,
+    testing::{FakeCluster, compare},
 };
 
 pub(super) struct Client(EngineService);
@@ -19,8 +19,12 @@ pub(super) struct Client(EngineService);
 pub(super) type Answer = (u16, Value);
 
 impl Client {
-    pub(super) fn of<C: Cluster>(cluster: &Arc<C>) -> Client {
-        Client(Server::new(Arc::clone(cluster)).service(Some(1000)))
+    pub(super) fn of(cluster: &Arc<FakeCluster>) -> Client {
+        Client::over(Arc::clone(cluster).into())
+    }
+
+    pub(super) fn over(cluster: Cluster) -> Client {
+        Client(Server::new(cluster).service(Some(1000)))
     }
 
     pub(super) async fn open(

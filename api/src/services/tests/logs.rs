@@ -1,7 +1,8 @@
 //! Logs through the routes.
 
-use std::{future::Future, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
+use async_trait::async_trait;
 use axum::body::Body;
 use bytes::Bytes;
 use futures::{
@@ -17,16 +18,13 @@ use tokio::{
     time::Instant,
 };
 use waxseal_cluster::{
-    Applied, ChangeRecord, State,
+    Applied, ChangeRecord,
     objects::{self, Actor, command::Op},
 };
-use zeroize::Zeroizing;
 
 use super::client::Client;
 use crate::{
-    cluster::{
-        Cluster, ClusterError, DaemonInfo, InitRequest, JoinRequest, LocalNode, LogLine, LogRequest,
-    },
+    cluster::{Cluster, ClusterError, LogLine, LogRequest, NodeControl, StateReader, Store},
     testing::FakeCluster,
 };
 
@@ -62,6 +60,13 @@ impl LoggingCluster {
         };
         (Arc::new(cluster), is_dropped)
     }
+
+    fn client(self: &Arc<Self>) -> Client {
+        Client::over(Cluster {
+            store: self.clone(),
+            ..Arc::clone(&self.inner).into()
+        })
+    }
 }
 
 fn line(data: &'static str, stderr: bool) -> LogLine {
@@ -76,37 +81,24 @@ fn line(data: &'static str, stderr: bool) -> LogLine {
     }
 }
 
-impl Cluster for LoggingCluster {
-    fn daemon(&self) -> DaemonInfo {
-        self.inner.daemon()
+#[async_trait]
+impl Store for LoggingCluster {
+    async fn with_state(&self, read: StateReader<'_>) -> Result<(), ClusterError> {
+        self.inner.with_state(read).await
     }
-    fn local(&self) -> LocalNode {
-        self.inner.local()
+
+    fn with_applied_state(&self, version: u64, read: StateReader<'_>) -> bool {
+        self.inner.with_applied_state(version, read)
     }
-    fn now(&self) -> OffsetDateTime {
-        self.inner.now()
+
+    fn local_cluster_object(&self) -> Option<Arc<objects::Cluster>> {
+        self.inner.local_cluster_object()
     }
-    async fn init(&self, request: InitRequest) -> Result<String, ClusterError> {
-        self.inner.init(request).await
-    }
-    async fn join(&self, request: JoinRequest) -> Result<(), ClusterError> {
-        self.inner.join(request).await
-    }
-    async fn leave(&self, force: bool) -> Result<(), ClusterError> {
-        self.inner.leave(force).await
-    }
-    async fn unlock(&self, key: Zeroizing<String>) -> Result<(), ClusterError> {
-        self.inner.unlock(key).await
-    }
-    fn read<R: Send + 'static>(
-        &self,
-        read: impl FnOnce(&State) -> R + Send + 'static,
-    ) -> impl Future<Output = Result<R, ClusterError>> + Send {
-        self.inner.read(read)
-    }
+
     async fn propose(&self, actor: Actor, op: Op) -> Result<Applied, ClusterError> {
         self.inner.propose(actor, op).await
     }
+
     async fn update_cluster(
         &self,
         actor: Actor,
@@ -117,9 +109,11 @@ impl Cluster for LoggingCluster {
             .update_cluster(actor, cluster, expected_version)
             .await
     }
+
     fn changes(&self) -> broadcast::Receiver<ChangeRecord> {
         self.inner.changes()
     }
+
     async fn logs(
         &self,
         request: LogRequest,
@@ -133,7 +127,7 @@ impl Cluster for LoggingCluster {
                 .collect(),
             More::Lines(count, after) => {
                 let long = LogLine {
-                    time: self.now() + after,
+                    time: self.inner.now() + after,
                     data: Bytes::from_static(&[b'x'; LONG]),
                     ..line("", false)
                 };
@@ -174,7 +168,7 @@ async fn body(client: &Client, path: &str) -> (u16, Option<String>, Bytes) {
 #[tokio::test]
 async fn an_error_ends_the_stream_with_its_own_frame() {
     let (cluster, _) = LoggingCluster::new(More::Failures).await;
-    let client = Client::of(&cluster);
+    let client = cluster.client();
     client.create(&service(false)).await;
     let (status, _, body) = body(&client, "/services/web/logs?stdout=1").await;
     assert_eq!(status, 200);
@@ -188,7 +182,7 @@ async fn an_error_ends_the_stream_with_its_own_frame() {
 #[tokio::test]
 async fn frames_have_the_content_type_of_the_version() {
     let (cluster, _) = LoggingCluster::new(More::Nothing).await;
-    let client = Client::of(&cluster);
+    let client = cluster.client();
     let id = client.create(&service(false)).await;
     let frames: &[u8] = b"\x01\0\0\0\0\0\0\x04out\n\x02\0\0\0\0\0\0\x04err\n";
     let newer = body(&client, "/services/web/logs?stdout=1&stderr=1&tail=3").await;
@@ -209,7 +203,7 @@ async fn frames_have_the_content_type_of_the_version() {
 #[tokio::test]
 async fn with_a_terminal_lines_have_no_frames() {
     let (cluster, _) = LoggingCluster::new(More::Nothing).await;
-    let client = Client::of(&cluster);
+    let client = cluster.client();
     client.create(&service(true)).await;
     let (_, content_type, body) = body(&client, "/services/web/logs?stdout=1&stderr=1").await;
     assert_eq!(
@@ -222,7 +216,7 @@ async fn with_a_terminal_lines_have_no_frames() {
 #[tokio::test]
 async fn reading_ends_when_the_client_disconnects() {
     let (cluster, is_dropped) = LoggingCluster::new(More::Nothing).await;
-    let client = Client::of(&cluster);
+    let client = cluster.client();
     client.create(&service(false)).await;
     let path = "/services/web/logs?stdout=1&stderr=1&follow=1";
     let response = client.open("GET", path, &[], &Value::Null).await;
@@ -261,7 +255,7 @@ async fn rest(body: Body) -> Bytes {
 async fn a_follower_that_does_not_read_live_lines_is_disconnected() {
     let now = More::Lines(1000, time::Duration::SECOND);
     let (cluster, is_dropped) = LoggingCluster::new(now).await;
-    let client = Client::of(&cluster);
+    let client = cluster.client();
     client.create(&service(false)).await;
     let begin = Instant::now();
     let body = opened(&client, "&follow=1").await;
@@ -286,7 +280,7 @@ async fn past_lines_wait_for_their_reader() {
     for (query, age) in [("&follow=1", -1), ("", 1)] {
         let lines = More::Lines(200, time::Duration::seconds(age));
         let (cluster, is_dropped) = LoggingCluster::new(lines).await;
-        let client = Client::of(&cluster);
+        let client = cluster.client();
         client.create(&service(false)).await;
         let mut body = opened(&client, query).await;
         tokio::time::sleep(Duration::from_secs(3600)).await;
@@ -309,12 +303,12 @@ async fn past_lines_wait_for_their_reader() {
 #[tokio::test(start_paused = true)]
 async fn until_ends_the_stream_and_omits_later_lines() {
     let (cluster, _) = LoggingCluster::new(More::Lines(1, time::Duration::seconds(30))).await;
-    let client = Client::of(&cluster);
+    let client = cluster.client();
     client.create(&service(false)).await;
     let two = [frame(1, b"out\n"), frame(2, b"err\n")].concat();
-    let now = cluster.now().unix_timestamp();
+    let now = cluster.inner.now().unix_timestamp();
     for until in [now - 10, now + 10] {
-        let left = OffsetDateTime::from_unix_timestamp(until).unwrap() - cluster.now();
+        let left = OffsetDateTime::from_unix_timestamp(until).unwrap() - cluster.inner.now();
         let begin = Instant::now();
         let body = opened(&client, &format!("&follow=1&until={until}")).await;
         assert_eq!(&rest(body).await[..], two);

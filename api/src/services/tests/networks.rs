@@ -7,7 +7,7 @@ use waxseal_cluster::objects::{AttachContainer, NetworkAttachmentConfig, command
 
 use super::client::{Answer, Client, error};
 use crate::{
-    cluster::{Cluster, LocalNodeState},
+    cluster::{LocalNodeState, NodeControl, Store},
     testing::{FakeCluster, plain_init},
 };
 

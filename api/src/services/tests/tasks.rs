@@ -15,7 +15,10 @@ use waxseal_cluster::{
 };
 
 use super::client::{Answer, Client, error};
-use crate::{cluster::Cluster, testing::FakeCluster};
+use crate::{
+    cluster::{NodeControl, Store},
+    testing::FakeCluster,
+};
 
 /// A task of the service, on the node, running.
 async fn add_task(cluster: &Arc<FakeCluster>, service: &str, id: &str, node: &str, slot: u64) {

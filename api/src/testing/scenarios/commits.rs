@@ -13,7 +13,10 @@ use waxseal_cluster::{
 };
 
 use super::super::{Client, FakeCluster};
-use crate::{Cluster, http::server::routes};
+use crate::{
+    cluster::{NodeControl, Store},
+    http::server::routes,
+};
 
 /// Routes other than GET and HEAD that don't commit to an existing cluster's state.
 const WITHOUT_COMMIT: &[&str] = &[
@@ -120,7 +123,7 @@ async fn cluster() -> Arc<FakeCluster> {
 #[test]
 fn every_route_that_commits_is_tested() {
     let requests = requests();
-    for operation in routes::<FakeCluster>().into_parts().1 {
+    for operation in routes().into_parts().1 {
         let route = format!("{} {}", operation.method, operation.path);
         let is_tested = requests.iter().any(|(tested, ..)| *tested == route);
         assert!(

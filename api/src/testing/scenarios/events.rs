@@ -12,7 +12,7 @@ use crate::http::server::Server;
 #[tokio::test]
 async fn events_are_replayed_and_followed() {
     let cluster = FakeCluster::manager().await;
-    let server = Arc::new(Server::new(Arc::clone(&cluster)));
+    let server = Arc::new(Server::new(Arc::clone(&cluster).into()));
     let follower = tokio::spawn({
         let server = Arc::clone(&server);
         async move { server.follow_changes().await }

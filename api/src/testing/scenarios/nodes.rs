@@ -8,7 +8,7 @@ use waxseal_cluster::{
 };
 
 use super::super::{FakeCluster, replay::Client};
-use crate::cluster::{Cluster, ClusterError, ManagerGroup};
+use crate::cluster::{ClusterError, ManagerGroup, NodeControl, Store};
 
 #[tokio::test]
 async fn nodes_are_listed_by_filters() {

@@ -7,7 +7,7 @@ use super::super::{FakeCluster, described::fault, replay::Client};
 use crate::http::{openapi, routes::Operation, server::routes};
 
 fn operations() -> Vec<Operation> {
-    routes::<FakeCluster>().into_parts().1
+    routes().into_parts().1
 }
 
 #[tokio::test]

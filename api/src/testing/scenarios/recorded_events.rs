@@ -178,7 +178,7 @@ async fn after(events: &[Value]) -> Client {
     let cluster = FakeCluster::manager().await;
     // The last event is in the past, so that answers end.
     cluster.advance(60 * 24 * 60 * 60);
-    let server = Arc::new(Server::new(Arc::clone(&cluster)));
+    let server = Arc::new(Server::new(Arc::clone(&cluster).into()));
     let client = Client::over(server.service(None));
     let follower = tokio::spawn(async move { server.follow_changes().await });
     tokio::task::yield_now().await;

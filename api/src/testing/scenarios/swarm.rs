@@ -6,7 +6,7 @@ use waxseal_ca::RootAuthority;
 use waxseal_cluster::objects::{Actor, NoteSigner, SignerTrouble, command::Op};
 
 use super::super::{FakeCluster, fake::plain_init, replay::Client};
-use crate::cluster::{Cluster, InitRequest, LocalNodeState};
+use crate::cluster::{InitRequest, LocalNodeState, NodeControl, Store};
 
 #[tokio::test]
 async fn init_is_checked_before_anything_is_made() {

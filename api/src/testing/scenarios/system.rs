@@ -274,7 +274,7 @@ async fn the_version_decides_how_bodies_are_read() {
 
 #[tokio::test]
 async fn bodies_need_a_json_content_type_from_1_42_on() {
-    let service = Server::new(FakeCluster::manager().await).service(None);
+    let service = Server::new(FakeCluster::manager().await.into()).service(None);
     let create = |version: &str, content_type: Option<&str>| {
         let mut request = http::Request::post(format!("/{version}/secrets/create"));
         if let Some(content_type) = content_type {

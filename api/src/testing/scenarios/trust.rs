@@ -9,7 +9,7 @@ use waxseal_cluster::objects::{
 };
 
 use super::super::{FakeCluster, replay::Client};
-use crate::cluster::Cluster;
+use crate::cluster::{NodeControl, Store};
 
 const CERTIFICATES: &str = "/waxseal/v1/certificates";
 const TOKENS: &str = "/waxseal/v1/join-tokens";

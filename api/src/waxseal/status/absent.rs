@@ -203,7 +203,7 @@ mod tests {
     };
 
     use super::*;
-    use crate::{cluster::Cluster, testing::FakeCluster};
+    use crate::{cluster::NodeControl, testing::FakeCluster};
 
     /// The next steps after `change` to the state of a manager with a worker w1.
     async fn next(change: impl FnOnce(&mut Node, &mut Vec<Node>)) -> Vec<String> {

@@ -1,0 +1,99 @@
+//! The cluster's replicated state, and the logs of its tasks.
+
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use futures::stream::BoxStream;
+use time::OffsetDateTime;
+use tokio::sync::broadcast;
+use waxseal_cluster::{
+    Applied, ChangeRecord, State,
+    objects::{Actor, Cluster as ClusterObject, command::Op},
+};
+
+use super::error::ClusterError;
+
+/// A callback that borrows the state, so that a read doesn't copy it. A successful read calls it
+/// exactly once.
+pub type StateReader<'a> = &'a mut (dyn FnMut(&State) + Send);
+
+/// Reads and changes the replicated state through this node's manager.
+#[async_trait]
+pub trait Store: Send + Sync {
+    /// Reads the state, which includes everything that was acknowledged before the call.
+    async fn with_state(&self, read: StateReader<'_>) -> Result<(), ClusterError>;
+    /// Reads this manager's own copy of the state without contacting the leader. Returns false
+    /// without calling `read` if that copy hasn't reached `version`.
+    fn with_applied_state(&self, version: u64, read: StateReader<'_>) -> bool;
+    /// The cluster object as this node's manager has it, even without a leader. It may be outdated.
+    fn local_cluster_object(&self) -> Option<Arc<ClusterObject>>;
+    /// Makes a command durable on a quorum and applies it.
+    async fn propose(&self, actor: Actor, op: Op) -> Result<Applied, ClusterError>;
+    /// Replaces the cluster object. If the unlock key changed, it returns only after this manager's
+    /// own files are rewritten.
+    async fn update_cluster(
+        &self,
+        actor: Actor,
+        cluster: ClusterObject,
+        expected_version: u64,
+    ) -> Result<Applied, ClusterError>;
+    /// All changes from now on. A receiver that falls behind gets an error that says so.
+    fn changes(&self) -> broadcast::Receiver<ChangeRecord>;
+    /// Log lines; the stream ends when all tasks have answered, or never with `follow`.
+    async fn logs(
+        &self,
+        request: LogRequest,
+    ) -> Result<BoxStream<'static, Result<LogLine, ClusterError>>, ClusterError>;
+}
+
+impl dyn Store + '_ {
+    /// Like [`Store::with_state`], but returns the result of `read`.
+    pub(crate) async fn read<R: Send>(
+        &self,
+        read: impl FnOnce(&State) -> R + Send,
+    ) -> Result<R, ClusterError> {
+        let (mut read, mut value) = (Some(read), None);
+        self.with_state(&mut |state| value = read.take().map(|read| read(state)))
+            .await?;
+        Ok(value.expect("a successful read calls its `StateReader` once"))
+    }
+}
+
+/// The log lines that a client asks for.
+#[derive(Clone, Debug)]
+pub struct LogRequest {
+    /// Services (ids).
+    pub service_ids: Vec<String>,
+    /// Tasks (ids).
+    pub task_ids: Vec<String>,
+    /// Standard output.
+    pub stdout: bool,
+    /// Standard error.
+    pub stderr: bool,
+    /// Continues with new lines.
+    pub follow: bool,
+    /// The number of last lines of each task; `None` means all.
+    pub tail: Option<u64>,
+    /// The time of the earliest line.
+    pub since: Option<OffsetDateTime>,
+}
+
+/// One line of a task's output.
+#[derive(Clone, Debug)]
+pub struct LogLine {
+    /// The node that it came from.
+    pub node_id: String,
+    /// Its service.
+    pub service_id: String,
+    /// Its task.
+    pub task_id: String,
+    /// The time when it was written.
+    pub time: OffsetDateTime,
+    /// True for standard error, false for standard output.
+    pub stderr: bool,
+    /// The line with its newline.
+    pub data: Bytes,
+    /// Keys and values that the log driver adds, such as those named by `--log-opt env=…`.
+    pub attributes: Vec<(String, String)>,
+}

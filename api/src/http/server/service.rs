@@ -1,0 +1,84 @@
+//! The entry point of every request, for both the cluster and the Docker Engine.
+
+use std::{
+    convert::Infallible,
+    future::Future,
+    pin::Pin,
+    task::{Context, Poll},
+};
+
+use axum::{body::Body, response::Response};
+use futures::future::{Either, ready};
+use http::Request;
+use tower::Service;
+
+use super::path;
+use crate::{
+    engine::WholeRouter,
+    http::{extract::Peer, swarm_api::SwarmApi},
+};
+
+/// The API as a tower service; cheap to clone.
+#[derive(Clone)]
+pub struct EngineService {
+    pub(super) answers: Answers,
+    peer: Option<Peer>,
+}
+
+/// Who answers requests.
+#[derive(Clone)]
+pub(super) enum Answers {
+    /// The swarm's part of the API is all there is.
+    Swarm(SwarmApi),
+    /// The engine of this host has the rest.
+    Whole(WholeRouter),
+}
+
+impl EngineService {
+    pub(super) fn new(answers: Answers) -> EngineService {
+        EngineService {
+            answers,
+            peer: None,
+        }
+    }
+
+    /// The same service for a known caller.
+    pub(super) fn for_peer(&self, peer: Option<Peer>) -> EngineService {
+        let answers = self.answers.clone();
+        EngineService { answers, peer }
+    }
+
+    /// Answers one request.
+    pub fn answer<B>(&self, request: Request<B>) -> impl Future<Output = Response> + Send + use<B>
+    where
+        B: hyper::body::Body<Data = bytes::Bytes> + Send + 'static,
+        B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
+    {
+        let mut request = request.map(Body::new);
+        if let Some(peer) = self.peer {
+            request.extensions_mut().insert(peer);
+        }
+        if let Some(response) = path::normalize(&mut request) {
+            return Either::Left(ready(response));
+        }
+        Either::Right(match &self.answers {
+            Answers::Swarm(swarm) => Either::Left(swarm.answer(request)),
+            Answers::Whole(whole) => Either::Right(whole.answer(request)),
+        })
+    }
+}
+
+impl Service<Request<Body>> for EngineService {
+    type Response = Response;
+    type Error = Infallible;
+    type Future = Pin<Box<dyn Future<Output = Result<Response, Infallible>> + Send>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, request: Request<Body>) -> Self::Future {
+        let answer = self.answer(request);
+        Box::pin(async move { Ok(answer.await) })
+    }
+}
