@@ -1,6 +1,6 @@
-# A configuration file in which each task finds its own name and slot.
-# Edit greeting.tmpl and deploy with VERSION=2: tasks are replaced one by one, and all go back to the
-# former file if a new one fails.
+# A template gives each task a file that contains its own name and slot.
+# Edit greeting.tmpl and deploy with VERSION=2 to replace the tasks one at a time.
+# If a new task fails, the service rolls back to the previous file.
 version: "3.8"
 
 services:

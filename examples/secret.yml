@@ -1,4 +1,5 @@
-# Two tasks read a secret. Change it under a new name: secrets are never overwritten.
+# Two tasks read a secret. To change the secret, edit db_password.txt and deploy again.
+# To create a separate secret with a new name instead, deploy with VERSION=2.
 version: "3.8"
 
 services:

@@ -1,5 +1,5 @@
-# A web server that every node answers for on port 8080, and a store that only it can reach.
-# Containers need a Docker Engine as worker.
+# A web server that is published on port 8080 of every node, and a Redis server that only the web
+# server can reach. This stack runs containers, so it needs a node with Docker Engine.
 version: "3.8"
 
 services:
