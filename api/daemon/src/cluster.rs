@@ -25,7 +25,10 @@ use waxseal_native::check_spec;
 use waxseal_wire::swarmkit::{LogMessage, LogSelector, LogStream, LogSubscriptionOptions};
 use zeroize::Zeroizing;
 
-use crate::{daemon::Daemon, error_text::chain_text, status::host::with_live};
+use crate::{
+    daemon::{Daemon, status::host::with_live},
+    error_text::chain_text,
+};
 
 /// The daemon's handle as the API's cluster. It is a handle so that work can continue after a
 /// caller has gone.
@@ -35,8 +38,8 @@ pub struct DaemonCluster(pub std::sync::Arc<Daemon>);
 #[async_trait]
 impl NodeControl for DaemonCluster {
     fn daemon(&self) -> DaemonInfo {
-        let shared = &self.0.shared;
-        with_live(&shared.info, &shared.config.live.borrow())
+        let context = &self.0.context;
+        with_live(&context.info, &context.config.live.borrow())
     }
 
     fn local(&self) -> LocalNode {
@@ -180,7 +183,7 @@ impl NodeControl for DaemonCluster {
     }
 
     fn unlocks(&self) -> Vec<Unlocked> {
-        self.0.shared.unlocks.entries()
+        self.0.context.unlocks.entries()
     }
 }
 
@@ -242,7 +245,7 @@ impl Store for DaemonCluster {
     }
 
     fn changes(&self) -> broadcast::Receiver<ChangeRecord> {
-        self.0.shared.changes.subscribe()
+        self.0.context.changes.subscribe()
     }
 
     async fn logs(
@@ -279,12 +282,12 @@ impl Registry for DaemonCluster {
         image: String,
         credentials: RegistryCredentials,
     ) -> Result<ImageDescription, RegistryError> {
-        let registries = self.0.shared.config.registries();
+        let registries = self.0.context.config.registries();
         registries.describe(&image, &credentials).await
     }
 
     async fn log_in(&self, credentials: RegistryCredentials) -> Result<String, RegistryError> {
-        let registries = self.0.shared.config.registries();
+        let registries = self.0.context.config.registries();
         registries.log_in(&credentials).await
     }
 }

@@ -7,19 +7,15 @@
 mod address;
 mod cluster;
 mod config;
+mod context;
 mod daemon;
+mod error;
 mod error_text;
 mod files;
-mod init;
-mod join;
-mod leave;
 mod member;
 mod metrics;
-mod restore;
 mod run;
 mod sockets;
-mod start;
-mod status;
 mod unlock;
 
 pub use cluster::DaemonCluster;

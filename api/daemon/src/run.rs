@@ -13,17 +13,15 @@ use waxseal_native::{NativeConfig, NativeExecutor};
 use crate::{
     cluster::DaemonCluster,
     config::{DaemonConfig, LiveConfig},
-    daemon::Daemon,
+    context::DaemonContext,
+    daemon::{Daemon, init::random_id, status::host::daemon_info},
     error_text::chain_text,
     files::{
         data_root::{DataRoot, DataRootError},
         engine_record::EngineRecord,
     },
-    init::random_id,
     metrics,
-    sockets::tls::TlsError,
-    sockets::{self, SocketError, activated::Activated},
-    status::host::daemon_info,
+    sockets::{self, SocketError, activated::Activated, tls::TlsError},
 };
 
 /// File in the data root with the API version that the Docker Engine reported last.
@@ -144,8 +142,8 @@ pub async fn run(
     let version_file = root.path().join(ENGINE_VERSION_FILE);
     let stopped = CancellationToken::new();
     let executor: Arc<dyn Executor> = Arc::new(native);
-    let shared = Daemon::shared_parts(config, root, clock, executor, gate, facts, info);
-    let daemon = Daemon::new(shared, stopped.clone());
+    let context = DaemonContext::new(config, root, clock, executor, gate, facts, info);
+    let daemon = Daemon::new(context, stopped.clone());
     let mut server = Server::new(Arc::new(DaemonCluster(Arc::clone(&daemon))).into());
     if let Some(socket) = engine {
         server = server.with_engine(socket, version_file);

@@ -6,7 +6,13 @@ use reqwest::{Client, Proxy, Url, redirect::Policy};
 use waxseal_api::RegistryError;
 use waxseal_cluster::Cidr;
 
-use crate::{Registries, certificates::Files, error_text::innermost, proxy::Proxies, tls};
+use crate::{
+    Registries,
+    certificates::Files,
+    error_text::{authority, innermost},
+    proxy::Proxies,
+    tls,
+};
 
 /// The name of Docker Hub in references.
 pub(crate) const HUB: &str = "docker.io";
@@ -139,15 +145,6 @@ impl Registries {
             .tls_backend_preconfigured(tls)
             .build()
             .map_err(|error| failed(innermost(&error)))
-    }
-}
-
-/// Returns `host[:port]`, as in image references and names of directories.
-pub(crate) fn authority(url: &Url) -> String {
-    let host = url.host_str().unwrap_or_default();
-    match url.port() {
-        Some(port) => format!("{host}:{port}"),
-        None => host.to_owned(),
     }
 }
 

@@ -3,14 +3,10 @@
 
 use std::{error::Error, io};
 
-use reqwest::{Response, StatusCode, Url};
+use reqwest::{StatusCode, Url};
 use serde::Deserialize;
 use waxseal_api::{RegistryError, read_json};
 
-use crate::{endpoint::authority, session::body};
-
-/// Most bytes of an error's body that are read.
-const MAX_ERROR_BYTES: usize = 64 << 10;
 /// Most characters of a registry's own error text that are shown.
 const MAX_TEXT_CHARS: usize = 256;
 
@@ -31,6 +27,15 @@ pub(crate) fn without_secrets(url: &Url) -> Url {
     // These fail only for URLs that can't have a user.
     let _ = (url.set_username(""), url.set_password(None));
     url
+}
+
+/// Returns `host[:port]`, as in image references and names of directories.
+pub(crate) fn authority(url: &Url) -> String {
+    let host = url.host_str().unwrap_or_default();
+    match url.port() {
+        Some(port) => format!("{host}:{port}"),
+        None => host.to_owned(),
+    }
 }
 
 fn reason(url: &Url, proxy: Option<&Url>, error: &reqwest::Error) -> String {
@@ -118,14 +123,7 @@ struct OneError {
     message: String,
 }
 
-/// The error for a response without a status of success.
-pub(crate) async fn refused(response: Response) -> RegistryError {
-    let status = response.status();
-    let content = body(response, MAX_ERROR_BYTES).await.unwrap_or_default();
-    of_answer(status, &content)
-}
-
-fn of_answer(status: StatusCode, content: &[u8]) -> RegistryError {
+pub(crate) fn of_answer(status: StatusCode, content: &[u8]) -> RegistryError {
     let errors: Errors = read_json(content).unwrap_or_default();
     let texts: Vec<String> = errors.errors.iter().map(OneError::text).collect();
     let said = match texts.as_slice() {

@@ -15,6 +15,8 @@ use crate::{
 
 /// Maximum number of requests in a chain of redirects, the same as Docker Engine's.
 const MAX_REQUESTS: usize = 10;
+/// Most bytes of an error's body that are read.
+const MAX_ERROR_BYTES: usize = 64 << 10;
 
 /// The secret part of a request.
 #[derive(Clone, Copy)]
@@ -104,5 +106,29 @@ impl Request<'_> {
         } else {
             request.header(ACCEPT, self.accept)
         })
+    }
+}
+
+/// The error for a response without a status of success.
+pub(crate) async fn refused(response: Response) -> RegistryError {
+    let status = response.status();
+    let content = body(response, MAX_ERROR_BYTES).await.unwrap_or_default();
+    error_text::of_answer(status, &content)
+}
+
+/// Reads a whole body of at most `limit` bytes.
+pub(crate) async fn body(mut answer: Response, limit: usize) -> Result<Vec<u8>, RegistryError> {
+    let url = error_text::without_secrets(answer.url());
+    let mut content = Vec::new();
+    loop {
+        let chunk = answer.chunk().await;
+        match chunk.map_err(|error| error_text::unreachable("Get", &url, None, &error))? {
+            None => return Ok(content),
+            Some(chunk) if content.len() + chunk.len() > limit => {
+                let text = format!("Get \"{url}\": the answer has more than {limit} bytes");
+                return Err(RegistryError::Failed(text));
+            }
+            Some(chunk) => content.extend_from_slice(&chunk),
+        }
     }
 }

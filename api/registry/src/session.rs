@@ -9,7 +9,7 @@ use crate::{
     challenge::Challenge,
     endpoint::Endpoint,
     error_text,
-    request::{Request, Secret},
+    request::{Request, Secret, body, refused},
 };
 
 /// The client id that Docker Engines send to token servers; some registries accept only known ones.
@@ -132,7 +132,7 @@ impl<'c> Session<'c> {
         let url = self.url(path);
         let answer = self.call(&url, accept).await?;
         if !answer.status().is_success() {
-            return Err(error_text::refused(answer).await);
+            return Err(refused(answer).await);
         }
         let media_type = answer.headers().get(CONTENT_TYPE);
         let media_type = media_type.and_then(|value| value.to_str().ok());
@@ -218,7 +218,7 @@ impl<'c> Session<'c> {
         };
         let answer = request.send(&self.endpoint).await?;
         if !answer.status().is_success() {
-            return Err(error_text::refused(answer).await);
+            return Err(refused(answer).await);
         }
         let content = Zeroizing::new(body(answer, MAX_TOKEN_BYTES).await?);
         let token = read_json::<Token>(&content);
@@ -257,22 +257,5 @@ fn basic(credentials: &RegistryCredentials) -> Secret<'_> {
         }
     } else {
         Secret::None
-    }
-}
-
-/// Reads a whole body of at most `limit` bytes.
-pub(crate) async fn body(mut answer: Response, limit: usize) -> Result<Vec<u8>, RegistryError> {
-    let url = error_text::without_secrets(answer.url());
-    let mut content = Vec::new();
-    loop {
-        let chunk = answer.chunk().await;
-        match chunk.map_err(|error| error_text::unreachable("Get", &url, None, &error))? {
-            None => return Ok(content),
-            Some(chunk) if content.len() + chunk.len() > limit => {
-                let text = format!("Get \"{url}\": the answer has more than {limit} bytes");
-                return Err(RegistryError::Failed(text));
-            }
-            Some(chunk) => content.extend_from_slice(&chunk),
-        }
     }
 }

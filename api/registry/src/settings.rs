@@ -3,7 +3,7 @@
 use reqwest::Url;
 use waxseal_cluster::Cidr;
 
-use crate::{Registries, endpoint::authority};
+use crate::{Registries, error_text::authority};
 
 /// An invalid setting. The texts are dockerd's.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

@@ -7,7 +7,7 @@ use crate::{
         AddressError, LocalAddress, local_addresses, resolve_advertise, resolve_listen,
         source_address,
     },
-    daemon::Shared,
+    context::DaemonContext,
     files::node_file::NodeFile,
 };
 
@@ -29,13 +29,13 @@ impl ManagerAddresses {
 /// The addresses of a node that becomes a manager: the requested ones, else the local address from
 /// which it reaches `remotes`.
 pub(crate) fn manager_addresses(
-    shared: &Shared,
+    context: &DaemonContext,
     listen_asked: &str,
     advertise_asked: &str,
     remotes: &[String],
 ) -> Result<ManagerAddresses, AddressError> {
     let local = local_addresses()?;
-    let default = shared.config.default_advertise_addr.as_deref();
+    let default = context.config.default_advertise_addr.as_deref();
     let from = source_address(remotes);
     addresses_among(&local, default, listen_asked, advertise_asked, from)
 }
@@ -64,9 +64,12 @@ pub(crate) fn is_local(address: &SocketAddr) -> bool {
 
 /// The addresses of a manager that starts again. They stay the same, unless this host had the
 /// advertised address and has lost it.
-pub(crate) fn restart_addresses(shared: &Shared, file: &NodeFile) -> Option<ManagerAddresses> {
+pub(crate) fn restart_addresses(
+    context: &DaemonContext,
+    file: &NodeFile,
+) -> Option<ManagerAddresses> {
     let local = local_addresses().ok()?;
-    let default = shared.config.default_advertise_addr.as_deref();
+    let default = context.config.default_advertise_addr.as_deref();
     let from = source_address(&file.other_managers());
     moved_addresses(&local, default, file, from)
 }

@@ -324,6 +324,14 @@ fn is_link_local(address: &IpAddr) -> bool {
     }
 }
 
+/// The host of `host:port`; an address without a port is a host.
+pub(crate) fn host_of(address: &str) -> String {
+    match address.parse::<SocketAddr>() {
+        Ok(address) => address.ip().to_string(),
+        Err(_) => address.to_owned(),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

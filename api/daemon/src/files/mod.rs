@@ -1,7 +1,6 @@
 //! The files of the data directory: what they hold, and how lost ones are restored.
 
 pub(crate) mod data_root;
-pub(crate) mod deleted;
 pub(crate) mod engine_record;
 mod issuer_rules;
 pub(crate) mod keys;

@@ -14,12 +14,12 @@ use waxseal_manager::{FEATURE_LEVEL, LogContent, StartError};
 
 use crate::{
     address::manager::is_local,
-    daemon::Shared,
+    context::DaemonContext,
+    error::MemberError,
     files::{
         keys::{Keys, KeysError},
         node_file::{ManagerAddress, NodeFile, Phase},
     },
-    member::error::MemberError,
 };
 
 /// Restores roots and certificate of a manager from its log; they are on disk when this returns.
@@ -30,14 +30,14 @@ use crate::{
 /// # Errors
 /// `lost` if the log does not have them either.
 pub(crate) async fn restore_certificates(
-    shared: &Shared,
+    context: &DaemonContext,
     keys: &mut Keys,
     lost: KeysError,
 ) -> Result<(TrustBundle, Arc<NodeCredentials>), MemberError> {
-    let Some(content) = read_log(shared, keys.file()).await? else {
+    let Some(content) = read_log(context, keys.file()).await? else {
         return Err(lost.into());
     };
-    let now = shared.clock.now();
+    let now = context.clock.now();
     let trust = content
         .root_pem()
         .and_then(|pem| TrustBundle::from_pem(&pem, now).ok());
@@ -62,13 +62,13 @@ pub(crate) async fn restore_certificates(
     let credentials = match recorded {
         Some(credentials) => credentials,
         None => {
-            let tls = LiveTls::new(Arc::new(trust.clone()), None, Arc::clone(&shared.clock));
+            let tls = LiveTls::new(Arc::new(trust.clone()), None, Arc::clone(&context.clock));
             let certified = content.certify_for_now(&tls, csr_pem.as_bytes());
             let Some(Ok(certified)) = certified else {
                 return Err(lost.into());
             };
             // A recorded certificate replaces this one as soon as the manager runs.
-            shared.change_node_file(|file| file.renewal_due = true)?;
+            context.change_node_file(|file| file.renewal_due = true)?;
             let key = own_key().map_err(KeysError::from)?;
             match NodeCredentials::new(&certified.chain_pem, key, &trust, now) {
                 Ok(credentials) => credentials,
@@ -89,10 +89,10 @@ pub(crate) async fn restore_certificates(
 /// [`MemberError::NotInLog`] if the log does not name this manager as a voter, as its progress is
 /// unknown then.
 pub(crate) async fn restore_node_file(
-    shared: &Shared,
+    context: &DaemonContext,
     keys: &KeyFile,
 ) -> Result<NodeFile, MemberError> {
-    let content = read_log(shared, keys).await?;
+    let content = read_log(context, keys).await?;
     let content = content.filter(LogContent::is_voter);
     let content = content.ok_or(MemberError::NotInLog)?;
     let own_id = keys.header.node_id.as_str();
@@ -129,7 +129,7 @@ pub(crate) async fn restore_node_file(
         incarnation: content.incarnation().unwrap_or_default(),
         ..file
     };
-    shared.write_node_file(&restored)?;
+    context.write_node_file(&restored)?;
     tracing::warn!("node.pb was missing; it is restored from the Raft log");
     Ok(restored)
 }
@@ -142,12 +142,15 @@ fn is_private(address: IpAddr) -> bool {
 }
 
 /// Reads the log; `None` on a worker, and if there is no log.
-async fn read_log(shared: &Shared, keys: &KeyFile) -> Result<Option<LogContent>, MemberError> {
+async fn read_log(
+    context: &DaemonContext,
+    keys: &KeyFile,
+) -> Result<Option<LogContent>, MemberError> {
     let Some(raft) = &keys.raft else {
         return Ok(None);
     };
-    let disk = &shared.config.disk;
-    if waxseal_raft_store::is_blank(&**disk, &shared.raft_dir()).map_err(StartError::from)? {
+    let disk = &context.config.disk;
+    if waxseal_raft_store::is_blank(&**disk, &context.raft_dir()).map_err(StartError::from)? {
         return Ok(None);
     }
     let owner = Owner {
@@ -155,8 +158,8 @@ async fn read_log(shared: &Shared, keys: &KeyFile) -> Result<Option<LogContent>,
         node_id: keys.header.node_id.clone(),
         raft_id: raft.raft_id,
     };
-    let level = shared.config.danger_feature_level.unwrap_or(FEATURE_LEVEL);
-    let dir = shared.raft_dir();
+    let level = context.config.danger_feature_level.unwrap_or(FEATURE_LEVEL);
+    let dir = context.raft_dir();
     let content = LogContent::read(Arc::clone(disk), dir, owner, raft.deks(), level).await?;
     Ok(Some(content))
 }

@@ -6,8 +6,9 @@ use waxseal_agent::KnownManagers;
 
 use crate::{
     address::manager::{ManagerAddresses, is_local, restart_addresses},
+    error::MemberError,
     error_text::chain_text,
-    member::{error::MemberError, local_manager::LocalManager},
+    member::local_manager::LocalManager,
 };
 
 /// Interval between checks of the host's addresses.
@@ -25,12 +26,17 @@ pub(crate) struct AddressFollower {
 
 impl AddressFollower {
     pub(crate) async fn run(self) {
-        let home = self.local_manager.shared.node_file().ok().and_then(|file| {
-            Some(ManagerAddresses {
-                listen: file.listen_addr.parse().ok()?,
-                advertise: file.advertise_addr.parse().ok()?,
-            })
-        });
+        let home = self
+            .local_manager
+            .context
+            .node_file()
+            .ok()
+            .and_then(|file| {
+                Some(ManagerAddresses {
+                    listen: file.listen_addr.parse().ok()?,
+                    advertise: file.advertise_addr.parse().ok()?,
+                })
+            });
         let mut seen = Stable::default();
         loop {
             let pause = tokio::time::sleep(POLL_INTERVAL);
@@ -58,20 +64,20 @@ impl AddressFollower {
     /// unplugged, else the remaining one.
     fn new_addresses(&self, home: Option<ManagerAddresses>) -> Option<ManagerAddresses> {
         self.local_manager.manager()?;
-        let file = self.local_manager.shared.node_file().ok()?;
+        let file = self.local_manager.context.node_file().ok()?;
         let is_back = |home: &ManagerAddresses| {
             home.advertise.to_string() != file.advertise_addr && is_local(&home.advertise)
         };
         home.filter(is_back)
-            .or_else(|| restart_addresses(&self.local_manager.shared, &file))
+            .or_else(|| restart_addresses(&self.local_manager.context, &file))
     }
 
     /// Restarts the manager on its log, so that it tells the others its address.
     async fn follow(&self, moved: ManagerAddresses) -> Result<(), MemberError> {
         tracing::info!(advertise = %moved.advertise, "the host's address has changed; the manager restarts with the new one");
         let prepare = || {
-            let shared = &self.local_manager.shared;
-            Ok(shared.change_node_file(|file| moved.record(file))?)
+            let context = &self.local_manager.context;
+            Ok(context.change_node_file(|file| moved.record(file))?)
         };
         self.local_manager.restart(prepare).await?;
         if let Some(own) = self.local_manager.own_address() {

@@ -17,19 +17,19 @@ use waxseal_ca::{IssuerRules, LiveTls, NodeCredentials, Role, TrustBundle};
 use waxseal_manager::{Manager, ManagerConfig, OwnCertificate, Start, StartError};
 
 use crate::{
-    daemon::Shared,
+    context::DaemonContext,
+    error::MemberError,
     error_text::chain_text,
     files::{
         keys::{Keys, KeysError, new_raft_keys},
         node_file::{NodeFile, NodeFileError, Phase},
     },
-    member::error::MemberError,
-    unlock::{enrollment::EnrollmentTimes, stores::StoreHistory},
+    unlock::state::{EnrollmentTimes, StoreHistory},
 };
 
 /// The manager on this node, or none.
 pub(crate) struct LocalManager {
-    pub(crate) shared: Arc<Shared>,
+    pub(crate) context: Arc<DaemonContext>,
     pub(crate) tls: Arc<LiveTls>,
     /// The node's keys; every change of them goes through this lock.
     pub(crate) keys: Mutex<Keys>,
@@ -60,7 +60,7 @@ pub(crate) struct LocalManager {
 impl LocalManager {
     /// Creates it without a running manager.
     pub(crate) fn new(
-        shared: &Arc<Shared>,
+        context: &Arc<DaemonContext>,
         keys: Keys,
         trust: TrustBundle,
         credentials: Arc<NodeCredentials>,
@@ -74,12 +74,12 @@ impl LocalManager {
             }
             issuers => issuers?,
         };
-        let clock = Arc::clone(&shared.clock);
+        let clock = Arc::clone(&context.clock);
         let tls = LiveTls::new(Arc::new(trust), Some(credentials), clock);
         // A manager follows the rules in its state as soon as that is read.
         tls.set_issuer_rules(issuers);
         Ok(Arc::new(LocalManager {
-            shared: Arc::clone(shared),
+            context: Arc::clone(context),
             tls,
             keys: Mutex::new(keys),
             saving: Mutex::default(),
@@ -180,12 +180,13 @@ impl LocalManager {
     }
 
     async fn start_from_files(&self) -> Result<(), MemberError> {
-        let file = self.shared.node_file()?;
+        let file = self.context.node_file()?;
         if file.log_void {
             // Keys first, as nothing may be written under the earlier ones.
             self.keys.lock().await.renew_raft_keys(new_raft_keys()?)?;
-            self.shared.clear_raft_dir()?;
-            self.shared.change_node_file(|file| file.log_void = false)?;
+            self.context.clear_raft_dir()?;
+            self.context
+                .change_node_file(|file| file.log_void = false)?;
         }
         self.launch(file.manager_start()).await
     }
@@ -209,13 +210,13 @@ impl LocalManager {
 
     async fn start_manager(&self, start: Start) -> Result<Manager, MemberError> {
         self.check_log(&start)?;
-        let file = self.shared.node_file()?;
+        let file = self.context.node_file()?;
         let config = self.config(&*self.keys.lock().await, &file)?;
-        let disk = Arc::clone(&self.shared.config.disk);
+        let disk = Arc::clone(&self.context.config.disk);
         let manager = Manager::start_on(disk, config, start).await?;
         if let Err(error) = self.record_entry(&manager) {
             manager
-                .shutdown(self.shared.config.shutdown_timeout())
+                .shutdown(self.context.config.shutdown_timeout())
                 .await;
             return Err(error.into());
         }
@@ -225,11 +226,11 @@ impl LocalManager {
     /// Records that the manager is in the Raft group: it joined, or it is the only one.
     fn record_entry(&self, manager: &Manager) -> Result<(), NodeFileError> {
         let incarnation = manager.read(|state| state.cluster().map(|c| c.incarnation));
-        match self.shared.node_file()?.phase() {
+        match self.context.node_file()?.phase() {
             // The node that creates a cluster becomes a member once its certificate is written.
             Phase::Incomplete | Phase::Member => Ok(()),
             Phase::JoiningRaft | Phase::ForcingNewCluster => self
-                .shared
+                .context
                 .change_node_file(|file| file.enter(incarnation.unwrap_or_default())),
         }
     }
@@ -237,11 +238,11 @@ impl LocalManager {
     /// Refuses to create a new log where there was one: this manager would forget its votes and the
     /// entries that it confirmed, which the others count on.
     fn check_log(&self, start: &Start) -> Result<(), MemberError> {
-        let path = self.shared.raft_dir();
+        let path = self.context.raft_dir();
         match start {
             Start::Bootstrap(_) | Start::Join(_) | Start::Restore(_) => Ok(()),
             Start::Resume | Start::ForceNew => {
-                let is_blank = waxseal_raft_store::is_blank(&*self.shared.config.disk, &path);
+                let is_blank = waxseal_raft_store::is_blank(&*self.context.config.disk, &path);
                 match is_blank.map_err(StartError::from)? {
                     true => Err(MemberError::LogMissing { path }),
                     false => Ok(()),
@@ -251,7 +252,7 @@ impl LocalManager {
     }
 
     fn config(&self, keys: &Keys, node_file: &NodeFile) -> Result<ManagerConfig, MemberError> {
-        let shared = &self.shared;
+        let context = &self.context;
         let raft = keys.file().raft.as_ref().ok_or(MemberError::NoRaftKeys)?;
         let listen = node_file
             .listen_addr
@@ -266,16 +267,16 @@ impl LocalManager {
                 raft_id: raft.raft_id,
             },
             deks: raft.deks(),
-            dir: shared.raft_dir(),
+            dir: context.raft_dir(),
             listen,
             advertise_addr: node_file.advertise_addr.clone(),
             tls: Arc::clone(&self.tls),
-            clock: Arc::clone(&shared.clock),
-            changes: shared.changes.clone(),
-            allow_tls12: shared.config.allow_tls12,
-            danger_certificate_expiry: shared.config.danger_certificate_expiry,
-            danger_feature_level: shared.config.danger_feature_level,
-            recover_log: shared.config.recover_log,
+            clock: Arc::clone(&context.clock),
+            changes: context.changes.clone(),
+            allow_tls12: context.config.allow_tls12,
+            danger_certificate_expiry: context.config.danger_certificate_expiry,
+            danger_feature_level: context.config.danger_feature_level,
+            recover_log: context.config.recover_log,
         })
     }
 
@@ -291,7 +292,7 @@ impl LocalManager {
         *self.trouble.lock() = None;
         if let Some(manager) = manager {
             manager
-                .shutdown(self.shared.config.shutdown_timeout())
+                .shutdown(self.context.config.shutdown_timeout())
                 .await;
         }
     }

@@ -1,12 +1,12 @@
 //! This node as a member of a cluster: its agent, and its manager if it is one.
 
 mod address_change;
-mod engine;
-pub(crate) mod error;
+pub(crate) mod engine;
+mod file_keeper;
 pub(crate) mod local_manager;
 mod role;
 mod supervisor;
-pub(crate) mod unlock_key;
+mod unlock_key;
 
 use std::sync::Arc;
 
@@ -18,14 +18,12 @@ use waxseal_manager::StartError;
 
 use crate::{
     address::{local_addresses, manager::is_local, resolve_advertise, resolve_listen},
-    daemon::Shared,
+    context::DaemonContext,
+    error::MemberError,
     error_text::chain_text,
-    files::{
-        deleted::FileKeeper,
-        node_file::{NodeFile, Phase},
-    },
+    files::node_file::{NodeFile, Phase},
     member::{
-        address_change::AddressFollower, engine::EngineAddressFollower, error::MemberError,
+        address_change::AddressFollower, engine::EngineAddressFollower, file_keeper::FileKeeper,
         local_manager::LocalManager, supervisor::Supervisor, unlock_key::UnlockKeyFollower,
     },
     unlock::keeper::SavedKeyKeeper,
@@ -45,22 +43,22 @@ pub(crate) struct Member {
 impl Member {
     /// Starts the agent and, if none runs yet, the manager of a node with that role.
     pub(crate) async fn start(local_manager: Arc<LocalManager>) -> Result<Member, MemberError> {
-        let shared = &local_manager.shared;
+        let context = &local_manager.context;
         match local_manager.is_manager() {
             // Until it is in the Raft group, it asks for that in the background.
-            true if shared.node_file()?.phase() == Phase::JoiningRaft => {}
+            true if context.node_file()?.phase() == Phase::JoiningRaft => {}
             true => local_manager.start().await?,
             false => local_manager.clear_former_log().await?,
         }
         // The manager's start may have changed the file.
-        let node_file = shared.node_file()?;
+        let node_file = context.node_file()?;
         let agent = start_agent(&node_file, &local_manager)?;
         let tasks = TaskTracker::new();
         let follower = UnlockKeyFollower {
             local_manager: Arc::clone(&local_manager),
             renewals: agent.renewals(),
         };
-        tasks.spawn(follower.run(shared.changes.subscribe()));
+        tasks.spawn(follower.run(context.changes.subscribe()));
         let supervisor = Supervisor {
             local_manager: Arc::clone(&local_manager),
             renewed: agent.renewed(),
@@ -103,7 +101,7 @@ impl Member {
     /// next start continues from there.
     pub(crate) async fn force_new_cluster(
         &mut self,
-        shared: &Arc<Shared>,
+        context: &Arc<DaemonContext>,
         request: &InitRequest,
     ) -> Result<String, ClusterError> {
         let internal = |error: &(dyn std::error::Error + 'static)| {
@@ -119,17 +117,17 @@ impl Member {
                     .to_owned(),
             ));
         }
-        let former = shared.node_file().map_err(|error| internal(&error))?;
+        let former = context.node_file().map_err(|error| internal(&error))?;
         let mut file = former.clone();
-        take_addresses(shared, &mut file, request)?;
+        take_addresses(context, &mut file, request)?;
         file.phase = Phase::ForcingNewCluster.into();
         // From now on its log is the cluster's, even if it was to join another one without it.
         file.log_void = false;
-        let prepare = || Ok(shared.write_node_file(&file)?);
+        let prepare = || Ok(context.write_node_file(&file)?);
         if let Err(error) = self.local_manager.restart(prepare).await {
             if matches!(error, MemberError::Manager(StartError::NothingToForce)) {
                 // It keeps asking to join the group.
-                let restored = shared.change_node_file(|file| {
+                let restored = context.change_node_file(|file| {
                     (file.phase, file.log_void) = (former.phase, former.log_void);
                 });
                 restored.map_err(|error| internal(&error))?;
@@ -138,7 +136,7 @@ impl Member {
         }
         let own = self.local_manager.own_address();
         self.agent.use_managers(own.into_iter().collect());
-        self.node_file = shared.node_file().map_err(|error| internal(&error))?;
+        self.node_file = context.node_file().map_err(|error| internal(&error))?;
         Ok(self.node_file.node_id.clone())
     }
 
@@ -171,23 +169,23 @@ fn start_agent(
         managers.retain(|manager| manager.node_id != node_file.node_id);
         managers.insert(0, own);
     }
-    let shared = &local_manager.shared;
+    let context = &local_manager.context;
     let config = AgentConfig {
-        clock: Arc::clone(&shared.clock),
+        clock: Arc::clone(&context.clock),
         tls: Arc::clone(&local_manager.tls),
         managers,
         store: Arc::clone(local_manager) as Arc<dyn IdentityStore>,
         local_ca: Some(Arc::clone(local_manager) as Arc<dyn LocalCa>),
-        executor: Arc::clone(&shared.executor),
-        gate: shared.gate.clone(),
-        facts: shared.facts.clone(),
+        executor: Arc::clone(&context.executor),
+        gate: context.gate.clone(),
+        facts: context.facts.clone(),
     };
     Agent::start(config).map_err(MemberError::Agent)
 }
 
 /// Applies the newly requested addresses; without a request they stay as they are.
 fn take_addresses(
-    shared: &Shared,
+    context: &DaemonContext,
     file: &mut NodeFile,
     request: &InitRequest,
 ) -> Result<(), ClusterError> {
@@ -199,7 +197,7 @@ fn take_addresses(
     }
     if !request.advertise_addr.is_empty() {
         let listen = resolve_listen(&file.listen_addr, &local)?;
-        let default = shared.config.default_advertise_addr.as_deref();
+        let default = context.config.default_advertise_addr.as_deref();
         let advertise = resolve_advertise(&request.advertise_addr, default, listen, &local)?;
         file.advertise_addr = advertise.to_string();
         file.advertise_local = is_local(&advertise);

@@ -9,9 +9,11 @@ use waxseal_ca::{IssuerRules, NodeCredentials, Role, TrustBundle};
 
 use crate::{
     address::manager::{is_local, manager_addresses},
+    error::MemberError,
     error_text::chain_text,
     files::{keys::new_raft_keys, node_file::Phase},
-    member::{error::MemberError, local_manager::LocalManager, unlock_key::fetch_unlock_key},
+    member::local_manager::LocalManager,
+    unlock::cluster_key::fetch_unlock_key,
 };
 
 impl LocalManager {
@@ -22,7 +24,7 @@ impl LocalManager {
         credentials: &Arc<NodeCredentials>,
         trust: &Arc<TrustBundle>,
     ) -> Result<(), MemberError> {
-        let file = self.shared.node_file()?;
+        let file = self.context.node_file()?;
         let remotes = file.remotes();
         // 1. Do everything that can fail before anything is written.
         let listen_asked = match file.listen_asked.as_str() {
@@ -30,14 +32,14 @@ impl LocalManager {
             asked => asked,
         };
         let addresses =
-            manager_addresses(&self.shared, listen_asked, &file.advertise_asked, &remotes)?;
-        let unlock = fetch_unlock_key(&remotes, trust, credentials, &self.shared.clock).await?;
+            manager_addresses(&self.context, listen_asked, &file.advertise_asked, &remotes)?;
+        let unlock = fetch_unlock_key(&remotes, trust, credentials, &self.context.clock).await?;
         let raft = new_raft_keys()?;
         // 2. Remove the files of an earlier membership.
-        self.shared.clear_raft_dir()?;
+        self.context.clear_raft_dir()?;
         // 3. Write its addresses and that it asks to join the group. Until the key file has
         //    keys for a log, the node is still a worker.
-        self.shared.change_node_file(|file| {
+        self.context.change_node_file(|file| {
             file.phase = Phase::JoiningRaft.into();
             file.manager = true;
             addresses.record(file);
@@ -48,7 +50,7 @@ impl LocalManager {
         let mut keys = self.keys.lock().await;
         keys.save_trust(trust.pem())?;
         keys.become_manager(credentials.chain_pem(), credentials.key(), raft, unlock)?;
-        self.shared.note_member(true);
+        self.context.note_member(true);
         Ok(())
     }
 
@@ -68,16 +70,16 @@ impl LocalManager {
             keys.become_worker(credentials.chain_pem(), credentials.key())?;
         }
         // 3. Remove the log. The next start completes an interrupted removal.
-        if let Err(error) = self.shared.clear_raft_dir() {
+        if let Err(error) = self.context.clear_raft_dir() {
             let error = chain_text(&error);
             tracing::warn!(%error, "the Raft log of the demoted manager could not be removed; the next start removes it");
         }
-        self.shared.change_node_file(|file| {
+        self.context.change_node_file(|file| {
             file.phase = Phase::Member.into();
             file.manager = false;
             file.renewal_due = false;
         })?;
-        self.shared.note_member(false);
+        self.context.note_member(false);
         Ok(())
     }
 
@@ -85,7 +87,7 @@ impl LocalManager {
     pub(super) async fn clear_former_log(&self) -> Result<(), MemberError> {
         match self.keys.lock().await.file().raft {
             Some(_) => Ok(()),
-            None => self.shared.clear_raft_dir(),
+            None => self.context.clear_raft_dir(),
         }
     }
 
@@ -98,7 +100,7 @@ impl LocalManager {
         let mut keys = self.keys.lock().await;
         keys.save_trust(trust.pem())?;
         keys.save_identity(credentials.chain_pem(), credentials.key())?;
-        self.shared
+        self.context
             .change_node_file(|file| file.renewal_due = false)?;
         Ok(())
     }
@@ -147,7 +149,7 @@ impl IdentityStore for LocalManager {
     ) -> BoxFuture<'a, io::Result<()>> {
         Box::pin(async move {
             let managers = managers.iter().map(Into::into).collect();
-            self.shared
+            self.context
                 .change_node_file(|file| file.managers = managers)
                 .map_err(io::Error::other)
         })

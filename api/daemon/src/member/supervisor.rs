@@ -16,9 +16,8 @@ use waxseal_wire::{
 };
 
 use crate::{
-    error_text::chain_text,
-    files::node_file::Phase,
-    member::{error::MemberError, local_manager::LocalManager},
+    error::MemberError, error_text::chain_text, files::node_file::Phase,
+    member::local_manager::LocalManager,
 };
 
 /// Delay before a failed start is repeated; it doubles with each failure.
@@ -100,7 +99,7 @@ impl Supervisor {
             return Ok(());
         }
         let local_manager = &self.local_manager;
-        let others = local_manager.shared.node_file()?.other_managers();
+        let others = local_manager.context.node_file()?.other_managers();
         let incarnation = manager.read(|state| state.cluster().map(|c| c.incarnation));
         let raft_id = local_manager
             .keys
@@ -126,7 +125,7 @@ impl Supervisor {
                 );
                 local_manager.stop().await;
                 // As a new member, without the old log.
-                local_manager.shared.change_node_file(|file| {
+                local_manager.context.change_node_file(|file| {
                     file.phase = Phase::JoiningRaft.into();
                     file.log_void = true;
                 })?;

@@ -5,6 +5,7 @@
 //! read at each request. Labels come from fixed sets, or are this node's own ids; nothing here is
 //! secret.
 
+mod address;
 mod process;
 mod serve;
 mod text_format;
@@ -18,11 +19,11 @@ use waxseal_cluster::{
 use waxseal_manager::{Leader, Manager, Measured};
 use waxseal_secrets::Kind;
 
+pub use address::{MetricsAddress, NotAnAddress};
 pub(crate) use serve::serve;
-pub use serve::{MetricsAddress, NotAnAddress};
 use text_format::Page;
 
-use crate::{daemon::Daemon, status::view::View};
+use crate::daemon::{Daemon, status::view::View};
 
 /// The page with all metrics.
 fn page(daemon: &Daemon) -> String {
@@ -33,19 +34,19 @@ fn page(daemon: &Daemon) -> String {
     node(&mut page, daemon, &view, manager.as_deref());
     if let Some(manager) = manager {
         let measured = manager.measure();
-        objects(&mut page, &manager, daemon.shared.clock.now());
+        objects(&mut page, &manager, daemon.context.clock.now());
         durations(&mut page, &measured);
         raft(&mut page, &manager, &measured);
         sealed(&mut page, &manager, &measured);
     }
-    let started_at = daemon.shared.info.started_at.unix_timestamp();
+    let started_at = daemon.context.info.started_at.unix_timestamp();
     process::describe(&mut page, started_at);
     page.finish()
 }
 
 /// The host, under dockerd's names.
 fn host(page: &mut Page, daemon: &Daemon) {
-    let info = &daemon.shared.info;
+    let info = &daemon.context.info;
     let help = "The information related to the engine and the OS it is running on";
     let labels = [
         ("architecture", info.architecture.as_str()),

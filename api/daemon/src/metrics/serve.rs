@@ -1,6 +1,6 @@
 //! `GET /metrics` over TCP, on a separate address as in dockerd.
 
-use std::{convert::Infallible, fmt, io, str::FromStr, sync::Arc, time::Duration};
+use std::{convert::Infallible, io, sync::Arc, time::Duration};
 
 use http::{HeaderValue, Request, Response, StatusCode, header::CONTENT_TYPE};
 use hyper::{body::Incoming, server::conn::http1, service::service_fn};
@@ -8,7 +8,7 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::{net::TcpListener, sync::Semaphore, task::JoinSet};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::{page, text_format};
+use super::{address::MetricsAddress, page, text_format};
 use crate::{
     daemon::Daemon,
     sockets::{SocketError, listen_on},
@@ -22,50 +22,6 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(150);
 const MAX_HEAD_BYTES: usize = 16 << 10;
 /// Delay after a failed accept (out of descriptors).
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
-
-/// Address of the metrics: `HOST:PORT`, or `:PORT` for every address.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct MetricsAddress {
-    host: String,
-    port: u16,
-}
-
-/// A text that is not an address for metrics.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("`{given}` is no address to serve metrics on")]
-pub struct NotAnAddress {
-    /// The given text.
-    pub given: String,
-}
-
-impl FromStr for MetricsAddress {
-    type Err = NotAnAddress;
-
-    fn from_str(given: &str) -> Result<MetricsAddress, NotAnAddress> {
-        let refused = || NotAnAddress {
-            given: given.to_owned(),
-        };
-        let (host, port) = given.rsplit_once(':').ok_or_else(refused)?;
-        let host = match host.strip_prefix('[') {
-            Some(host) => host.strip_suffix(']').ok_or_else(refused)?,
-            None if host.contains([':', '/']) => return Err(refused()),
-            None => host,
-        };
-        Ok(MetricsAddress {
-            host: host.to_owned(),
-            port: port.parse().map_err(|_| refused())?,
-        })
-    }
-}
-
-impl fmt::Display for MetricsAddress {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.host.contains(':') {
-            true => write!(f, "[{}]:{}", self.host, self.port),
-            false => write!(f, "{}:{}", self.host, self.port),
-        }
-    }
-}
 
 impl MetricsAddress {
     /// Listens on the address; without a host on every address, IPv4 and IPv6.
@@ -85,7 +41,7 @@ impl MetricsAddress {
 pub(crate) async fn serve(
     daemon: &Arc<Daemon>,
 ) -> Result<Option<AbortOnDropHandle<()>>, SocketError> {
-    let Some(address) = daemon.shared.config.metrics_addr.clone() else {
+    let Some(address) = daemon.context.config.metrics_addr.clone() else {
         return Ok(None);
     };
     match address.listen().await {
@@ -147,30 +103,4 @@ fn answer(daemon: &Daemon, path: &str) -> Response<String> {
         .headers_mut()
         .insert(CONTENT_TYPE, HeaderValue::from_static(media_type));
     response
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn an_address_has_a_port_and_perhaps_a_host() {
-        for text in [
-            "",
-            "9323",
-            "127.0.0.1",
-            "127.0.0.1:",
-            "127.0.0.1:x",
-            "::1:9323",
-            "[::1:9323",
-            "tcp://127.0.0.1:9323",
-            "127.0.0.1:70000",
-        ] {
-            assert!(text.parse::<MetricsAddress>().is_err(), "{text}");
-        }
-        for text in ["127.0.0.1:9323", ":9323", "localhost:0", "[::1]:9323"] {
-            let address: MetricsAddress = text.parse().unwrap();
-            assert_eq!(address.to_string(), text);
-        }
-    }
 }

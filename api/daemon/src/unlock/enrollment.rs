@@ -20,26 +20,18 @@ use waxseal_manager::{Manager, ProposeError, component};
 use super::{
     Way,
     peers::{PeersError, hardware, owner, read, write},
+    state::EnrollmentTimes,
     stores::{QUORUM_TIMEOUT, catch_up},
 };
 use crate::{
-    error_text::chain_text,
-    files::node_file::NodeFile,
-    member::{local_manager::LocalManager, unlock_key::cluster_unlock_state},
+    error_text::chain_text, files::node_file::NodeFile, member::local_manager::LocalManager,
+    unlock::cluster_key::cluster_unlock_state,
 };
 
 /// Longest interval between checks.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Interval between attempts while there is no quorum, or enrollment fails.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-
-/// When this process enrolled, and when it last confirmed its presence. A new process has no such
-/// times, so every unlock replaces the secret.
-#[derive(Clone, Copy)]
-pub(crate) struct EnrollmentTimes {
-    enrolled: Instant,
-    confirmed: Instant,
-}
 
 /// The valid enrollment of this manager in the cluster's state.
 struct Record {
@@ -65,17 +57,17 @@ impl LocalManager {
     async fn check_enrollment(&self) -> Duration {
         let is_sealed = self.held_key().await.key.is_some();
         let pause = match self.manager() {
-            Some(manager) if is_sealed || self.shared.has_machine_file() => {
+            Some(manager) if is_sealed || self.context.has_machine_file() => {
                 self.keep_enrolled(&manager).await
             }
             None if !is_sealed => {
-                self.shared.remove_machine_file();
+                self.context.remove_machine_file();
                 CHECK_INTERVAL
             }
             _ => CHECK_INTERVAL,
         };
-        let ways = &self.shared.unlock_ways;
-        ways.set_peers(self.shared.has_machine_file() || ways.problem(Way::Peers).is_some());
+        let ways = &self.context.unlock_ways;
+        ways.set_peers(self.context.has_machine_file() || ways.problem(Way::Peers).is_some());
         pause
     }
 
@@ -116,13 +108,13 @@ impl LocalManager {
         manager: &Manager,
         times: &mut Option<EnrollmentTimes>,
     ) -> Result<(), PeersError> {
-        let node = self.shared.node_file()?;
+        let node = self.context.node_file()?;
         let held = self.held_key().await;
         let cluster = manager.read(cluster_unlock_state).unwrap_or_default();
         // During a rotation, the key file is sealed with either of these.
         let mut keys: Vec<&UnlockKey> = cluster.key.iter().chain(&held.key).collect();
         keys.dedup();
-        let file = read(&self.shared.machine_file()).ok();
+        let file = read(&self.context.machine_file()).ok();
         let known = file.zip(Record::of_node(manager, &node.node_id));
         let known = known.filter(|(file, record)| record.belongs_to(file));
         let opened = known
@@ -136,7 +128,7 @@ impl LocalManager {
         let now = Instant::now();
         match manager.read(|state| peer_unlock::next_step(state, &node.node_id, own)) {
             EnrollmentStep::Nothing => {}
-            EnrollmentStep::Forget => self.shared.remove_machine_file(),
+            EnrollmentStep::Forget => self.context.remove_machine_file(),
             EnrollmentStep::Confirm => {
                 let node_id = node.node_id.clone();
                 record(manager, Op::ConfirmMachine(ConfirmMachine { node_id })).await?;
@@ -167,8 +159,8 @@ impl LocalManager {
         epoch: u64,
     ) -> Result<(), PeersError> {
         let owner = owner(node);
-        let path = self.shared.machine_file();
-        let disk = &*self.shared.config.disk;
+        let path = self.context.machine_file();
+        let disk = &*self.context.config.disk;
         let mut file = match known {
             Some((mut file, record)) => {
                 file.keep_only(&record.secret, owner);

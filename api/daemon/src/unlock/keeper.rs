@@ -15,11 +15,11 @@ use waxseal_cluster::{
 };
 
 use super::{
-    KeyPlace, UnlockSettings, Way,
+    UnlockSettings, Way,
     enrollment::record,
     stores::{NotStored, Store, catch_up, plan_keys},
 };
-use crate::member::{local_manager::LocalManager, unlock_key::cluster_unlock_state};
+use crate::{member::local_manager::LocalManager, unlock::cluster_key::cluster_unlock_state};
 
 /// Interval between looks at the key file.
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
@@ -35,33 +35,6 @@ const FOLLOW_UP_DELAY: Duration = Duration::from_secs(45);
 
 /// Time for a save command that runs while the daemon stops. The next start may need the key.
 const LAST_SAVE_TIMEOUT: Duration = Duration::from_secs(10);
-
-impl UnlockSettings {
-    /// What an operator does so that a way has the present key.
-    pub(super) fn renewal_hint(&self, way: Way) -> String {
-        match (way, &self.key_file) {
-            _ if self.save_command.is_some() && !self.is_file(way) => {
-                "the daemon has its save command store the present one".to_owned()
-            }
-            (Way::KeyFile, Some(KeyPlace::File(path))) => format!(
-                "the daemon writes the present one to a file that holds nothing else; otherwise \
-                 run (umask 077; waxseal swarm unlock-key -q >{})",
-                super::shell_word(path)
-            ),
-            (Way::KeyFile, Some(KeyPlace::Credential { name, .. })) => format!(
-                "run waxseal swarm unlock-key -q | systemd-creds encrypt --name={name} - FILE, with \
-                 the file that the daemon's unit names, and restart the daemon"
-            ),
-            _ => "store the one that waxseal swarm unlock-key -q prints where that program finds \
-                  it, or have --unlock-key-save-command do that"
-                .to_owned(),
-        }
-    }
-
-    fn is_file(&self, way: Way) -> bool {
-        way == Way::KeyFile && matches!(self.key_file, Some(KeyPlace::File(_)))
-    }
-}
 
 /// Checks the saved keys at intervals.
 pub(crate) struct SavedKeyKeeper {
@@ -82,7 +55,7 @@ struct Behind;
 
 impl SavedKeyKeeper {
     pub(crate) async fn run(self) {
-        let mut live = self.local_manager.shared.config.live.clone();
+        let mut live = self.local_manager.context.config.live.clone();
         let mut followed = self.local_manager.key_followed.subscribe();
         let stopped = &self.local_manager.stopped;
         let mut checked = None;
@@ -135,7 +108,7 @@ impl SavedKeyKeeper {
         };
         // Only now is it known whether each method works.
         let is_sealed = local_manager.held_key().await.key.is_some();
-        local_manager.shared.unlock_ways.set_sealed(is_sealed);
+        local_manager.context.unlock_ways.set_sealed(is_sealed);
         result?;
         self.confirm(&held).await
     }
@@ -167,7 +140,7 @@ impl SavedKeyKeeper {
                 FOLLOW_UP_DELAY
             } else if self
                 .local_manager
-                .shared
+                .context
                 .unlock_ways
                 .problem(Way::Command)
                 .is_some()

@@ -12,8 +12,6 @@ use waxseal_autolock::{MAX_SAVED_KEYS_BYTES, SavedKeys, SavedKeysError, UnlockKe
 use waxseal_raft_store::{Disk, write_atomically};
 use zeroize::Zeroizing;
 
-use super::{credential_path, shell_word};
-
 /// Permissions that let others than the owner read or replace the key.
 const OTHERS: u32 = 0o077;
 /// The same for a credential: systemd grants a service's user access by an ACL, whose mask shows in
@@ -103,7 +101,7 @@ impl KeyPlace {
         let (path, forbidden) = match self {
             KeyPlace::File(path) => (path.clone(), OTHERS),
             KeyPlace::Credential { name, directory } => {
-                let path = credential_path(directory.as_ref(), name);
+                let path = directory.as_ref().map(|directory| directory.join(name));
                 let path = path.filter(|path| path.exists());
                 let path = path.ok_or_else(|| KeyFileError::NoCredential { name: name.clone() })?;
                 (path, OTHERS_OF_CREDENTIAL)
@@ -193,6 +191,18 @@ fn check_access(path: &Path, metadata: &Metadata, forbidden: u32) -> Result<(), 
         return Err(KeyFileError::Owner { path, owner });
     }
     Ok(())
+}
+
+/// A path as a word for a shell.
+pub(super) fn shell_word(path: &Path) -> String {
+    let text = path.display().to_string();
+    let is_plain = |character: char| {
+        character.is_ascii_alphanumeric() || matches!(character, '/' | '.' | '-' | '_' | '+' | ',')
+    };
+    match text.chars().all(is_plain) {
+        true => text,
+        false => format!("'{}'", text.replace('\'', "'\\''")),
+    }
 }
 
 #[cfg(test)]

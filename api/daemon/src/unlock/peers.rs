@@ -22,16 +22,12 @@ use waxseal_wire::{peer_text, waxseal::UnlockMachineRequest};
 use zeroize::Zeroizing;
 
 use crate::{
-    daemon::Shared,
+    context::DaemonContext,
     files::{
         keys::{Keys, KeysError},
         node_file::{NodeFile, NodeFileError},
     },
 };
-
-pub(super) const PROTECTION: &str = "this protects a disk that is started with another address or on \
-                                     other hardware, or while this manager runs, not one that takes its \
-                                     place soon after it is gone";
 
 const FILE: &str = "machine.key";
 /// Timeout for one manager, which first has the others agree.
@@ -69,7 +65,7 @@ pub(crate) enum PeersError {
     Enrolment(#[from] ProposeError),
 }
 
-impl Shared {
+impl DaemonContext {
     pub(super) fn machine_file(&self) -> PathBuf {
         self.root.swarm().join(FILE)
     }
@@ -90,7 +86,7 @@ impl Shared {
     }
 
     /// Asks each known manager once for the secret that opens the unlock key on this disk.
-    pub(super) async fn ask_managers(&self) -> Result<Vec<UnlockKey>, PeersError> {
+    pub(crate) async fn ask_managers(&self) -> Result<Vec<UnlockKey>, PeersError> {
         let file = read(&self.machine_file())?;
         let key = NodeKey::from_pkcs8_pem(file.key())?;
         let node = self.node_file()?;

@@ -9,28 +9,22 @@
 //!    it would still open an earlier copy of a disk.
 
 use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
-    time::{Duration, Instant},
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
 };
 
-use parking_lot::Mutex;
 use waxseal_autolock::{SavedKeys, UnlockKey, UnlockState};
 use waxseal_cluster::trust::{peer_unlock, unlock_key};
 use waxseal_manager::Manager;
 
-use super::{CommandLine, KeyPlace, UnlockSettings, Way};
+use super::{CommandLine, KeyPlace, UnlockSettings, Way, state::MAX_STORED_KEYS};
 use crate::{
-    error_text::chain_text,
-    member::{local_manager::LocalManager, unlock_key::cluster_unlock_state},
+    error_text::chain_text, member::local_manager::LocalManager,
+    unlock::cluster_key::cluster_unlock_state,
 };
 
 /// Timeout for a response from a majority of the managers.
 pub(super) const QUORUM_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum number of keys in a store; [`SavedKeys::parse`] rejects more.
-const MAX_STORED_KEYS: usize = 8;
 /// Minimum time that a replaced key stays in a store, so that its removal doesn't race with the
 /// writes of a second rotation.
 const REMOVAL_DELAY: Duration = Duration::from_secs(10);
@@ -53,37 +47,6 @@ pub(crate) enum NotStored {
     Failed(String),
 }
 
-/// What this process remembers about the stores.
-#[derive(Default)]
-pub(crate) struct StoreHistory {
-    /// The keys that the save command accepted last.
-    last_saved: Mutex<Vec<UnlockKey>>,
-    /// Keys that sealed this manager's key file earlier, with the time they were replaced.
-    retired: Mutex<Vec<(UnlockKey, Instant)>>,
-    is_saving: AtomicBool,
-}
-
-impl StoreHistory {
-    /// Records that the key file is no longer sealed with this key.
-    pub(crate) fn retire(&self, key: UnlockKey) {
-        let mut retired = self.retired.lock();
-        retired.insert(0, (key, Instant::now()));
-        retired.truncate(MAX_STORED_KEYS);
-    }
-
-    pub(super) fn last_saved(&self) -> Vec<UnlockKey> {
-        self.last_saved
-            .lock()
-            .iter()
-            .map(UnlockKey::duplicate)
-            .collect()
-    }
-
-    pub(super) fn is_saving(&self) -> bool {
-        self.is_saving.load(Ordering::Relaxed)
-    }
-}
-
 impl UnlockSettings {
     /// The store from which a method reads the key, if this daemon can write to it.
     pub(super) fn store(&self, way: Way) -> Option<Store<'_>> {
@@ -96,7 +59,7 @@ impl UnlockSettings {
 
 impl LocalManager {
     pub(super) fn unlock_settings(&self) -> UnlockSettings {
-        self.shared.config.live.borrow().unlock.clone()
+        self.context.config.live.borrow().unlock.clone()
     }
 
     /// The key that the key file is sealed with now.
@@ -182,7 +145,7 @@ impl LocalManager {
         let owned: Vec<UnlockKey> = keys.iter().map(|key| key.duplicate()).collect();
         match store {
             Store::File(place) => {
-                let (disk, place) = (Arc::clone(&self.shared.config.disk), place.clone());
+                let (disk, place) = (Arc::clone(&self.context.config.disk), place.clone());
                 let writing = tokio::task::spawn_blocking(move || {
                     place.replace(&*disk, &owned.iter().collect::<Vec<_>>())
                 });
@@ -244,7 +207,7 @@ impl LocalManager {
 
     /// Sets or clears a method's problem, and logs a new one.
     pub(super) fn note(&self, way: Way, problem: Option<String>) {
-        let is_news = self.shared.unlock_ways.set(way, problem.clone());
+        let is_news = self.context.unlock_ways.set(way, problem.clone());
         if let Some(problem) = problem.filter(|_| is_news) {
             tracing::warn!(way = way.name(), "{problem}");
         }
@@ -252,7 +215,7 @@ impl LocalManager {
 }
 
 /// Returns true once the manager's state includes everything that the cluster acknowledged.
-pub(super) async fn catch_up(manager: &Manager) -> bool {
+pub(crate) async fn catch_up(manager: &Manager) -> bool {
     let caught_up = tokio::time::timeout(QUORUM_TIMEOUT, manager.linearize()).await;
     matches!(caught_up, Ok(Ok(())))
 }

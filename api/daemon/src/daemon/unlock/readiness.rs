@@ -9,8 +9,7 @@ use waxseal_cluster::{
     trust::{peer_unlock, unlock_key},
 };
 
-use super::stores::catch_up;
-use crate::daemon::Daemon;
+use crate::{daemon::Daemon, unlock::stores::catch_up};
 
 /// Managers need a few log entries; older versions check for a new policy every 10 seconds.
 const TIMEOUT: Duration = Duration::from_secs(20);

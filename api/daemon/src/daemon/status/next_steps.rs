@@ -5,7 +5,7 @@
 //! and the end of the swarm if they do not.
 
 use crate::{
-    daemon::Shared,
+    context::DaemonContext,
     files::node_file::{NodeFile, Phase},
 };
 
@@ -26,13 +26,13 @@ pub(crate) enum StateCopy {
 
 impl StateCopy {
     /// Reads `node.pb`; without it, a Raft log or the mark of a former manager decides.
-    pub(crate) fn on(shared: &Shared) -> StateCopy {
-        match NodeFile::read(&shared.node_file_path()) {
+    pub(crate) fn on(context: &DaemonContext) -> StateCopy {
+        match NodeFile::read(&context.node_file_path()) {
             Ok(Some(file)) => StateCopy::of(&file),
             Ok(None) | Err(_) => {
-                let disk = &*shared.config.disk;
-                let is_blank = waxseal_raft_store::is_blank(disk, &shared.raft_dir());
-                let was_manager = shared.root.was_member() == Some(true);
+                let disk = &*context.config.disk;
+                let is_blank = waxseal_raft_store::is_blank(disk, &context.raft_dir());
+                let was_manager = context.root.was_member() == Some(true);
                 // A directory that cannot be read or is not mounted may hold a copy.
                 match is_blank.unwrap_or(false) && !was_manager {
                     true => StateCopy::None,

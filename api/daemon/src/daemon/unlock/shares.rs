@@ -6,8 +6,7 @@ use waxseal_api::{ClusterError, ShareProgress};
 use waxseal_autolock::{Share, ShareOwner, UnlockKey};
 use zeroize::Zeroizing;
 
-use super::Way;
-use crate::{daemon::Daemon, error_text::chain_text, files::keys::Keys};
+use crate::{daemon::Daemon, error_text::chain_text, files::keys::Keys, unlock::Way};
 
 impl Daemon {
     /// Adds a share, and unlocks the manager once there are enough. They are kept in memory until
@@ -21,7 +20,7 @@ impl Daemon {
         let refused =
             |error: &dyn std::fmt::Display| ClusterError::InvalidArgument(error.to_string());
         let share = Share::parse(&text).map_err(|error| refused(&error))?;
-        let swarm = self.shared.root.swarm();
+        let swarm = self.context.root.swarm();
         let header = Keys::header(&swarm)
             .map_err(|error| ClusterError::Internal(chain_text(&error)))?
             .ok_or_else(|| ClusterError::Internal("the key file is missing".to_owned()))?;
@@ -31,7 +30,7 @@ impl Daemon {
         };
         share.check(owner).map_err(|error| refused(&error))?;
         let number = share.number();
-        let disk = &self.shared.config.disk;
+        let disk = &self.context.config.disk;
         let found = {
             let mut collected = self.collected_shares.lock();
             let progress = collected.add(share);

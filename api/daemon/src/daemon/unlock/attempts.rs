@@ -3,12 +3,11 @@
 use std::{sync::Arc, time::Duration};
 
 use waxseal_api::ClusterError;
-use waxseal_autolock::{SavedKeys, UnlockKey};
 
-use super::{UnlockSettings, Way};
 use crate::{
     daemon::{Control, Daemon},
     error_text::chain_text,
+    unlock::{UnlockSettings, Way},
 };
 
 /// Pause after the first round that failed; it doubles with each further one.
@@ -21,7 +20,7 @@ impl Daemon {
     pub(crate) fn unlock_by_itself(self: &Arc<Daemon>) {
         let daemon = Arc::downgrade(self);
         let stopped = self.stopped.clone();
-        let mut live = self.shared.config.live.clone();
+        let mut live = self.context.config.live.clone();
         tokio::spawn(async move {
             let mut pause = FIRST_PAUSE;
             loop {
@@ -55,13 +54,13 @@ impl Daemon {
 
     /// Returns true once the manager is unlocked.
     async fn try_all_ways(self: &Arc<Daemon>, settings: &UnlockSettings) -> bool {
-        let peers = self.shared.has_machine_file().then_some(Way::Peers);
+        let peers = self.context.has_machine_file().then_some(Way::Peers);
         for way in settings.ways().chain(peers) {
             let problem = match self.try_way(settings, way).await {
                 Ok(()) => return true,
                 Err(problem) => problem,
             };
-            if self.shared.unlock_ways.set(way, Some(problem.clone())) {
+            if self.context.unlock_ways.set(way, Some(problem.clone())) {
                 tracing::warn!(way = way.name(), "this manager stays locked: {problem}");
             }
         }
@@ -75,7 +74,7 @@ impl Daemon {
     ) -> Result<(), String> {
         let keys = match way {
             Way::Peers => {
-                let asked = self.shared.ask_managers().await;
+                let asked = self.context.ask_managers().await;
                 asked.map_err(|error| chain_text(&error))?
             }
             way => settings.fetch(way).await?,
@@ -90,47 +89,6 @@ impl Daemon {
             Ok(()) => Ok(()),
             Err(ClusterError::WrongUnlockKey) => Err(settings.outdated(way, true)),
             Err(error) => Err(chain_text(&error)),
-        }
-    }
-}
-
-impl UnlockSettings {
-    /// The keys that a way has now, or the reason why it has none.
-    pub(super) async fn fetch(&self, way: Way) -> Result<Vec<UnlockKey>, String> {
-        match (way, &self.key_file, &self.command) {
-            (Way::KeyFile, Some(place), _) => {
-                // It may be on a network disk that hangs.
-                let place = place.clone();
-                let read = tokio::task::spawn_blocking(move || place.read()).await;
-                let read = read.map_err(|error| error.to_string())?;
-                read.map(SavedKeys::into_keys)
-                    .map_err(|error| chain_text(&error))
-            }
-            (Way::Command, _, Some(command)) => {
-                let fetched = command.fetch().await;
-                fetched
-                    .map(SavedKeys::into_keys)
-                    .map_err(|error| chain_text(&error))
-            }
-            _ => Err("this way to unlock the manager is off".to_owned()),
-        }
-    }
-
-    /// The text for a way whose key is not, or no longer, that of this manager.
-    pub(super) fn outdated(&self, way: Way, is_locked: bool) -> String {
-        let from = self
-            .describe(way)
-            .map_or_else(String::new, |(from, _)| from);
-        let remedy = self.renewal_hint(way);
-        match is_locked {
-            true => format!(
-                "{from} does not open this manager, as after a rotation of the unlock key: run \
-                 `waxseal unlock` here with the right one; {remedy}"
-            ),
-            false => format!(
-                "{from} is not the present unlock key, so this manager stays locked after a restart: \
-                 {remedy}"
-            ),
         }
     }
 }

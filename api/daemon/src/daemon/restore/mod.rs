@@ -27,9 +27,9 @@ use waxseal_cluster::{
 use waxseal_manager::{PageVault, Start};
 
 use crate::{
-    daemon::Shared,
+    context::DaemonContext,
+    daemon::init::{Addresses, AnyError, first_node, new_unlock_key, start_first},
     error_text::chain_text,
-    init::{Addresses, AnyError, first_node, new_unlock_key, start_first},
     member::Member,
 };
 
@@ -41,14 +41,14 @@ struct Backup {
 
 /// Restores a cluster and starts its only manager.
 pub(crate) async fn restore_cluster(
-    shared: &Arc<Shared>,
+    context: &Arc<DaemonContext>,
     addresses: Addresses,
     request: RestoreRequest,
 ) -> Result<(Member, Restored), ClusterError> {
     let key = request.file_key;
     let (approves, keeps_root) = (request.approve_nodes, request.keep_root);
     let Backup { head, mut state } = read(key, request.content).await?;
-    let now = shared.clock.now();
+    let now = context.clock.now();
     check(&head, &state, now)?;
     let internal = |error: AnyError| ClusterError::Internal(chain_text(&*error));
     let Some(cluster) = state.cluster().cloned() else {
@@ -62,7 +62,7 @@ pub(crate) async fn restore_cluster(
     future.unlock_key = next_key_record(cluster.unlock_key.as_ref(), unlock_key.as_ref());
     let availability = Availability::Active;
     let first = first_node(
-        shared,
+        context,
         &future,
         &authority,
         addresses.advertise,
@@ -107,7 +107,7 @@ pub(crate) async fn restore_cluster(
     };
     // 3. The manager.
     let start = Start::Restore(Box::new(state));
-    let member = start_first(shared, &addresses, first, unlock_key, incarnation, start).await?;
+    let member = start_first(context, &addresses, first, unlock_key, incarnation, start).await?;
     tracing::warn!(
         made_at = %restored.backup_at.unwrap_or(OffsetDateTime::UNIX_EPOCH),
         waiting,

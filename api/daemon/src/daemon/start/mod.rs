@@ -2,15 +2,18 @@
 //! unlocked.
 
 mod retry;
-mod unlock;
 
 use std::sync::Arc;
 
 use waxseal_autolock::{LocalNodeEvent, UnlockKey};
 
 use crate::{
-    address::manager::restart_addresses,
-    daemon::{Control, Daemon, LOCKED_TEXT, host_of},
+    address::{host_of, manager::restart_addresses},
+    daemon::{
+        Control, Daemon, LOCKED_TEXT,
+        status::{next_steps::StateCopy, view::View},
+    },
+    error::MemberError,
     error_text::chain_text,
     files::{
         data_root::NODE_FILE,
@@ -18,8 +21,7 @@ use crate::{
         node_file::{NodeFile, Phase},
         restore_from_log::{restore_certificates, restore_node_file},
     },
-    member::{Member, error::MemberError, local_manager::LocalManager},
-    status::{next_steps::StateCopy, view::View},
+    member::{Member, local_manager::LocalManager},
 };
 
 impl Daemon {
@@ -47,7 +49,7 @@ impl Daemon {
             Ok(Some(file)) if file.phase() == Phase::Incomplete => {
                 // An init or join was interrupted, and no caller was told that it succeeded.
                 tracing::info!("the last init or join was interrupted; its files are removed");
-                if let Err(error) = self.shared.root.clear_swarm() {
+                if let Err(error) = self.context.root.clear_swarm() {
                     tracing::error!(%error, "the files of the interrupted init or join could not be removed");
                 }
                 return self.release_engine();
@@ -62,17 +64,17 @@ impl Daemon {
     /// The content of `node.pb`. If that is lost, the key file identifies the member: init and join
     /// write `node.pb` first, and leave removes it last.
     pub(crate) fn member_file(&self) -> Result<Option<NodeFile>, MemberError> {
-        if let Some(file) = NodeFile::read(&self.shared.node_file_path())? {
+        if let Some(file) = NodeFile::read(&self.context.node_file_path())? {
             return Ok(Some(file));
         }
-        let header = Keys::header(&self.shared.root.swarm())?;
+        let header = Keys::header(&self.context.root.swarm())?;
         Ok(header.map(|header| NodeFile::lost(&header.cluster_id, &header.node_id)))
     }
 
     /// Without `node.pb` the directory must be empty: other files are not ours to remove, and a
     /// member with an empty directory has lost its disk.
     fn check_empty(self: &Arc<Daemon>, control: &mut Control) {
-        let root = &self.shared.root;
+        let root = &self.context.root;
         let swarm = root.swarm();
         let swarm = swarm.display();
         let cause = match root.has_swarm() {
@@ -81,12 +83,12 @@ impl Daemon {
                 "{swarm} is empty, and this node was in a swarm when its daemon ran last: is its \
                  disk mounted? Mount it, or put the directory back as it was and start the daemon \
                  again; {}",
-                StateCopy::on(&self.shared).recovery_hint()
+                StateCopy::on(&self.context).recovery_hint()
             ),
             Ok(true) => format!(
                 "{swarm} holds cluster state, but neither {NODE_FILE} nor a key file; restore \
                  them from a backup; {}",
-                StateCopy::on(&self.shared).recovery_hint()
+                StateCopy::on(&self.context).recovery_hint()
             ),
             Err(error) => format!("{swarm} cannot be read: {error}"),
         };
@@ -122,11 +124,11 @@ impl Daemon {
         mut file: NodeFile,
         unlock_key: Option<UnlockKey>,
     ) -> Result<Member, MemberError> {
-        let now = self.shared.clock.now();
-        let disk = &self.shared.config.disk;
-        let mut keys = Keys::open(disk, &self.shared.root.swarm(), unlock_key)?;
+        let now = self.context.clock.now();
+        let disk = &self.context.config.disk;
+        let mut keys = Keys::open(disk, &self.context.root.swarm(), unlock_key)?;
         if file.is_lost() {
-            file = restore_node_file(&self.shared, keys.file()).await?;
+            file = restore_node_file(&self.context, keys.file()).await?;
         }
         let public = keys.trust(now).and_then(|trust| {
             let credentials = keys.credentials(&trust, now)?;
@@ -134,23 +136,23 @@ impl Daemon {
         });
         let (trust, credentials) = match public {
             Err(lost) if lost.is_lost_public_file() => {
-                restore_certificates(&self.shared, &mut keys, lost).await?
+                restore_certificates(&self.context, &mut keys, lost).await?
             }
             public => public?,
         };
-        if let Some(addresses) = restart_addresses(&self.shared, &file) {
+        if let Some(addresses) = restart_addresses(&self.context, &file) {
             tracing::info!(advertise = %addresses.advertise, former = %file.advertise_addr, "the host's address has changed; the manager advertises the new one");
             addresses.record(&mut file);
-            self.shared.write_node_file(&file)?;
+            self.context.write_node_file(&file)?;
         }
-        Member::start(LocalManager::new(&self.shared, keys, trust, credentials)?).await
+        Member::start(LocalManager::new(&self.context, keys, trust, credentials)?).await
     }
 
     fn failed(self: &Arc<Daemon>, control: &mut Control, error: &MemberError, addr: &str) {
         let expired = error.is_expired();
         let mut cause = chain_text(error);
         if error.is_loss() {
-            cause = format!("{cause}; {}", StateCopy::on(&self.shared).recovery_hint());
+            cause = format!("{cause}; {}", StateCopy::on(&self.context).recovery_hint());
         }
         self.failed_with(control, cause, expired, addr);
         if error.is_clock_error() {

@@ -1,125 +1,49 @@
 //! The daemon: the local node's state and its transitions.
 
-use std::{collections::BTreeMap, path::PathBuf, sync::Arc};
+mod engine;
+pub(crate) mod init;
+mod join;
+mod leave;
+mod restore;
+mod start;
+pub(crate) mod status;
+mod unlock;
+
+use std::{collections::BTreeMap, sync::Arc};
 
 use arc_swap::ArcSwap;
 use parking_lot::Mutex as SyncMutex;
 use time::OffsetDateTime;
-use tokio::{
-    sync::{Mutex, broadcast},
-    task::JoinHandle,
-};
+use tokio::{sync::Mutex, task::JoinHandle};
 use tokio_util::sync::CancellationToken;
-use waxseal_agent::{Executor, Found, HostFacts};
-use waxseal_api::{ClusterError, DaemonInfo, RestoreRequest, Restored};
+use waxseal_agent::Found;
+use waxseal_api::{ClusterError, RestoreRequest, Restored};
 use waxseal_autolock::{CollectedShares, LocalNodeEvent, LocalNodeState};
-use waxseal_ca::Clock;
-use waxseal_cluster::{ChangeRecord, objects::TaskStatus};
-use waxseal_engine::Gate;
+use waxseal_cluster::objects::TaskStatus;
 use waxseal_manager::Manager;
 
 use crate::{
-    config::DaemonConfig,
+    address::host_of,
+    context::DaemonContext,
+    daemon::{
+        init::Addresses,
+        join::give_up,
+        restore::restore_cluster,
+        status::{
+            next_steps::StateCopy,
+            view::{LEFT_BEHIND, View},
+        },
+    },
     error_text::chain_text,
-    files::data_root::{DataRoot, NODE_FILE},
-    files::node_file::{NodeFile, NodeFileError},
-    init::Addresses,
-    join::give_up,
-    member::local_manager::LocalManager,
-    member::{Member, error::MemberError},
-    restore::restore_cluster,
-    status::LEFT_BEHIND,
-    status::next_steps::StateCopy,
-    status::view::View,
-    unlock::{WayStates, history::UnlockHistory},
+    member::{Member, local_manager::LocalManager},
 };
-
-/// Changes that a slow subscriber may be behind before it gets an error for those that it missed.
-const CHANGE_BACKLOG: usize = 4096;
 
 /// The Docker Engine's text for a locked manager.
 pub(crate) const LOCKED_TEXT: &str = "Swarm is encrypted and needs to be unlocked before it can be used. Please use \"docker swarm unlock\" to unlock it.";
 
-/// State that the daemon's parts share.
-pub(crate) struct Shared {
-    pub(crate) config: DaemonConfig,
-    pub(crate) root: DataRoot,
-    pub(crate) clock: Arc<dyn Clock>,
-    pub(crate) changes: broadcast::Sender<ChangeRecord>,
-    pub(crate) executor: Arc<dyn Executor>,
-    /// The gate to this host's Docker Engine, if the daemon has one.
-    pub(crate) gate: Option<Arc<Gate>>,
-    pub(crate) facts: HostFacts,
-    pub(crate) info: DaemonInfo,
-    /// The state of the ways to unlock this node's manager without a human.
-    pub(crate) unlock_ways: WayStates,
-    pub(crate) unlocks: UnlockHistory,
-    /// Held while `node.pb` is read and replaced, as both the agent and the transitions write it.
-    node_file: SyncMutex<()>,
-}
-
-impl Shared {
-    pub(crate) fn node_file_path(&self) -> PathBuf {
-        self.root.swarm().join(NODE_FILE)
-    }
-
-    /// Replaces `node.pb`.
-    pub(crate) fn write_node_file(&self, file: &NodeFile) -> Result<(), NodeFileError> {
-        let _held = self.node_file.lock();
-        file.write(&*self.config.disk, &self.node_file_path())
-    }
-
-    /// Reads `node.pb` of a member.
-    pub(crate) fn node_file(&self) -> Result<NodeFile, NodeFileError> {
-        let path = self.node_file_path();
-        let gone = |path| NodeFileError::Io {
-            path,
-            source: std::io::ErrorKind::NotFound.into(),
-        };
-        NodeFile::read(&path)?.ok_or_else(|| gone(path))
-    }
-
-    /// Records that this node is a member, so that a later start notices if its files are missing.
-    pub(crate) fn note_member(&self, is_manager: bool) {
-        if let Err(error) = self.root.note_member(Some(is_manager)) {
-            tracing::warn!(%error, "this node's membership is not on record, so a later start cannot notice that its files are missing");
-        }
-    }
-
-    /// Directory of a manager's log.
-    pub(crate) fn raft_dir(&self) -> PathBuf {
-        self.root.swarm().join("raft")
-    }
-
-    /// Removes a manager's log.
-    pub(crate) fn clear_raft_dir(&self) -> Result<(), MemberError> {
-        let path = self.raft_dir();
-        match std::fs::remove_dir_all(&path) {
-            Err(source) if source.kind() != std::io::ErrorKind::NotFound => {
-                Err(MemberError::FormerLog { path, source })
-            }
-            _ => Ok(()),
-        }
-    }
-
-    /// Changes `node.pb`, if there is one.
-    pub(crate) fn change_node_file(
-        &self,
-        change: impl FnOnce(&mut NodeFile),
-    ) -> Result<(), NodeFileError> {
-        let _held = self.node_file.lock();
-        let path = self.node_file_path();
-        let Some(mut file) = NodeFile::read(&path)? else {
-            return Ok(());
-        };
-        change(&mut file);
-        file.write(&*self.config.disk, &path)
-    }
-}
-
 /// A daemon; the API's [`Cluster`](waxseal_api::Cluster).
 pub struct Daemon {
-    pub(crate) shared: Arc<Shared>,
+    pub(crate) context: Arc<DaemonContext>,
     /// Held by init, join, leave and unlock, so that one runs at a time.
     pub(crate) control: Mutex<Control>,
     /// State for readers; each transition replaces it whole.
@@ -151,41 +75,15 @@ pub(crate) enum Control {
 
 impl Daemon {
     /// A daemon that has not read its data root yet; see [`Daemon::resume`].
-    pub(crate) fn new(shared: Arc<Shared>, stopped: CancellationToken) -> Arc<Daemon> {
+    pub(crate) fn new(context: Arc<DaemonContext>, stopped: CancellationToken) -> Arc<Daemon> {
         Arc::new(Daemon {
-            shared,
+            context,
             control: Mutex::new(Control::Inactive),
             view: ArcSwap::from_pointee(View::bare(LocalNodeState::Inactive)),
             unlock_failed: SyncMutex::default(),
             collected_shares: SyncMutex::default(),
             settled: CancellationToken::new(),
             stopped,
-        })
-    }
-
-    pub(crate) fn shared_parts(
-        config: DaemonConfig,
-        root: DataRoot,
-        clock: Arc<dyn Clock>,
-        executor: Arc<dyn Executor>,
-        gate: Option<Arc<Gate>>,
-        facts: HostFacts,
-        info: DaemonInfo,
-    ) -> Arc<Shared> {
-        let (changes, _) = broadcast::channel(CHANGE_BACKLOG);
-        let unlocks = UnlockHistory::read(root.path());
-        Arc::new(Shared {
-            config,
-            root,
-            clock,
-            changes,
-            executor,
-            gate,
-            facts,
-            info,
-            unlock_ways: WayStates::default(),
-            unlocks,
-            node_file: SyncMutex::default(),
         })
     }
 
@@ -208,7 +106,7 @@ impl Daemon {
             tls: Some(Arc::clone(&member.local_manager.tls)),
             ..View::bare(self.after(LocalNodeEvent::Ready))
         };
-        self.shared.note_member(member.local_manager.is_manager());
+        self.context.note_member(member.local_manager.is_manager());
         self.watch_local_manager(&member.local_manager);
         self.give_engine(&member.node_file);
         self.set_view(view);
@@ -263,7 +161,7 @@ impl Daemon {
             error: cause,
             expired,
             node_addr: addr.to_owned(),
-            state_copy: StateCopy::on(&self.shared),
+            state_copy: StateCopy::on(&self.context),
             ..View::bare(state)
         });
     }
@@ -279,7 +177,7 @@ impl Daemon {
             Control::Member(ref mut member)
                 if request.force_new_cluster && member.local_manager.is_manager() =>
             {
-                let node_id = member.force_new_cluster(&self.shared, &request).await?;
+                let node_id = member.force_new_cluster(&self.context, &request).await?;
                 self.set_view(View {
                     node_addr: host_of(&member.node_file.advertise_addr),
                     ..self.view().as_ref().clone()
@@ -294,9 +192,9 @@ impl Daemon {
             _ => return Err(ClusterError::AlreadyInSwarm),
         }
         self.check_blank()?;
-        let plan = crate::init::plan(&self.shared, request)?;
+        let plan = init::plan(&self.context, request)?;
         self.moved(LocalNodeEvent::Begin);
-        let started = crate::init::create_cluster(&self.shared, plan).await;
+        let started = init::create_cluster(&self.context, plan).await;
         let member = started.inspect_err(|_| self.undo())?;
         let node_id = member.node_file.node_id.clone();
         self.became_member(&mut control, member);
@@ -314,9 +212,9 @@ impl Daemon {
         }
         self.check_blank()?;
         let addresses =
-            Addresses::resolve(&self.shared, &request.listen_addr, &request.advertise_addr)?;
+            Addresses::resolve(&self.context, &request.listen_addr, &request.advertise_addr)?;
         self.moved(LocalNodeEvent::Begin);
-        let started = restore_cluster(&self.shared, addresses, request).await;
+        let started = restore_cluster(&self.context, addresses, request).await;
         let (member, restored) = started.inspect_err(|_| self.undo())?;
         self.became_member(&mut control, member);
         Ok(restored)
@@ -326,8 +224,8 @@ impl Daemon {
     /// mounted late or a backup that was copied in. An init or join that fails clears the
     /// directory.
     pub(crate) fn check_blank(&self) -> Result<(), ClusterError> {
-        let swarm = self.shared.root.swarm();
-        match self.shared.root.has_swarm() {
+        let swarm = self.context.root.swarm();
+        match self.context.root.has_swarm() {
             Ok(false) => Ok(()),
             Ok(true) if !self.is_settled() => Err(ClusterError::Storage(
                 "this node is still starting with the state on its disk; try again in a moment"
@@ -363,7 +261,7 @@ impl Daemon {
         };
         let managers = member.agent.known_managers().add(addr);
         let kept = managers.iter().map(Into::into).collect();
-        self.shared
+        self.context
             .change_node_file(|file| file.managers = kept)
             .map_err(|error| ClusterError::Internal(chain_text(&error)))
     }
@@ -397,7 +295,7 @@ impl Daemon {
 
     /// Takes over the tasks that an earlier daemon left running.
     pub(crate) async fn adopt_tasks(&self) -> Vec<Found> {
-        match self.shared.executor.adopt().await {
+        match self.context.executor.adopt().await {
             Ok(tasks) => tasks.into_iter().map(|(_, task)| task).collect(),
             Err(error) => {
                 tracing::warn!(%error, "tasks that an earlier daemon left running cannot be listed");
@@ -440,7 +338,7 @@ impl Daemon {
                 ))),
             },
             (None, LocalNodeState::Active) if view.is_manager() => Err(ClusterError::Preparing),
-            (_, LocalNodeState::Pending) if self.shared.root.was_member() == Some(true) => {
+            (_, LocalNodeState::Pending) if self.context.root.was_member() == Some(true) => {
                 Err(ClusterError::Preparing)
             }
             (_, LocalNodeState::Locked) => Err(ClusterError::Locked),
@@ -453,7 +351,7 @@ impl Daemon {
     }
 
     pub(crate) fn now(&self) -> OffsetDateTime {
-        self.shared.clock.now()
+        self.context.clock.now()
     }
 
     pub(crate) fn undo(&self) {
@@ -462,7 +360,7 @@ impl Daemon {
     }
 
     pub(crate) fn clear_files(&self) {
-        if let Err(error) = self.shared.root.clear_swarm() {
+        if let Err(error) = self.context.root.clear_swarm() {
             tracing::error!(%error, "files of a failed init or join could not be removed");
         }
     }
@@ -491,13 +389,5 @@ impl Daemon {
             tracing::error!(%error, "the node's state does not change, as this event is not possible in it");
             state
         })
-    }
-}
-
-/// The host of `host:port`; an address without a port is a host.
-pub(crate) fn host_of(address: &str) -> String {
-    match address.parse::<std::net::SocketAddr>() {
-        Ok(address) => address.ip().to_string(),
-        Err(_) => address.to_owned(),
     }
 }

@@ -15,16 +15,16 @@ use crate::{
         manager::{ManagerAddresses, is_local, manager_addresses},
         resolve_advertise, resolve_listen, source_address, with_default_port,
     },
-    daemon::{Control, Daemon, Shared},
+    context::DaemonContext,
+    daemon::{Control, Daemon, status::view::View},
+    error::MemberError,
     error_text::chain_text,
     files::{
         keys::{Keys, new_raft_keys},
         node_file::{NodeFile, Phase},
     },
-    member::{
-        Member, error::MemberError, local_manager::LocalManager, unlock_key::fetch_unlock_key,
-    },
-    status::view::View,
+    member::{Member, local_manager::LocalManager},
+    unlock::cluster_key::fetch_unlock_key,
 };
 
 /// Refusal of a join without a token.
@@ -62,7 +62,7 @@ impl Daemon {
         let (done, outcome) = oneshot::channel();
         let (daemon, told) = (Arc::clone(self), cancel.clone());
         let task = tokio::spawn(async move {
-            let joined = join(&daemon.shared, request, &told).await;
+            let joined = join(&daemon.context, request, &told).await;
             let ended = daemon.join_ended(&told, joined, &done).await;
             // The caller may have stopped waiting.
             let _ = done.send(ended);
@@ -140,15 +140,15 @@ pub(crate) async fn give_up(cancel: CancellationToken, task: JoinHandle<()>) {
 /// Cancelling `cancelled` ends the join early, but not while a manager starts: that has its own
 /// timeouts, and a manager that is half started would continue to write.
 async fn join(
-    shared: &Arc<Shared>,
+    context: &Arc<DaemonContext>,
     request: JoinRequest,
     cancelled: &CancellationToken,
 ) -> Result<Member, ClusterError> {
-    let written = cancelled.run_until_cancelled(begin(shared, request)).await;
+    let written = cancelled.run_until_cancelled(begin(context, request)).await;
     let (written, withdrawal) = written.unwrap_or_else(|| Err(join_cancelled()))?;
     let node_id = written.node_file.node_id.clone();
     let is_manager = written.node_file.manager;
-    let member = match written.start(shared).await {
+    let member = match written.start(context).await {
         Ok(member) => member,
         Err(error) if withdrawal.withdraw().await || !is_manager => return Err(error.into()),
         Err(error) => return Err(leaves_record(error.into(), &node_id)),
@@ -170,15 +170,15 @@ fn join_cancelled() -> ClusterError {
 }
 
 async fn begin(
-    shared: &Arc<Shared>,
+    context: &Arc<DaemonContext>,
     mut request: JoinRequest,
 ) -> Result<(WrittenJoin, Withdrawal), ClusterError> {
     // The request is checked before any manager is called.
-    Addresses::of(shared, &request)?;
+    Addresses::of(context, &request)?;
     if request.join_token.is_empty() {
         return Err(ClusterError::InvalidArgument(NO_TOKEN.to_owned()));
     }
-    shared.take_data_path(&request.data_path_addr)?;
+    context.take_data_path(&request.data_path_addr)?;
     let remotes: Vec<String> = request
         .remote_addrs
         .iter()
@@ -190,16 +190,16 @@ async fn begin(
         availability: request.availability,
         version: env!("CARGO_PKG_VERSION").to_owned(),
     };
-    let joined = waxseal_agent::join(asked, Arc::clone(&shared.clock))
+    let joined = waxseal_agent::join(asked, Arc::clone(&context.clock))
         .await
         .map_err(|error| join_error(&error))?;
-    let withdrawal = Withdrawal::of(&joined, &shared.clock);
+    let withdrawal = Withdrawal::of(&joined, &context.clock);
     // If the name has several addresses, only now it is known which one answers, and from which
     // local address this node reaches the manager.
     request.remote_addrs = vec![joined.manager_address.to_string()];
-    let addresses = Addresses::of(shared, &request)?;
+    let addresses = Addresses::of(context, &request)?;
     Ok((
-        WrittenJoin::write(shared, joined, addresses).await?,
+        WrittenJoin::write(context, joined, addresses).await?,
         withdrawal,
     ))
 }
@@ -215,7 +215,7 @@ struct WrittenJoin {
 impl WrittenJoin {
     /// Writes the files of a join. A manager's key file is sealed from its first write.
     async fn write(
-        shared: &Arc<Shared>,
+        context: &Arc<DaemonContext>,
         joined: Joined,
         addresses: Addresses,
     ) -> Result<WrittenJoin, ClusterError> {
@@ -243,7 +243,7 @@ impl WrittenJoin {
             addresses.record(&mut node_file);
             node_file.advertise_local = is_local(&addresses.advertise);
             let remotes: Vec<_> = managers.into_iter().map(|known| known.address).collect();
-            unlock = fetch_unlock_key(&remotes, &trust, &credentials, &shared.clock)
+            unlock = fetch_unlock_key(&remotes, &trust, &credentials, &context.clock)
                 .await
                 .map_err(|error| internal(&error))?;
             raft = Some(new_raft_keys().map_err(|error| internal(&error))?);
@@ -254,18 +254,23 @@ impl WrittenJoin {
             kek_epoch: unlock.epoch,
         };
         // 2. The mark of a join in progress, then keys and certificates.
-        shared
+        context
             .write_node_file(&node_file)
             .map_err(|error| internal(&error))?;
         let file = KeyFile::new(header, &credentials.key().pkcs8_pem(), raft)
             .map_err(|error| internal(&error))?;
-        let keys = Keys::create(&shared.config.disk, &shared.root.swarm(), file, unlock.key)
-            .map_err(|error| internal(&error))?;
+        let keys = Keys::create(
+            &context.config.disk,
+            &context.root.swarm(),
+            file,
+            unlock.key,
+        )
+        .map_err(|error| internal(&error))?;
         let saved = keys
             .save_trust(trust.pem())
             .and_then(|()| keys.save_certificate(credentials.chain_pem()));
         saved.map_err(|error| internal(&error))?;
-        let trust = TrustBundle::from_pem(trust.pem(), shared.clock.now())
+        let trust = TrustBundle::from_pem(trust.pem(), context.clock.now())
             .map_err(|error| internal(&error))?;
         Ok(WrittenJoin {
             node_file,
@@ -278,15 +283,15 @@ impl WrittenJoin {
     /// Starts the node. A manager asks to join the Raft group: from before the request on, neither a
     /// crash nor a missing answer undoes the join, as the group may count this node's log for its
     /// quorum. The node is a member then whose manager keeps asking.
-    async fn start(mut self, shared: &Arc<Shared>) -> Result<Member, MemberError> {
+    async fn start(mut self, context: &Arc<DaemonContext>) -> Result<Member, MemberError> {
         let is_manager = self.node_file.manager;
         let phase = match is_manager {
             true => Phase::JoiningRaft,
             false => Phase::Member,
         };
         self.node_file.phase = phase.into();
-        shared.write_node_file(&self.node_file)?;
-        let local_manager = LocalManager::new(shared, self.keys, self.trust, self.credentials)?;
+        context.write_node_file(&self.node_file)?;
+        let local_manager = LocalManager::new(context, self.keys, self.trust, self.credentials)?;
         if is_manager {
             local_manager.join_group().await?;
         }
@@ -318,10 +323,10 @@ struct Addresses {
 
 impl Addresses {
     /// Validates the requested addresses, whatever the role will be.
-    fn of(shared: &Shared, request: &JoinRequest) -> Result<Addresses, ClusterError> {
+    fn of(context: &DaemonContext, request: &JoinRequest) -> Result<Addresses, ClusterError> {
         let (listen, advertise) = (&request.listen_addr, &request.advertise_addr);
-        let as_worker = advertised(shared, request)?;
-        let as_manager = manager_addresses(shared, listen, advertise, &request.remote_addrs);
+        let as_worker = advertised(context, request)?;
+        let as_manager = manager_addresses(context, listen, advertise, &request.remote_addrs);
         Ok(Addresses {
             listen_asked: listen.clone(),
             advertise_asked: advertise.clone(),
@@ -333,10 +338,10 @@ impl Addresses {
 
 /// The advertised address: the requested one, else the local address from which the manager is
 /// reached. A worker listens nowhere, but a requested address must be valid.
-fn advertised(shared: &Shared, request: &JoinRequest) -> Result<String, ClusterError> {
+fn advertised(context: &DaemonContext, request: &JoinRequest) -> Result<String, ClusterError> {
     let local = local_addresses()?;
     let listen = resolve_listen(&request.listen_addr, &local)?;
-    let default = shared.config.default_advertise_addr.as_deref();
+    let default = context.config.default_advertise_addr.as_deref();
     if request.advertise_addr.is_empty() && default.is_none() {
         return Ok(source_text(&request.remote_addrs));
     }

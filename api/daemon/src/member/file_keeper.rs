@@ -4,12 +4,13 @@
 use std::{os::unix::fs::MetadataExt, path::Path, sync::Arc, time::Duration};
 
 use crate::{
+    error::MemberError,
     error_text::chain_text,
     files::{
         data_root::NODE_FILE,
         node_file::{NodeFile, Phase},
     },
-    member::{error::MemberError, local_manager::LocalManager},
+    member::local_manager::LocalManager,
 };
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
@@ -23,7 +24,7 @@ pub(crate) struct FileKeeper {
 
 impl FileKeeper {
     pub(crate) async fn run(self) {
-        let swarm = self.local_manager.shared.root.swarm();
+        let swarm = self.local_manager.context.root.swarm();
         let home = identity_of(&swarm);
         let mut node_file = None;
         loop {
@@ -54,11 +55,11 @@ impl FileKeeper {
 
     async fn restore(&self, known: &mut Option<NodeFile>) -> Result<(), MemberError> {
         let LocalManager {
-            shared, tls, keys, ..
+            context, tls, keys, ..
         } = &*self.local_manager;
         // 1. An init or join writes its files in an order of its own, and ends with `node.pb`.
         if known.is_none() {
-            let file = shared.node_file().ok();
+            let file = context.node_file().ok();
             *known = file.filter(|file| file.phase() != Phase::Incomplete);
             return Ok(());
         }
@@ -72,12 +73,12 @@ impl FileKeeper {
         for name in restored {
             report(name);
         }
-        match (shared.node_file(), &*known) {
+        match (context.node_file(), &*known) {
             // With a record of an unfinished init or join, the next start removes all files.
             (Ok(file), _) if file.phase() == Phase::Incomplete => {}
             (Ok(file), _) => *known = Some(file),
             (Err(error), Some(file)) if error.is_missing() => {
-                shared.write_node_file(file)?;
+                context.write_node_file(file)?;
                 report(NODE_FILE);
             }
             (Err(error), _) => return Err(error.into()),

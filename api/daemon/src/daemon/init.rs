@@ -23,7 +23,7 @@ use zeroize::Zeroize;
 
 use crate::{
     address::{local_addresses, manager::is_local, resolve_advertise, resolve_listen},
-    daemon::Shared,
+    context::DaemonContext,
     error_text::chain_text,
     files::{
         keys::{Keys, new_raft_keys},
@@ -44,14 +44,14 @@ pub(crate) struct Addresses {
 impl Addresses {
     /// Validates what an operator asks for.
     pub(crate) fn resolve(
-        shared: &Shared,
+        context: &DaemonContext,
         listen: &str,
         advertise: &str,
     ) -> Result<Addresses, ClusterError> {
         let local = local_addresses()?;
         let (listen_asked, advertise_asked) = (listen.to_owned(), advertise.to_owned());
         let listen = resolve_listen(listen, &local)?;
-        let default = shared.config.default_advertise_addr.as_deref();
+        let default = context.config.default_advertise_addr.as_deref();
         Ok(Addresses {
             listen,
             advertise: resolve_advertise(advertise, default, listen, &local)?,
@@ -68,10 +68,10 @@ pub(crate) struct Plan {
 }
 
 /// Validates the addresses before anything is created.
-pub(crate) fn plan(shared: &Shared, request: InitRequest) -> Result<Plan, ClusterError> {
-    shared.take_data_path(&request.data_path_addr)?;
+pub(crate) fn plan(context: &DaemonContext, request: InitRequest) -> Result<Plan, ClusterError> {
+    context.take_data_path(&request.data_path_addr)?;
     Ok(Plan {
-        addresses: Addresses::resolve(shared, &request.listen_addr, &request.advertise_addr)?,
+        addresses: Addresses::resolve(context, &request.listen_addr, &request.advertise_addr)?,
         request,
     })
 }
@@ -86,16 +86,16 @@ pub(crate) struct FirstNode {
 
 /// Creates a cluster and starts its first manager.
 pub(crate) async fn create_cluster(
-    shared: &Arc<Shared>,
+    context: &Arc<DaemonContext>,
     plan: Plan,
 ) -> Result<Member, ClusterError> {
-    let authority = authority(&plan.request, shared.clock.now())
+    let authority = authority(&plan.request, context.clock.now())
         .map_err(|error| ClusterError::InvalidArgument(chain_text(&error)))?;
     let unlock_key = match plan.request.auto_lock_managers {
         true => Some(new_unlock_key()?),
         false => None,
     };
-    let created = new_state(shared, &plan, &authority, unlock_key.as_ref());
+    let created = new_state(context, &plan, &authority, unlock_key.as_ref());
     let (cluster, first) = created.map_err(|error| internal(&*error))?;
     let incarnation = cluster.incarnation;
     let start = Start::Bootstrap(Box::new(NewCluster {
@@ -103,7 +103,7 @@ pub(crate) async fn create_cluster(
         node: first.node.clone(),
     }));
     start_first(
-        shared,
+        context,
         &plan.addresses,
         first,
         unlock_key,
@@ -118,7 +118,7 @@ pub(crate) async fn create_cluster(
 /// The log with the state is durable before a certificate is written to a file. Until `node.pb` says
 /// member, the next start after a crash removes everything.
 pub(crate) async fn start_first(
-    shared: &Arc<Shared>,
+    context: &Arc<DaemonContext>,
     addresses: &Addresses,
     first: FirstNode,
     unlock_key: Option<UnlockKey>,
@@ -137,17 +137,17 @@ pub(crate) async fn start_first(
         ..NodeFile::joining(&header.cluster_id, &header.node_id)
     };
     // 1. The mark of an init in progress, then the keys that the log needs.
-    shared
+    context
         .write_node_file(&node_file)
         .map_err(|error| internal(&error))?;
-    let disk = &shared.config.disk;
-    let keys = Keys::create(disk, &shared.root.swarm(), first.keys, unlock_key)
+    let disk = &context.config.disk;
+    let keys = Keys::create(disk, &context.root.swarm(), first.keys, unlock_key)
         .map_err(|error| internal(&error))?;
     keys.save_trust(first.trust.pem())
         .map_err(|error| internal(&error))?;
     // 2. The log with the state, and the manager on it.
     let chain_pem = first.credentials.chain_pem().to_owned();
-    let local_manager = LocalManager::new(shared, keys, first.trust, first.credentials)?;
+    let local_manager = LocalManager::new(context, keys, first.trust, first.credentials)?;
     local_manager.start_first(start).await?;
     let mut member = Member::start(local_manager).await?;
     // 3. The certificate, then the mark that this is a member.
@@ -156,7 +156,7 @@ pub(crate) async fn start_first(
         keys.save_certificate(&chain_pem)
             .map_err(|error| internal(&error))?;
         node_file.phase = Phase::Member.into();
-        shared
+        context
             .change_node_file(|file| file.phase = node_file.phase)
             .map_err(|error| internal(&error))
     };
@@ -201,18 +201,18 @@ fn authority(
 pub(crate) type AnyError = Box<dyn std::error::Error + Send + Sync>;
 
 fn new_state(
-    shared: &Shared,
+    context: &DaemonContext,
     plan: &Plan,
     authority: &RootAuthority,
     unlock_key: Option<&UnlockKey>,
 ) -> Result<(Cluster, FirstNode), AnyError> {
     let Plan { addresses, request } = plan;
     let mut cluster = cluster_object(request, &random_id()?, authority, unlock_key)?;
-    if let Some(level) = shared.config.danger_feature_level {
+    if let Some(level) = context.config.danger_feature_level {
         cluster.feature_level = level;
     }
     let first = first_node(
-        shared,
+        context,
         &cluster,
         authority,
         addresses.advertise,
@@ -223,18 +223,18 @@ fn new_state(
 
 /// Makes the keys of a cluster's first manager, its certificate and its record.
 pub(crate) fn first_node(
-    shared: &Shared,
+    context: &DaemonContext,
     cluster: &Cluster,
     authority: &RootAuthority,
     advertise: SocketAddr,
     availability: Availability,
 ) -> Result<FirstNode, AnyError> {
-    let now = shared.clock.now();
+    let now = context.clock.now();
     let node_id = random_id()?;
     let trust = TrustBundle::from_pem(authority.cert_pem().as_bytes(), now)?;
     let key = NodeKey::generate()?;
     let key_pem = key.pkcs8_pem();
-    let (issued, certificate) = issue_first(shared, cluster, authority, &key, &node_id)?;
+    let (issued, certificate) = issue_first(context, cluster, authority, &key, &node_id)?;
     let chain_pem = issued.pem + authority.issuer_chain_pem();
     let credentials = NodeCredentials::new(chain_pem.as_bytes(), key, &trust, now)?;
     let raft = new_raft_keys()?;
@@ -260,7 +260,7 @@ pub(crate) fn first_node(
 
 /// Signs the first manager's certificate and creates its record.
 fn issue_first(
-    shared: &Shared,
+    context: &DaemonContext,
     cluster: &Cluster,
     authority: &RootAuthority,
     key: &NodeKey,
@@ -279,7 +279,7 @@ fn issue_first(
         .and_then(|config| config.node_cert_expiry)
         .and_then(|expiry| std::time::Duration::try_from(expiry).ok())
         .filter(|expiry| !expiry.is_zero());
-    let expiry = match (shared.config.danger_certificate_expiry, configured) {
+    let expiry = match (context.config.danger_certificate_expiry, configured) {
         (Some(expiry), _) => expiry,
         (None, Some(configured)) => CertificateExpiry::new(configured)?,
         (None, None) => CertificateExpiry::DEFAULT,
@@ -290,7 +290,7 @@ fn issue_first(
         role: Role::Manager,
         expiry,
     };
-    let issued = authority.issue(&profile, &csr, serial, shared.clock.now())?;
+    let issued = authority.issue(&profile, &csr, serial, context.clock.now())?;
     let certificate = Certificate {
         role: NodeRole::Manager.into(),
         csr: csr_pem.into_bytes(),

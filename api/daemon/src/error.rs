@@ -12,7 +12,7 @@ use crate::{
     address::AddressError,
     error_text::chain_text,
     files::{keys::KeysError, node_file::NodeFileError},
-    member::unlock_key::FetchKeyError,
+    unlock::cluster_key::FetchKeyError,
 };
 
 /// Reasons why a member could not start, or its role not change.

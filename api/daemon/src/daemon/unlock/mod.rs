@@ -1,5 +1,9 @@
 //! Unlocking a manager: `swarm unlock`, and the ways that need nobody.
 
+mod attempts;
+mod readiness;
+mod shares;
+
 use std::{sync::Arc, time::Duration};
 
 use waxseal_api::{ClusterError, Unlocked};
@@ -71,7 +75,7 @@ impl Daemon {
         if !matches!(*control, Control::Locked { .. }) {
             return Ok(());
         }
-        let (disk, swarm) = (&self.shared.config.disk, self.shared.root.swarm());
+        let (disk, swarm) = (&self.context.config.disk, self.context.root.swarm());
         let mut keys = keys.iter();
         let right = keys.find(|key| Keys::open(disk, &swarm, Some(key.duplicate())).is_ok());
         match right {
@@ -124,8 +128,8 @@ impl Daemon {
             way: way.name().to_owned(),
             from,
         };
-        let (disk, root) = (&*self.shared.config.disk, self.shared.root.path());
-        if let Err(error) = self.shared.unlocks.add(disk, root, entry) {
+        let (disk, root) = (&*self.context.config.disk, self.context.root.path());
+        if let Err(error) = self.context.unlocks.add(disk, root, entry) {
             tracing::warn!(%error, "this unlock is not in the list after a restart");
         }
     }

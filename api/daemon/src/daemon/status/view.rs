@@ -6,7 +6,10 @@ use waxseal_api::ClusterError;
 use waxseal_autolock::LocalNodeState;
 use waxseal_manager::Manager;
 
-use crate::{member::local_manager::LocalManager, status::next_steps::StateCopy};
+use crate::{daemon::status::next_steps::StateCopy, member::local_manager::LocalManager};
+
+/// Warning on a manager whose cluster was created again without it.
+pub(crate) const LEFT_BEHIND: &str = "the swarm goes on without this manager, as after `docker swarm init --force-new-cluster`: run `docker swarm leave --force` here, then join it again";
 
 /// The part of [`Control`](crate::daemon::Control) that readers see.
 #[derive(Clone)]

@@ -10,7 +10,7 @@ use std::{
 
 use waxseal_ca::Clock;
 
-use crate::daemon::{Daemon, Shared};
+use crate::{context::DaemonContext, daemon::Daemon};
 
 /// Interval between checks whether the clock was set or a disk mounted.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -41,9 +41,9 @@ impl ClockReference {
 /// The file systems mounted below the data root, by the lines of `/proc/self/mountinfo`. A mount
 /// brings all its files at once. Files that are copied back come one by one, and no node may start
 /// with half of them.
-fn mounts(shared: &Shared) -> BTreeSet<String> {
+fn mounts(context: &DaemonContext) -> BTreeSet<String> {
     let table = std::fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
-    let root = shared.root.path();
+    let root = context.root.path();
     mounts_below(&table, &root.canonicalize().unwrap_or(root.to_owned()))
 }
 
@@ -63,9 +63,9 @@ impl Daemon {
     /// a disk was mounted; and at intervals if the disk `is_full`.
     pub(crate) fn resume_when_repaired(self: &Arc<Daemon>, is_full: bool) {
         let daemon = Arc::downgrade(self);
-        let (clock, stopped) = (Arc::clone(&self.shared.clock), self.stopped.clone());
+        let (clock, stopped) = (Arc::clone(&self.context.clock), self.stopped.clone());
         let reference = ClockReference::new(&*clock);
-        let before = mounts(&self.shared);
+        let before = mounts(&self.context);
         tokio::spawn(async move {
             loop {
                 let pause = tokio::time::sleep(POLL_INTERVAL);
@@ -75,7 +75,7 @@ impl Daemon {
                 let Some(daemon) = daemon.upgrade() else {
                     return;
                 };
-                let is_repaired = reference.was_set(&*clock) || mounts(&daemon.shared) != before;
+                let is_repaired = reference.was_set(&*clock) || mounts(&daemon.context) != before;
                 if is_repaired || (is_full && reference.since.elapsed() >= FULL_DISK_RETRY_INTERVAL)
                 {
                     tracing::info!(

@@ -18,13 +18,8 @@ use waxseal_cluster::{
 use waxseal_engine::EngineStatus;
 use waxseal_manager::{Leader, Manager};
 
-use crate::{
-    daemon::{Daemon, host_of},
-    unlock::Way,
-};
-
-/// Warning on a manager whose cluster was created again without it.
-pub(crate) const LEFT_BEHIND: &str = "the swarm goes on without this manager, as after `docker swarm init --force-new-cluster`: run `docker swarm leave --force` here, then join it again";
+use self::view::LEFT_BEHIND;
+use crate::{address::host_of, daemon::Daemon, unlock::Way};
 
 const SET_CLOCK: &str =
     "check this host's clock and set it if it is wrong; the node then continues by itself";
@@ -67,14 +62,14 @@ impl Daemon {
             (None, None) => view.remotes.clone(),
         };
         let mut warnings = Vec::new();
-        if self.shared.config.allow_tls12 {
+        if self.context.config.allow_tls12 {
             warnings.push("TLS 1.2 is accepted (--tls12)".to_owned());
         }
-        warnings.extend(disk_space::warning(&self.shared.config.data_root));
+        warnings.extend(disk_space::warning(&self.context.config.data_root));
         let unlock_ways = self.unlock_ways(view.state);
         warnings.extend(unlock_ways.iter().filter_map(|way| way.problem.clone()));
         warnings.extend(self.unlock_warnings());
-        let engine = self.shared.gate.as_ref().map(|gate| gate.status());
+        let engine = self.context.gate.as_ref().map(|gate| gate.status());
         let engine = engine.map(|status| status.borrow().clone());
         warnings.extend(engine.as_ref().and_then(|engine| engine.problem.clone()));
         let plugins = engine
@@ -97,7 +92,7 @@ impl Daemon {
         warnings.extend(held_elsewhere.clone());
         let clock_trouble = manager.as_ref().and_then(|manager| manager.clock_trouble());
         warnings.extend(clock_trouble.clone());
-        let now = timestamp(self.shared.clock.now());
+        let now = timestamp(self.context.clock.now());
         warnings.extend(manager.iter().flat_map(|manager| clones(manager, &now)));
         let weakness = manager
             .as_ref()
@@ -120,7 +115,7 @@ impl Daemon {
             warnings.extend(agent.ignored.iter().map(|text| (*text).to_owned()));
         }
         if view.state == LocalNodeState::Inactive {
-            let aside = self.shared.root.aside().into_iter();
+            let aside = self.context.root.aside().into_iter();
             warnings.extend(aside.map(|path| {
                 format!(
                     "{} holds the files and keys of a swarm that did not start here before this \
@@ -131,11 +126,11 @@ impl Daemon {
         }
         let came_late = view.state == LocalNodeState::Inactive
             && self.is_settled()
-            && self.shared.root.has_swarm().unwrap_or(false);
+            && self.context.root.has_swarm().unwrap_or(false);
         if came_late {
             warnings.push(format!(
                 "{} holds the state of a swarm, which appeared after this daemon had started",
-                self.shared.root.swarm().display()
+                self.context.root.swarm().display()
             ));
         }
         let next = match view.state {
@@ -203,7 +198,7 @@ impl Daemon {
 
     /// The ways that are on, if there is anything to unlock.
     fn unlock_ways(&self, state: LocalNodeState) -> Vec<UnlockWay> {
-        let states = &self.shared.unlock_ways;
+        let states = &self.context.unlock_ways;
         let is_sealed = match state {
             LocalNodeState::Locked => true,
             LocalNodeState::Active => states.is_sealed(),
@@ -212,9 +207,9 @@ impl Daemon {
         if !is_sealed {
             return Vec::new();
         }
-        let settings = self.shared.config.live.borrow().unlock.clone();
+        let settings = self.context.config.live.borrow().unlock.clone();
         let has_peers = match state {
-            LocalNodeState::Locked => self.shared.has_machine_file(),
+            LocalNodeState::Locked => self.context.has_machine_file(),
             _ => states.has_peers(),
         };
         let peers = has_peers.then_some(Way::Peers);
@@ -243,7 +238,7 @@ impl Daemon {
     }
 
     fn host_engine(&self, status: EngineStatus) -> HostEngine {
-        let socket = self.shared.gate.as_ref().map(|gate| gate.socket());
+        let socket = self.context.gate.as_ref().map(|gate| gate.socket());
         let dockerd = status.description.as_ref();
         let dockerd = dockerd.and_then(|description| description.engine.as_ref());
         HostEngine {

@@ -11,10 +11,12 @@ use waxseal_cluster::{
 use waxseal_manager::{Leader, Manager};
 
 use crate::{
-    daemon::{Control, Daemon},
+    daemon::{
+        Control, Daemon,
+        join::give_up,
+        status::{next_steps::StateCopy, view::View},
+    },
     files::node_file::Phase,
-    join::give_up,
-    status::{next_steps::StateCopy, view::View},
 };
 
 /// Timeout for the others to demote a manager that leaves. With a leader it takes two entries of
@@ -59,7 +61,7 @@ impl Daemon {
             _ => {}
         }
         // From here on its files may be missing.
-        let noted = self.shared.root.note_member(None);
+        let noted = self.context.root.note_member(None);
         noted.map_err(|error| {
             ClusterError::Internal(format!("the data directory cannot be changed: {error}"))
         })?;
@@ -70,7 +72,7 @@ impl Daemon {
         }
         // If it is interrupted from here on, the next start completes the removal.
         let undone = self
-            .shared
+            .context
             .change_node_file(|file| file.phase = Phase::Incomplete.into());
         if let Err(error) = undone {
             tracing::warn!(%error, "node.pb cannot be changed; the directory is removed anyway");
@@ -91,7 +93,7 @@ impl Daemon {
                 self.remove_tasks().await;
             }
         }
-        self.shared.root.clear_swarm().map_err(|error| {
+        self.context.root.clear_swarm().map_err(|error| {
             ClusterError::Internal(format!("the cluster's files could not be removed: {error}"))
         })
     }
@@ -99,7 +101,7 @@ impl Daemon {
     /// Leaves a cluster that could not be started and whose state no other node has. The files are
     /// kept, as the fault may be repaired.
     async fn keep_files_and_leave(&self, control: &mut Control) -> Result<(), ClusterError> {
-        let root = &self.shared.root;
+        let root = &self.context.root;
         let aside = root.set_swarm_aside(self.now()).map_err(|error| {
             ClusterError::Internal(format!(
                 "{} holds the only known copy of the swarm and could not be renamed: {error}; \
@@ -120,7 +122,7 @@ impl Daemon {
 
     /// Ends the tasks of a node that does not run.
     async fn remove_tasks(&self) {
-        let executor = &self.shared.executor;
+        let executor = &self.context.executor;
         let tasks = match executor.adopt().await {
             Ok(tasks) => tasks,
             Err(error) => {

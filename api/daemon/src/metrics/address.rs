@@ -1,0 +1,73 @@
+//! The value of `--metrics-addr`.
+
+use std::{fmt, str::FromStr};
+
+/// Address of the metrics: `HOST:PORT`, or `:PORT` for every address.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct MetricsAddress {
+    pub(super) host: String,
+    pub(super) port: u16,
+}
+
+/// A text that is not an address for metrics.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("`{given}` is no address to serve metrics on")]
+pub struct NotAnAddress {
+    /// The given text.
+    pub given: String,
+}
+
+impl FromStr for MetricsAddress {
+    type Err = NotAnAddress;
+
+    fn from_str(given: &str) -> Result<MetricsAddress, NotAnAddress> {
+        let refused = || NotAnAddress {
+            given: given.to_owned(),
+        };
+        let (host, port) = given.rsplit_once(':').ok_or_else(refused)?;
+        let host = match host.strip_prefix('[') {
+            Some(host) => host.strip_suffix(']').ok_or_else(refused)?,
+            None if host.contains([':', '/']) => return Err(refused()),
+            None => host,
+        };
+        Ok(MetricsAddress {
+            host: host.to_owned(),
+            port: port.parse().map_err(|_| refused())?,
+        })
+    }
+}
+
+impl fmt::Display for MetricsAddress {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.host.contains(':') {
+            true => write!(f, "[{}]:{}", self.host, self.port),
+            false => write!(f, "{}:{}", self.host, self.port),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_address_has_a_port_and_perhaps_a_host() {
+        for text in [
+            "",
+            "9323",
+            "127.0.0.1",
+            "127.0.0.1:",
+            "127.0.0.1:x",
+            "::1:9323",
+            "[::1:9323",
+            "tcp://127.0.0.1:9323",
+            "127.0.0.1:70000",
+        ] {
+            assert!(text.parse::<MetricsAddress>().is_err(), "{text}");
+        }
+        for text in ["127.0.0.1:9323", ":9323", "localhost:0", "[::1]:9323"] {
+            let address: MetricsAddress = text.parse().unwrap();
+            assert_eq!(address.to_string(), text);
+        }
+    }
+}
