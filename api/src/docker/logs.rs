@@ -16,7 +16,7 @@ use futures::{
 use http::HeaderValue;
 use time::OffsetDateTime;
 use tokio::task::JoinSet;
-use waxseal_cluster::objects::{Service, Task, TaskSpec};
+use waxseal_cluster::objects::TaskSpec;
 
 use crate::{
     cluster::{ClusterError, LogLine, LogRequest},
@@ -93,15 +93,12 @@ async fn of_service(
     Id(id): Id,
     params: Params,
 ) -> Result<Response, ApiError> {
-    let query = Query::of(&params)?;
-    let (id, tty) = api
-        .store
-        .read(move |state| {
-            let service = found(state.find_service(&id), "service", &id)?;
-            Ok::<_, ApiError>((service.id.clone(), service_has_tty(&service)))
-        })
-        .await??;
-    answer(&api, version, tty, query.of_service(id)).await
+    let mut query = Query::of(&params)?;
+    let lookup = api.store.read(|state| state.find_service(&id)).await?;
+    let service = found(lookup, "service", &id)?;
+    query.request.service_ids = vec![service.id.clone()];
+    let task = service.spec.as_ref().and_then(|spec| spec.task.as_deref());
+    answer(&api, version, has_tty(task), query).await
 }
 
 async fn of_task(
@@ -110,31 +107,16 @@ async fn of_task(
     Id(id): Id,
     params: Params,
 ) -> Result<Response, ApiError> {
-    let query = Query::of(&params)?;
-    let (id, tty) = api
-        .store
-        .read(move |state| {
-            let task = found(state.find_task(&id), "task", &id)?;
-            Ok::<_, ApiError>((task.id.clone(), task_has_tty(&task)))
-        })
-        .await??;
-    answer(&api, version, tty, query.of_task(id)).await
+    let mut query = Query::of(&params)?;
+    let lookup = api.store.read(|state| state.find_task(&id)).await?;
+    let task = found(lookup, "task", &id)?;
+    query.request.task_ids = vec![task.id.clone()];
+    answer(&api, version, has_tty(task.spec.as_deref()), query).await
 }
 
-fn service_has_tty(service: &Service) -> bool {
-    let spec = service.spec.as_ref();
-    spec.and_then(|spec| spec.task.as_deref())
-        .is_some_and(has_tty)
-}
-
-fn task_has_tty(task: &Task) -> bool {
-    task.spec.as_deref().is_some_and(has_tty)
-}
-
-fn has_tty(spec: &TaskSpec) -> bool {
-    spec.container
-        .as_ref()
-        .is_some_and(|container| container.tty)
+fn has_tty(spec: Option<&TaskSpec>) -> bool {
+    let container = spec.and_then(|spec| spec.container.as_ref());
+    container.is_some_and(|container| container.tty)
 }
 
 /// Requests the lines and sends them as they come. When the client disconnects, the body is dropped
@@ -282,16 +264,6 @@ impl Query {
             timestamps: params.loose("timestamps"),
             details: params.loose("details"),
         })
-    }
-
-    fn of_service(mut self, id: String) -> Query {
-        self.request.service_ids = vec![id];
-        self
-    }
-
-    fn of_task(mut self, id: String) -> Query {
-        self.request.task_ids = vec![id];
-        self
     }
 
     fn form(&self, tty: bool) -> LineFormat {

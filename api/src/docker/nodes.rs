@@ -20,7 +20,10 @@ use crate::{
         routes::{Routes, doc},
         shared::Shared,
     },
-    json::node::{Node, NodeSpec},
+    json::{
+        enums::JsonName,
+        node::{Node, NodeSpec},
+    },
 };
 
 const KIND: &str = "node";
@@ -107,10 +110,6 @@ fn passes(filters: &Filters, node: &objects::Node) -> bool {
         .description
         .as_ref()
         .and_then(|description| description.engine.as_ref());
-    let role = match node.role() {
-        NodeRole::Manager => "manager",
-        NodeRole::Worker => "worker",
-    };
     let membership = match spec.map(objects::NodeSpec::membership) {
         Some(Membership::Pending) => "pending",
         Some(Membership::Accepted) | None => "accepted",
@@ -122,15 +121,14 @@ fn passes(filters: &Filters, node: &objects::Node) -> bool {
             "node.label",
             spec.and_then(|spec| spec.annotations.as_ref()),
         )
-        && filters.word("role", role)
+        && filters.word("role", node.role().json_name())
         && filters.word("membership", membership)
 }
 
 async fn inspect(State(api): State<Shared>, Id(id): Id) -> Result<Response, ApiError> {
     let node = api.find(KIND, &id, |state, id| state.find_node(id)).await?;
     let now = timestamp(api.node.now());
-    let read = Arc::clone(&node);
-    let standing = api.read(move |state| standing(state, &read, &now)).await?;
+    let standing = api.read(|state| standing(state, &node, &now)).await?;
     respond::ok(&Node::from(&*node).with_message(standing.as_deref()))
 }
 
@@ -142,8 +140,7 @@ async fn update(
     Json(spec): Json<NodeSpec>,
 ) -> Result<Response, ApiError> {
     let read = params.version(KIND)?;
-    let wanted = id.clone();
-    let lookup = api.read(move |state| state.find_node(&wanted)).await?;
+    let lookup = api.read(|state| state.find_node(&id)).await?;
     let mut spec = spec.into_object()?;
     let node = found(lookup, KIND, &id)?;
     spec.membership = node.spec.as_ref().map_or(0, |spec| spec.membership);
@@ -160,8 +157,7 @@ async fn update(
             ..UpdateNode::default()
         })
     };
-    let id = node.id.clone();
-    let present = move |state: &_, read| ClusterState::node_version_to_replace(state, &id, read);
+    let present = |state: &ClusterState, read| state.node_version_to_replace(&node.id, read);
     api.replace_spec(actor, read, present, op).await?;
     if is_promotion {
         api.node

@@ -4,15 +4,15 @@ use std::sync::Arc;
 
 use axum::{extract::State, response::Response};
 use http::StatusCode;
-use serde::{Serialize, de::DeserializeOwned};
+use serde::de::DeserializeOwned;
 use serde_json::json;
 use waxseal_cluster::{
-    Lookup, Refusal, State as ClusterState, config_name,
+    Lookup, Refusal, State as ClusterState,
     objects::{
         Config, CreateConfig, CreateSecret, RemoveConfig, RemoveSecret, Secret, UpdateConfigObject,
         UpdateSecret, command::Op,
     },
-    secret_name, validate_config_spec, validate_secret_spec,
+    validate_config_spec, validate_secret_spec,
     versions::STACK_LABEL,
 };
 
@@ -27,9 +27,8 @@ use crate::{
         version::ApiVersion,
     },
     json::{
-        common::{Labels, VERSION_LABEL, new_id, random_bytes},
-        config::{self, ConfigSpec},
-        secret::{self, SecretSpec},
+        common::{Labels, new_id, random_bytes},
+        payload::{ConfigSpec, PayloadSpec, PayloadView, VERSION_LABEL},
     },
 };
 
@@ -102,23 +101,21 @@ trait Payload: Send + Sync + Sized + 'static {
     /// The filters of the list.
     const FILTERS: &'static [&'static str];
     /// The body of requests.
-    type Spec: DeserializeOwned + Default + Send;
+    type Spec: DeserializeOwned + Default + Into<PayloadSpec> + Send;
 
     fn all(state: &ClusterState) -> impl Iterator<Item = &Arc<Self>>;
     fn find(state: &ClusterState, input: &str) -> Lookup<Self>;
-    fn passes(&self, filters: &Filters) -> bool;
     /// The object as clients see it.
-    fn shown(&self) -> impl Serialize;
-    fn is_template(spec: &Self::Spec) -> bool;
-    fn create(id: String, spec: Self::Spec) -> Result<Op, Refusal>;
-    fn update(&self, expected_version: u64, spec: Self::Spec) -> Result<Op, ApiError>;
+    fn view(&self) -> PayloadView<'_>;
+    fn create(id: String, spec: PayloadSpec) -> Result<Op, Refusal>;
+    fn update(&self, expected_version: u64, spec: PayloadSpec, digest_key: Vec<u8>) -> Op;
     fn remove(&self) -> Op;
 }
 
 impl Payload for Secret {
     const KIND: &'static str = "secret";
     const FILTERS: &'static [&'static str] = &["id", "name", "names", "label"];
-    type Spec = SecretSpec;
+    type Spec = PayloadSpec;
 
     fn all(state: &ClusterState) -> impl Iterator<Item = &Arc<Secret>> {
         state.secrets().filter(|secret| !secret.internal)
@@ -128,24 +125,11 @@ impl Payload for Secret {
         state.find_secret(input)
     }
 
-    fn passes(&self, filters: &Filters) -> bool {
-        let name = secret_name(self);
-        let spec = self.spec.as_ref();
-        filters.prefix("id", &self.id)
-            && filters.prefix_any_case("name", name)
-            && filters.any("names", |wanted| wanted.eq_ignore_ascii_case(name))
-            && filters.annotations("label", spec.and_then(|spec| spec.annotations.as_ref()))
+    fn view(&self) -> PayloadView<'_> {
+        PayloadView::from_secret(self)
     }
 
-    fn shown(&self) -> impl Serialize {
-        secret::Secret::from(self)
-    }
-
-    fn is_template(spec: &SecretSpec) -> bool {
-        spec.templating.is_some()
-    }
-
-    fn create(id: String, spec: SecretSpec) -> Result<Op, Refusal> {
+    fn create(id: String, spec: PayloadSpec) -> Result<Op, Refusal> {
         let spec = spec.into();
         validate_secret_spec(&spec)?;
         let secret = Some(Secret {
@@ -156,13 +140,13 @@ impl Payload for Secret {
         Ok(Op::CreateSecret(CreateSecret { secret }))
     }
 
-    fn update(&self, expected_version: u64, mut spec: SecretSpec) -> Result<Op, ApiError> {
-        Ok(Op::UpdateSecret(UpdateSecret {
-            digest_key: digest_key(&mut spec.labels)?,
+    fn update(&self, expected_version: u64, spec: PayloadSpec, digest_key: Vec<u8>) -> Op {
+        Op::UpdateSecret(UpdateSecret {
+            digest_key,
             secret_id: self.id.clone(),
             expected_version,
             spec: Some(spec.into()),
-        }))
+        })
     }
 
     fn remove(&self) -> Op {
@@ -184,22 +168,11 @@ impl Payload for Config {
         state.find_config(input)
     }
 
-    fn passes(&self, filters: &Filters) -> bool {
-        let spec = self.spec.as_ref();
-        filters.prefix("id", &self.id)
-            && filters.prefix_any_case("name", config_name(self))
-            && filters.annotations("label", spec.and_then(|spec| spec.annotations.as_ref()))
+    fn view(&self) -> PayloadView<'_> {
+        PayloadView::from_config(self)
     }
 
-    fn shown(&self) -> impl Serialize {
-        config::Config::from(self)
-    }
-
-    fn is_template(spec: &ConfigSpec) -> bool {
-        spec.templating.is_some()
-    }
-
-    fn create(id: String, spec: ConfigSpec) -> Result<Op, Refusal> {
+    fn create(id: String, spec: PayloadSpec) -> Result<Op, Refusal> {
         let spec = spec.into();
         validate_config_spec(&spec)?;
         let config = Some(Config {
@@ -210,13 +183,13 @@ impl Payload for Config {
         Ok(Op::CreateConfig(CreateConfig { config }))
     }
 
-    fn update(&self, expected_version: u64, mut spec: ConfigSpec) -> Result<Op, ApiError> {
-        Ok(Op::UpdateConfig(UpdateConfigObject {
-            digest_key: digest_key(&mut spec.labels)?,
+    fn update(&self, expected_version: u64, spec: PayloadSpec, digest_key: Vec<u8>) -> Op {
+        Op::UpdateConfig(UpdateConfigObject {
+            digest_key,
             config_id: self.id.clone(),
             expected_version,
             spec: Some(spec.into()),
-        }))
+        })
     }
 
     fn remove(&self) -> Op {
@@ -229,11 +202,19 @@ async fn list<P: Payload>(State(api): State<Shared>, params: Params) -> Result<R
     let filters = params.filters(P::FILTERS)?;
     let payloads = api
         .read(move |state| {
-            let shown = P::all(state).filter(|payload| payload.passes(&filters));
+            let shown = P::all(state).filter(|payload| passes(&payload.view(), &filters));
             shown.cloned().collect::<Vec<_>>()
         })
         .await?;
-    respond::list(payloads.iter().map(|payload| payload.shown()))
+    respond::list(payloads.iter().map(|payload| payload.view().json()))
+}
+
+fn passes(payload: &PayloadView<'_>, filters: &Filters) -> bool {
+    let name = payload.name();
+    filters.prefix("id", payload.id)
+        && filters.prefix_any_case("name", name)
+        && filters.any("names", |wanted| wanted.eq_ignore_ascii_case(name))
+        && filters.annotations("label", payload.annotations)
 }
 
 async fn create<P: Payload>(
@@ -242,7 +223,8 @@ async fn create<P: Payload>(
     Caller(actor): Caller,
     Json(spec): Json<P::Spec>,
 ) -> Result<Response, ApiError> {
-    if P::is_template(&spec) && version < TEMPLATING_SINCE {
+    let spec: PayloadSpec = spec.into();
+    if spec.templating.is_some() && version < TEMPLATING_SINCE {
         return Err(ApiError::bad_request(format!(
             "{} templating is not supported on the specified API version: {version}",
             P::KIND
@@ -261,7 +243,7 @@ async fn create<P: Payload>(
 }
 
 async fn inspect<P: Payload>(State(api): State<Shared>, Id(id): Id) -> Result<Response, ApiError> {
-    respond::ok(&api.find(P::KIND, &id, P::find).await?.shown())
+    respond::ok(&api.find(P::KIND, &id, P::find).await?.view().json())
 }
 
 async fn remove<P: Payload>(
@@ -283,7 +265,9 @@ async fn update<P: Payload>(
 ) -> Result<Response, ApiError> {
     let expected_version = params.version_plain(P::KIND)?;
     let payload = api.find(P::KIND, &id, P::find).await?;
-    let mut op = payload.update(expected_version, spec)?;
+    let mut spec: PayloadSpec = spec.into();
+    let digest_key = digest_key(&mut spec.labels)?;
+    let mut op = payload.update(expected_version, spec, digest_key);
     let checked = api.read(move |state| state.prepare_deployment(&mut op).map(|()| op));
     api.propose(actor, checked.await??).await?;
     Ok(respond::empty(StatusCode::OK))

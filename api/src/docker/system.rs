@@ -71,12 +71,9 @@ fn pong(local: Membership, body: &'static str) -> Response {
 /// The header by which clients decide which commands they hide.
 fn swarm_header(local: Membership) -> &'static str {
     match local.state {
-        LocalNodeState::Inactive => "inactive",
-        LocalNodeState::Pending => "pending",
-        LocalNodeState::Locked => "locked",
-        LocalNodeState::Error => "error",
         LocalNodeState::Active if local.control_available => "active/manager",
         LocalNodeState::Active => "active/worker",
+        state => info::state_word(state),
     }
 }
 

@@ -24,6 +24,7 @@ use crate::{
     },
     json::{
         common::{Driver, Labels, Meta, Time, is_default},
+        enums::JsonName,
         node::node_generic,
         node_text::node_text,
     },
@@ -212,7 +213,7 @@ fn task_json(networks: &NetworkTable, task: &Task, version: ApiVersion) -> TaskJ
         slot: task.slot,
         node_id: task.node_id.clone(),
         status: status_json(&task.status.clone().unwrap_or_default()),
-        desired_state: state_name(task.desired_state()),
+        desired_state: task.desired_state().json_name(),
         networks_attachments: attachments_of(networks, task)
             .iter()
             .filter_map(attachment)
@@ -230,7 +231,7 @@ fn task_json(networks: &NetworkTable, task: &Task, version: ApiVersion) -> TaskJ
 fn status_json(status: &TaskStatus) -> TaskStatusJson {
     TaskStatusJson {
         timestamp: Time::of(status.timestamp.as_ref()),
-        state: state_name(status.state()),
+        state: status.state().json_name(),
         message: node_text(&status.message).into_owned(),
         err: node_text(&status.err).into_owned(),
         container_status: status
@@ -293,44 +294,6 @@ fn attachment(attachment: &NetworkAttachment) -> Option<NetworkAttachmentJson> {
     })
 }
 
-/// The name of a state in JSON and in filters.
-fn state_name(state: TaskState) -> &'static str {
-    match state {
-        TaskState::New => "new",
-        TaskState::Pending => "pending",
-        TaskState::Assigned => "assigned",
-        TaskState::Accepted => "accepted",
-        TaskState::Preparing => "preparing",
-        TaskState::Ready => "ready",
-        TaskState::Starting => "starting",
-        TaskState::Running => "running",
-        TaskState::Complete => "complete",
-        TaskState::Shutdown => "shutdown",
-        TaskState::Failed => "failed",
-        TaskState::Rejected => "rejected",
-        TaskState::Remove => "remove",
-        TaskState::Orphaned => "orphaned",
-    }
-}
-
-/// All names of states.
-const STATES: [TaskState; 14] = [
-    TaskState::New,
-    TaskState::Pending,
-    TaskState::Assigned,
-    TaskState::Accepted,
-    TaskState::Preparing,
-    TaskState::Ready,
-    TaskState::Starting,
-    TaskState::Running,
-    TaskState::Complete,
-    TaskState::Shutdown,
-    TaskState::Failed,
-    TaskState::Rejected,
-    TaskState::Remove,
-    TaskState::Orphaned,
-];
-
 async fn list(
     Shares(api): Shares<Shared>,
     version: ApiVersion,
@@ -349,10 +312,7 @@ async fn list(
 /// Checks that `desired-state` has only names of states; empty means any.
 fn check_states(filters: &Filters) -> Result<(), ApiError> {
     let is_state = |value: &str| {
-        value.is_empty()
-            || STATES
-                .iter()
-                .any(|state| state_name(*state).eq_ignore_ascii_case(value))
+        value.is_empty() || TaskState::from_json_name(&value.to_ascii_lowercase()).is_some()
     };
     let values = filters.values("desired-state");
     match values.iter().find(|value| !is_state(value)) {
@@ -426,7 +386,7 @@ fn is_listed(state: &State, task: &Task, filters: &Filters) -> bool {
         && filters.any("name", |name| task_name(task).starts_with(name))
         && filters.annotations("label", task.service_annotations.as_ref())
         && filters.any("runtime", |runtime| runtime == "container")
-        && filters.word("desired-state", state_name(task.desired_state()))
+        && filters.word("desired-state", task.desired_state().json_name())
         // Clients send the value `true`; an engine ignores the value.
         && (filters.values("_up-to-date").is_empty()
             || state.service(&task.service_id).is_some_and(|service| {

@@ -36,6 +36,24 @@ impl JsonAnswer {
     }
 }
 
+/// The items of a JSON array. Anything else has none.
+pub(super) fn list_of(value: Value) -> Vec<Value> {
+    match value {
+        Value::Array(items) => items,
+        _ => Vec::new(),
+    }
+}
+
+/// Takes the array out of an object's field.
+pub(super) fn take_list(object: &mut Value, field: &str) -> Vec<Value> {
+    list_of(object.get_mut(field).map(Value::take).unwrap_or_default())
+}
+
+/// Docker Engine writes an empty list as `null`.
+pub(super) fn list_or_null(items: Vec<Value>) -> Value {
+    (!items.is_empty()).then_some(items).into()
+}
+
 impl IntoResponse for JsonAnswer {
     fn into_response(self) -> Response {
         let mut head = self.head;

@@ -22,7 +22,7 @@ use self::find::{Network, Purpose, SWARM, find};
 use super::{
     WholeApi,
     client::{IfDown, NoAnswer},
-    json::JsonAnswer,
+    json::{JsonAnswer, list_of, list_or_null, take_list},
     question::Question,
 };
 use crate::{
@@ -114,13 +114,6 @@ impl Networks {
             is_in_engine: has(&engine, &found.id),
             is_certain: found.name == input || input.len() >= SHORT_ID_LENGTH,
         })
-    }
-}
-
-fn list_of(value: Value) -> Vec<Value> {
-    match value {
-        Value::Array(networks) => networks,
-        _ => Vec::new(),
     }
 }
 
@@ -287,10 +280,6 @@ pub(super) async fn prune(
 ) -> Result<Response, Response> {
     const REMOVED: &str = "NetworksDeleted";
     let mut swarm = JsonAnswer::read(api.swarm.answer(question.request()).await).await?;
-    let take_removed = |answer: &mut JsonAnswer| {
-        let removed = answer.value.get_mut(REMOVED).map(Value::take);
-        removed.map_or_else(Vec::new, list_of)
-    };
     // Without a timeout, which would cancel it: an engine needs long to remove many networks.
     let pruning = api
         .facts
@@ -298,19 +287,14 @@ pub(super) async fn prune(
     let Ok((engine, _connection)) = pruning.await else {
         return Ok(swarm.into_response());
     };
-    let mut removed = take_removed(&mut swarm);
+    let mut removed = take_list(&mut swarm.value, REMOVED);
     let mut engine = match JsonAnswer::read(engine).await {
         Ok(engine) => engine,
         Err(error) if removed.is_empty() => return Err(error),
         Err(error) => return Err(partly_pruned(&removed, error).await.into_response()),
     };
-    removed.extend(take_removed(&mut engine));
-    let removed = if removed.is_empty() {
-        Value::Null
-    } else {
-        removed.into()
-    };
-    engine.value = json!({ REMOVED: removed });
+    removed.extend(take_list(&mut engine.value, REMOVED));
+    engine.value = json!({ REMOVED: list_or_null(removed) });
     Ok(engine.into_response())
 }
 

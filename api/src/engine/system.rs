@@ -16,7 +16,7 @@ use tokio::time::timeout;
 use super::{
     WholeApi,
     client::{IfDown, NoAnswer},
-    json::JsonAnswer,
+    json::{JsonAnswer, list_or_null, take_list},
     question::Question,
 };
 use crate::{cluster::authorization_warning, http::version::ApiVersion};
@@ -113,7 +113,7 @@ pub(super) async fn info(
     question: Question,
 ) -> Result<Response, Response> {
     let (mut swarm, engine) = api.ask_both(&question).await?;
-    let mut warnings = take_warnings(&mut swarm.value);
+    let mut warnings = take_list(&mut swarm.value, "Warnings");
     let (mut answer, swarm) = match engine {
         Ok(engine) => (engine, swarm.value.get_mut("Swarm").map(Value::take)),
         Err(error) => {
@@ -121,7 +121,7 @@ pub(super) async fn info(
             (swarm, None)
         }
     };
-    let mut all = take_warnings(&mut answer.value);
+    let mut all = take_list(&mut answer.value, "Warnings");
     // The cluster's warnings have this one too, but only after the daemon has checked the engine.
     let plugins = Vec::<String>::deserialize(&answer.value["Plugins"]["Authorization"]);
     let bypassed = authorization_warning(&plugins.unwrap_or_default());
@@ -130,19 +130,7 @@ pub(super) async fn info(
     all.append(&mut warnings);
     if let Value::Object(fields) = &mut answer.value {
         fields.extend(swarm.map(|swarm| ("Swarm".to_owned(), swarm)));
-        let all = if all.is_empty() {
-            Value::Null
-        } else {
-            all.into()
-        };
-        fields.insert("Warnings".to_owned(), all);
+        fields.insert("Warnings".to_owned(), list_or_null(all));
     }
     Ok(answer.into_response())
-}
-
-fn take_warnings(info: &mut Value) -> Vec<Value> {
-    match info.get_mut("Warnings").map(Value::take) {
-        Some(Value::Array(warnings)) => warnings,
-        _ => Vec::new(),
-    }
 }

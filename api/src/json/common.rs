@@ -1,6 +1,6 @@
 //! Parts that several objects share: version, times, labels, drivers, bytes.
 
-use std::{borrow::Cow, collections::BTreeMap, fmt};
+use std::{collections::BTreeMap, fmt};
 
 use base64::{DecodeError, Engine, engine::general_purpose::STANDARD};
 use prost_types::Timestamp;
@@ -117,25 +117,6 @@ pub(crate) type Labels = BTreeMap<String, String>;
 pub(crate) fn no_labels<'a>() -> &'a Labels {
     static NONE: Labels = Labels::new();
     &NONE
-}
-
-/// The label in which clients see the present version of a secret or config whose data was changed.
-pub(crate) const VERSION_LABEL: &str = "waxseal.version";
-
-/// The labels of a secret or config as clients see them.
-pub(crate) fn labels_with_version<'a>(
-    annotations: Option<&'a objects::Annotations>,
-    history: Option<&objects::ContentHistory>,
-) -> Cow<'a, Labels> {
-    let labels = annotations.map_or_else(no_labels, |annotations| &annotations.labels);
-    match history {
-        None => Cow::Borrowed(labels),
-        Some(history) => {
-            let mut labels = labels.clone();
-            labels.insert(VERSION_LABEL.to_owned(), history.present.to_string());
-            Cow::Owned(labels)
-        }
-    }
 }
 
 /// `{"Name","Options"}`.
@@ -264,6 +245,11 @@ pub(crate) fn duration(nanos: i64) -> prost_types::Duration {
         seconds: nanos / 1_000_000_000,
         nanos: i32::try_from(nanos % 1_000_000_000).unwrap_or(0),
     }
+}
+
+/// The duration of a field where 0 means that it is not set.
+pub(crate) fn duration_unless_zero(nanos: i64) -> Option<prost_types::Duration> {
+    (nanos != 0).then(|| duration(nanos))
 }
 
 /// Annotations with a name and labels.

@@ -7,6 +7,7 @@ use waxseal_cluster::objects::{self, Availability, NodeRole, NodeState, Reachabi
 
 use super::{
     common::{AsBase64, Labels, Meta, Time, annotations, is_default, no_labels},
+    enums::JsonName,
     node_text::{node_labels, node_name, node_text},
 };
 use crate::{
@@ -167,15 +168,12 @@ impl<'a> From<Option<&'a objects::NodeSpec>> for ShownSpec<'a> {
         ShownSpec {
             name: annotations.map_or("", |annotations| &annotations.name),
             labels: annotations.map_or_else(no_labels, |annotations| &annotations.labels),
-            role: match spec.map(objects::NodeSpec::desired_role) {
-                Some(NodeRole::Manager) => "manager",
-                Some(NodeRole::Worker) | None => "worker",
-            },
-            availability: match spec.map(objects::NodeSpec::availability) {
-                Some(Availability::Pause) => "pause",
-                Some(Availability::Drain) => "drain",
-                Some(Availability::Active) | None => "active",
-            },
+            role: spec
+                .map_or(NodeRole::Worker, objects::NodeSpec::desired_role)
+                .json_name(),
+            availability: spec
+                .map_or(Availability::Active, objects::NodeSpec::availability)
+                .json_name(),
         }
     }
 }
@@ -283,21 +281,11 @@ impl NodeSpec {
     /// # Errors
     /// 400 for an unknown role or availability.
     pub(crate) fn into_object(self) -> Result<objects::NodeSpec, ApiError> {
-        let role = match self.role.as_str() {
-            "worker" => NodeRole::Worker,
-            "manager" => NodeRole::Manager,
-            other => return Err(ApiError::bad_request(format!("invalid Role: \"{other}\""))),
-        };
-        let availability = match self.availability.as_str() {
-            "active" => Availability::Active,
-            "pause" => Availability::Pause,
-            "drain" => Availability::Drain,
-            other => {
-                return Err(ApiError::bad_request(format!(
-                    "invalid Availability: \"{other}\""
-                )));
-            }
-        };
+        let invalid = |what, name| ApiError::bad_request(format!("invalid {what}: \"{name}\""));
+        let role =
+            NodeRole::from_json_name(&self.role).ok_or_else(|| invalid("Role", &self.role))?;
+        let availability = Availability::from_json_name(&self.availability)
+            .ok_or_else(|| invalid("Availability", &self.availability))?;
         let mut spec = objects::NodeSpec {
             annotations: Some(annotations(self.name, self.labels)),
             ..objects::NodeSpec::default()

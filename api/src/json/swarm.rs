@@ -8,7 +8,8 @@ use waxseal_cluster::{objects, signing_issuer, url_without_credentials};
 use zeroize::Zeroizing;
 
 use super::common::{
-    AsBase64, Driver, LINE_ENDS, Labels, Meta, Time, annotations, duration, is_default, nanos,
+    AsBase64, Driver, LINE_ENDS, Labels, Meta, Time, annotations, duration_unless_zero, is_default,
+    nanos,
 };
 
 /// The cluster, with join tokens only in `GET /swarm`.
@@ -338,10 +339,10 @@ impl Spec {
                 election_tick: self.raft.election_tick,
             }),
             dispatcher: Some(objects::DispatcherConfig {
-                heartbeat_period: some_duration(self.dispatcher.heartbeat_period),
+                heartbeat_period: duration_unless_zero(self.dispatcher.heartbeat_period),
             }),
             ca_config: Some(objects::CaConfig {
-                node_cert_expiry: some_duration(self.ca_config.node_cert_expiry),
+                node_cert_expiry: duration_unless_zero(self.ca_config.node_cert_expiry),
                 force_rotate: self.ca_config.force_rotate,
                 ..objects::CaConfig::default()
             }),
@@ -400,10 +401,6 @@ fn merge<T: Default + PartialEq>(kept: &mut T, given: T) {
     if given != T::default() {
         *kept = given;
     }
-}
-
-fn some_duration(nanos: i64) -> Option<prost_types::Duration> {
-    (nanos != 0).then(|| duration(nanos))
 }
 
 /// A key or token that is wiped on drop and hidden from `Debug`.

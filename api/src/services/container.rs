@@ -7,7 +7,6 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::spec::is_empty;
 use crate::json::common::{Driver, is_default};
 
 /// `ContainerSpec`.
@@ -18,19 +17,19 @@ pub(crate) struct ContainerSpecJson {
     pub(crate) image: String,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) labels: BTreeMap<String, String>,
-    #[serde(skip_serializing_if = "is_empty")]
+    #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) command: Vec<String>,
-    #[serde(skip_serializing_if = "is_empty")]
+    #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) args: Vec<String>,
     #[serde(skip_serializing_if = "String::is_empty")]
     pub(crate) hostname: String,
-    #[serde(skip_serializing_if = "is_empty")]
+    #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) env: Vec<String>,
     #[serde(skip_serializing_if = "String::is_empty")]
     pub(crate) dir: String,
     #[serde(skip_serializing_if = "String::is_empty")]
     pub(crate) user: String,
-    #[serde(skip_serializing_if = "is_empty")]
+    #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) groups: Vec<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) privileges: Option<PrivilegesJson>,
@@ -44,29 +43,29 @@ pub(crate) struct ContainerSpecJson {
     pub(crate) open_stdin: bool,
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) read_only: bool,
-    #[serde(skip_serializing_if = "is_empty")]
+    #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) mounts: Vec<MountJson>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) stop_grace_period: Option<i64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) healthcheck: Option<HealthcheckJson>,
-    #[serde(skip_serializing_if = "is_empty")]
+    #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) hosts: Vec<String>,
     #[serde(rename = "DNSConfig", skip_serializing_if = "Option::is_none")]
     pub(crate) dns_config: Option<DnsConfigJson>,
-    #[serde(skip_serializing_if = "is_empty")]
+    #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) secrets: Vec<SecretReferenceJson>,
-    #[serde(skip_serializing_if = "is_empty")]
+    #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) configs: Vec<ConfigReferenceJson>,
     #[serde(skip_serializing_if = "String::is_empty")]
     pub(crate) isolation: String,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) sysctls: BTreeMap<String, String>,
-    #[serde(skip_serializing_if = "is_empty")]
+    #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) capability_add: Vec<String>,
-    #[serde(skip_serializing_if = "is_empty")]
+    #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) capability_drop: Vec<String>,
-    #[serde(skip_serializing_if = "is_empty")]
+    #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) ulimits: Vec<UlimitJson>,
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) oom_score_adj: i64,
@@ -184,7 +183,7 @@ pub(crate) struct TmpfsOptionsJson {
     pub(crate) size_bytes: i64,
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) mode: u32,
-    #[serde(skip_serializing_if = "is_empty")]
+    #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) options: Vec<Vec<String>>,
 }
 
@@ -192,7 +191,7 @@ pub(crate) struct TmpfsOptionsJson {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, rename = "HealthConfig", rename_all = "PascalCase")]
 pub(crate) struct HealthcheckJson {
-    #[serde(skip_serializing_if = "is_empty")]
+    #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) test: Vec<String>,
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) interval: i64,
@@ -210,11 +209,11 @@ pub(crate) struct HealthcheckJson {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, rename = "DNSConfig", rename_all = "PascalCase")]
 pub(crate) struct DnsConfigJson {
-    #[serde(skip_serializing_if = "is_empty")]
+    #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) nameservers: Vec<String>,
-    #[serde(skip_serializing_if = "is_empty")]
+    #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) search: Vec<String>,
-    #[serde(skip_serializing_if = "is_empty")]
+    #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) options: Vec<String>,
 }
 

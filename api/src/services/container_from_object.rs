@@ -3,7 +3,7 @@
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use waxseal_cluster::objects::{
     ConfigReference, ContainerSpec, FileTarget, HealthConfig, Mount, Privileges, SecretReference,
-    config_reference, container_spec, mount, privileges,
+    config_reference, mount, privileges,
 };
 
 use super::container::{
@@ -12,17 +12,11 @@ use super::container::{
     SeLinuxContextJson, SeccompJson, SecretReferenceJson, TmpfsOptionsJson, UlimitJson,
     VolumeOptionsJson,
 };
-use crate::json::common::nanos;
+use crate::json::{common::nanos, enums::JsonName};
 
 /// The JSON of a container spec: everything except the pull options, which contain credentials, and
 /// the limit of processes, which is shown among the resources.
 pub(super) fn container_spec(spec: &ContainerSpec) -> ContainerSpecJson {
-    use container_spec::Isolation;
-    let isolation = match spec.isolation() {
-        Isolation::Default => "default",
-        Isolation::Process => "process",
-        Isolation::Hyperv => "hyperv",
-    };
     ContainerSpecJson {
         image: spec.image.clone(),
         labels: spec.labels.clone(),
@@ -53,7 +47,7 @@ pub(super) fn container_spec(spec: &ContainerSpec) -> ContainerSpecJson {
         }),
         secrets: spec.secrets.iter().map(secret_reference).collect(),
         configs: spec.configs.iter().map(config_reference).collect(),
-        isolation: isolation.to_owned(),
+        isolation: spec.isolation().json_name().to_owned(),
         sysctls: spec.sysctls.clone(),
         capability_add: spec.capability_add.clone(),
         capability_drop: spec.capability_drop.clone(),
@@ -145,50 +139,25 @@ fn credential_spec(spec: &privileges::CredentialSpec) -> CredentialSpecJson {
 }
 
 fn seccomp(opts: &privileges::SeccompOpts) -> SeccompJson {
-    use privileges::seccomp_opts::SeccompMode;
-    let mode = match opts.mode() {
-        SeccompMode::Default => "default",
-        SeccompMode::Unconfined => "unconfined",
-        SeccompMode::Custom => "custom",
-    };
     SeccompJson {
-        mode: mode.to_owned(),
+        mode: opts.mode().json_name().to_owned(),
         profile: STANDARD.encode(&opts.profile),
     }
 }
 
 fn app_armor(opts: &privileges::AppArmorOpts) -> AppArmorJson {
-    use privileges::app_armor_opts::AppArmorMode;
-    let mode = match opts.mode() {
-        AppArmorMode::Default => "default",
-        AppArmorMode::Disabled => "disabled",
-    };
     AppArmorJson {
-        mode: mode.to_owned(),
+        mode: opts.mode().json_name().to_owned(),
     }
 }
 
 fn mount(mount: &Mount) -> MountJson {
-    use mount::{Consistency, Type};
-    let kind = match mount.r#type() {
-        Type::Bind => "bind",
-        Type::Volume => "volume",
-        Type::Tmpfs => "tmpfs",
-        Type::Npipe => "npipe",
-        Type::Cluster => "cluster",
-    };
-    let consistency = match mount.consistency() {
-        Consistency::Default => "",
-        Consistency::Consistent => "consistent",
-        Consistency::Cached => "cached",
-        Consistency::Delegated => "delegated",
-    };
     MountJson {
-        r#type: kind.to_owned(),
+        r#type: mount.r#type().json_name().to_owned(),
         source: mount.source.clone(),
         target: mount.target.clone(),
         read_only: mount.readonly,
-        consistency: consistency.to_owned(),
+        consistency: mount.consistency().json_name().to_owned(),
         bind_options: mount.bind_options.as_ref().map(bind_options),
         volume_options: mount
             .volume_options
@@ -204,17 +173,8 @@ fn mount(mount: &Mount) -> MountJson {
 }
 
 fn bind_options(options: &mount::BindOptions) -> BindOptionsJson {
-    use mount::bind_options::Propagation;
-    let propagation = match options.propagation() {
-        Propagation::Rprivate => "rprivate",
-        Propagation::Private => "private",
-        Propagation::Rshared => "rshared",
-        Propagation::Shared => "shared",
-        Propagation::Rslave => "rslave",
-        Propagation::Slave => "slave",
-    };
     BindOptionsJson {
-        propagation: propagation.to_owned(),
+        propagation: options.propagation().json_name().to_owned(),
         non_recursive: options.nonrecursive,
         create_mountpoint: options.createmountpoint,
         read_only_non_recursive: options.readonlynonrecursive,

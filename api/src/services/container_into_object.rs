@@ -12,9 +12,12 @@ use super::{
         HealthcheckJson, MountJson, PrivilegesJson, SeccompJson, SecretReferenceJson,
         TmpfsOptionsJson, VolumeOptionsJson,
     },
-    into_object::{duration_unless_zero, invalid},
+    into_object::parse_enum,
 };
-use crate::{http::error::ApiError, json::common::duration};
+use crate::{
+    http::error::ApiError,
+    json::common::{duration, duration_unless_zero},
+};
 
 /// The object that `spec` describes. `pids_limit` and `pull_options` are not
 /// in this JSON; the caller fills them.
@@ -55,7 +58,7 @@ pub(super) fn container_spec(spec: ContainerSpecJson) -> Result<ContainerSpec, A
             .collect::<Result<_, _>>()?,
         privileges: spec.privileges.map(privileges).transpose()?,
         init: spec.init,
-        isolation: isolation(&spec.isolation)?.into(),
+        isolation: parse_enum::<container_spec::Isolation>("Isolation", &spec.isolation)?.into(),
         pids_limit: 0,
         sysctls: spec.sysctls,
         capability_add: spec.capability_add,
@@ -71,16 +74,6 @@ pub(super) fn container_spec(spec: ContainerSpecJson) -> Result<ContainerSpec, A
             .collect(),
         oom_score_adj: spec.oom_score_adj,
     })
-}
-
-fn isolation(isolation: &str) -> Result<container_spec::Isolation, ApiError> {
-    use container_spec::Isolation;
-    match isolation.to_ascii_lowercase().as_str() {
-        "" | "default" => Ok(Isolation::Default),
-        "process" => Ok(Isolation::Process),
-        "hyperv" => Ok(Isolation::Hyperv),
-        _ => Err(invalid("Isolation", isolation)),
-    }
 }
 
 fn healthcheck(health: HealthcheckJson) -> HealthConfig {
@@ -158,12 +151,7 @@ fn privileges(privileges: PrivilegesJson) -> Result<Privileges, ApiError> {
 
 fn seccomp(opts: SeccompJson) -> Result<privileges::SeccompOpts, ApiError> {
     use privileges::seccomp_opts::SeccompMode;
-    let mode = match opts.mode.to_ascii_lowercase().as_str() {
-        "" | "default" => SeccompMode::Default,
-        "unconfined" => SeccompMode::Unconfined,
-        "custom" => SeccompMode::Custom,
-        _ => return Err(invalid("SeccompMode", &opts.mode)),
-    };
+    let mode: SeccompMode = parse_enum("SeccompMode", &opts.mode)?;
     let profile = STANDARD
         .decode(&opts.profile)
         .map_err(|_| ApiError::bad_request("invalid seccomp profile: not standard base64"))?;
@@ -175,31 +163,14 @@ fn seccomp(opts: SeccompJson) -> Result<privileges::SeccompOpts, ApiError> {
 
 fn app_armor(opts: &AppArmorJson) -> Result<privileges::AppArmorOpts, ApiError> {
     use privileges::app_armor_opts::AppArmorMode;
-    let mode = match opts.mode.to_ascii_lowercase().as_str() {
-        "" | "default" => AppArmorMode::Default,
-        "disabled" => AppArmorMode::Disabled,
-        _ => return Err(invalid("AppArmorMode", &opts.mode)),
-    };
+    let mode: AppArmorMode = parse_enum("AppArmorMode", &opts.mode)?;
     Ok(privileges::AppArmorOpts { mode: mode.into() })
 }
 
 fn mount(mount: MountJson) -> Result<Mount, ApiError> {
     use mount::{Consistency, Type};
-    let kind = match mount.r#type.to_ascii_lowercase().as_str() {
-        "" | "bind" => Type::Bind,
-        "volume" => Type::Volume,
-        "tmpfs" => Type::Tmpfs,
-        "npipe" => Type::Npipe,
-        "cluster" => Type::Cluster,
-        _ => return Err(invalid("MountType", &mount.r#type)),
-    };
-    let consistency = match mount.consistency.to_ascii_lowercase().as_str() {
-        "" | "default" => Consistency::Default,
-        "consistent" => Consistency::Consistent,
-        "cached" => Consistency::Cached,
-        "delegated" => Consistency::Delegated,
-        _ => return Err(invalid("MountConsistency", &mount.consistency)),
-    };
+    let kind: Type = parse_enum("MountType", &mount.r#type)?;
+    let consistency: Consistency = parse_enum("MountConsistency", &mount.consistency)?;
     Ok(Mount {
         r#type: kind.into(),
         source: mount.source,
@@ -218,15 +189,7 @@ fn bind_options(options: BindOptionsJson) -> Result<Option<mount::BindOptions>, 
     if options == BindOptionsJson::default() {
         return Ok(None);
     }
-    let propagation = match options.propagation.to_ascii_lowercase().as_str() {
-        "" | "rprivate" => Propagation::Rprivate,
-        "private" => Propagation::Private,
-        "rshared" => Propagation::Rshared,
-        "shared" => Propagation::Shared,
-        "rslave" => Propagation::Rslave,
-        "slave" => Propagation::Slave,
-        _ => return Err(invalid("MountPropagation", &options.propagation)),
-    };
+    let propagation: Propagation = parse_enum("MountPropagation", &options.propagation)?;
     Ok(Some(mount::BindOptions {
         propagation: propagation.into(),
         nonrecursive: options.non_recursive,

@@ -5,8 +5,8 @@
 
 use waxseal_cluster::objects::{
     ContainerSpec, EndpointSpec, GenericResource, NetworkAttachmentConfig, Placement, PortConfig,
-    ResourceRequirements, RestartPolicy, ServiceSpec, TaskSpec, UpdateConfig, endpoint_spec,
-    generic_resource, port_config, restart_policy, service_spec, update_config,
+    ResourceRequirements, RestartPolicy, ServiceSpec, TaskSpec, UpdateConfig, generic_resource,
+    service_spec,
 };
 
 use super::{
@@ -19,7 +19,7 @@ use super::{
         ServiceModeJson, ServiceSpecJson, SpreadOverJson, TaskSpecJson, UpdateConfigJson,
     },
 };
-use crate::json::common::nanos;
+use crate::json::{common::nanos, enums::JsonName};
 
 /// The JSON of a service's spec.
 pub(crate) fn service_spec(spec: &ServiceSpec) -> ServiceSpecJson {
@@ -42,14 +42,8 @@ pub(crate) fn service_spec(spec: &ServiceSpec) -> ServiceSpecJson {
 ///
 /// The container spec is always set: the CLI dereferences it.
 pub(crate) fn task_spec(task: &TaskSpec) -> TaskSpecJson {
-    let none;
-    let container = match &task.container {
-        Some(container) => container,
-        None => {
-            none = ContainerSpec::default();
-            &none
-        }
-    };
+    let none = ContainerSpec::default();
+    let container = task.container.as_ref().unwrap_or(&none);
     TaskSpecJson {
         resources: resources(task.resources.as_ref(), container.pids_limit),
         container_spec: Some(Box::new(container_from_object::container_spec(container))),
@@ -140,14 +134,8 @@ pub(crate) fn generic(resource: &GenericResource) -> GenericResourceJson {
 }
 
 fn restart_policy(policy: &RestartPolicy) -> RestartPolicyJson {
-    use restart_policy::Condition;
-    let condition = match policy.condition() {
-        Condition::None => "none",
-        Condition::OnFailure => "on-failure",
-        Condition::Any => "any",
-    };
     RestartPolicyJson {
-        condition: condition.to_owned(),
+        condition: policy.condition().json_name().to_owned(),
         delay: policy.delay.as_ref().map(|length| nanos(Some(length))),
         max_attempts: Some(policy.max_attempts),
         window: policy.window.as_ref().map(|length| nanos(Some(length))),
@@ -187,56 +175,31 @@ fn attachment(network: &NetworkAttachmentConfig) -> NetworkAttachmentConfigJson 
 }
 
 fn update_config(config: &UpdateConfig) -> UpdateConfigJson {
-    use update_config::{FailureAction, Order};
-    let failure_action = match config.failure_action() {
-        FailureAction::Pause => "pause",
-        FailureAction::Continue => "continue",
-        FailureAction::Rollback => "rollback",
-    };
-    let order = match config.order() {
-        Order::StopFirst => "stop-first",
-        Order::StartFirst => "start-first",
-    };
     UpdateConfigJson {
         parallelism: config.parallelism,
         delay: nanos(config.delay.as_ref()),
-        failure_action: failure_action.to_owned(),
+        failure_action: config.failure_action().json_name().to_owned(),
         monitor: nanos(config.monitor.as_ref()),
         max_failure_ratio: config.max_failure_ratio,
-        order: order.to_owned(),
+        order: config.order().json_name().to_owned(),
     }
 }
 
 /// An endpoint spec, of a service's spec or of its endpoint.
 pub(super) fn endpoint_spec(endpoint: &EndpointSpec) -> EndpointSpecJson {
-    use endpoint_spec::ResolutionMode;
-    let mode = match endpoint.mode() {
-        ResolutionMode::Vip => "vip",
-        ResolutionMode::Dnsrr => "dnsrr",
-    };
     EndpointSpecJson {
-        mode: mode.to_owned(),
+        mode: endpoint.mode().json_name().to_owned(),
         ports: endpoint.ports.iter().map(port).collect(),
     }
 }
 
 /// A port, of an endpoint or of a task's status.
 pub(crate) fn port(port: &PortConfig) -> PortConfigJson {
-    use port_config::{Protocol, PublishMode};
-    let protocol = match port.protocol() {
-        Protocol::Tcp => "tcp",
-        Protocol::Udp => "udp",
-        Protocol::Sctp => "sctp",
-    };
-    let publish_mode = match port.publish_mode() {
-        PublishMode::Ingress => "ingress",
-        PublishMode::Host => "host",
-    };
     PortConfigJson {
         name: port.name.clone(),
-        protocol: protocol.to_owned(),
+        protocol: port.protocol().json_name().to_owned(),
         target_port: port.target_port,
         published_port: port.published_port,
-        publish_mode: publish_mode.to_owned(),
+        publish_mode: port.publish_mode().json_name().to_owned(),
     }
 }

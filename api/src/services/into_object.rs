@@ -3,7 +3,6 @@
 //! An unknown value is an error and never becomes the default: a client must not believe that it
 //! got what it asked for.
 
-use prost_types::Duration;
 use waxseal_cluster::{
     objects::{
         Annotations, DiscreteGenericResource, EndpointSpec, GenericResource, GlobalJob,
@@ -27,7 +26,10 @@ use super::{
 };
 use crate::{
     http::error::{ApiError, Code},
-    json::common::duration,
+    json::{
+        common::{duration, duration_unless_zero},
+        enums::JsonName,
+    },
 };
 
 /// Replicas of a replicated service without a number.
@@ -145,13 +147,13 @@ fn task_spec(task: TaskSpecJson) -> Result<TaskSpec, ApiError> {
     })
 }
 
-/// The duration of a field where 0 means that it is not set.
-pub(super) fn duration_unless_zero(nanos: i64) -> Option<Duration> {
-    (nanos != 0).then(|| duration(nanos))
+/// Parses the name of an enum value, ignoring case.
+pub(super) fn parse_enum<T: JsonName>(what: &str, name: &str) -> Result<T, ApiError> {
+    T::from_json_name(&name.to_ascii_lowercase()).ok_or_else(|| invalid(what, name))
 }
 
 /// 400 `invalid <what>: "<value>"`, the engine's form.
-pub(super) fn invalid(what: &str, value: &str) -> ApiError {
+fn invalid(what: &str, value: &str) -> ApiError {
     ApiError::bad_request(format!("invalid {what}: \"{value}\""))
 }
 
@@ -208,12 +210,8 @@ fn generic(resource: GenericResourceJson) -> Result<GenericResource, ApiError> {
 
 fn restart_policy(policy: RestartPolicyJson) -> Result<RestartPolicy, ApiError> {
     use restart_policy::Condition;
-    let condition = match policy.condition.as_str() {
-        "" | "any" => Condition::Any,
-        "none" => Condition::None,
-        "on-failure" => Condition::OnFailure,
-        other => return Err(invalid("RestartCondition", other)),
-    };
+    let condition = Condition::from_json_name(&policy.condition)
+        .ok_or_else(|| invalid("RestartCondition", &policy.condition))?;
     Ok(RestartPolicy {
         condition: condition.into(),
         delay: policy.delay.map(duration),
@@ -261,25 +259,12 @@ fn attachments(networks: Vec<NetworkAttachmentConfigJson>) -> Vec<NetworkAttachm
 
 fn update_config(config: UpdateConfigJson) -> Result<UpdateConfig, ApiError> {
     use update_config::{FailureAction, Order};
-    let failure_action = match config.failure_action.as_str() {
-        "" | "pause" => FailureAction::Pause,
-        "continue" => FailureAction::Continue,
-        "rollback" => FailureAction::Rollback,
-        other => {
-            return Err(ApiError::bad_request(format!(
-                "unrecognized update failure action {other}"
-            )));
-        }
-    };
-    let order = match config.order.as_str() {
-        "" | "stop-first" => Order::StopFirst,
-        "start-first" => Order::StartFirst,
-        other => {
-            return Err(ApiError::bad_request(format!(
-                "unrecognized update order {other}"
-            )));
-        }
-    };
+    let unrecognized =
+        |what, name| ApiError::bad_request(format!("unrecognized update {what} {name}"));
+    let failure_action = FailureAction::from_json_name(&config.failure_action)
+        .ok_or_else(|| unrecognized("failure action", &config.failure_action))?;
+    let order =
+        Order::from_json_name(&config.order).ok_or_else(|| unrecognized("order", &config.order))?;
     Ok(UpdateConfig {
         parallelism: config.parallelism,
         delay: duration_unless_zero(config.delay),
@@ -292,11 +277,7 @@ fn update_config(config: UpdateConfigJson) -> Result<UpdateConfig, ApiError> {
 
 fn endpoint(endpoint: EndpointSpecJson) -> Result<EndpointSpec, ApiError> {
     use endpoint_spec::ResolutionMode;
-    let mode = match endpoint.mode.to_ascii_lowercase().as_str() {
-        "" | "vip" => ResolutionMode::Vip,
-        "dnsrr" => ResolutionMode::Dnsrr,
-        _ => return Err(invalid("resolution mode", &endpoint.mode)),
-    };
+    let mode: ResolutionMode = parse_enum("resolution mode", &endpoint.mode)?;
     Ok(EndpointSpec {
         mode: mode.into(),
         ports: endpoint
@@ -309,17 +290,8 @@ fn endpoint(endpoint: EndpointSpecJson) -> Result<EndpointSpec, ApiError> {
 
 fn port(port: PortConfigJson) -> Result<PortConfig, ApiError> {
     use port_config::{Protocol, PublishMode};
-    let protocol = match port.protocol.to_ascii_lowercase().as_str() {
-        "" | "tcp" => Protocol::Tcp,
-        "udp" => Protocol::Udp,
-        "sctp" => Protocol::Sctp,
-        _ => return Err(invalid("port protocol", &port.protocol)),
-    };
-    let publish_mode = match port.publish_mode.to_ascii_lowercase().as_str() {
-        "" | "ingress" => PublishMode::Ingress,
-        "host" => PublishMode::Host,
-        _ => return Err(invalid("port publish mode", &port.publish_mode)),
-    };
+    let protocol: Protocol = parse_enum("port protocol", &port.protocol)?;
+    let publish_mode: PublishMode = parse_enum("port publish mode", &port.publish_mode)?;
     Ok(PortConfig {
         name: port.name,
         protocol: protocol.into(),

@@ -72,9 +72,7 @@ pub(crate) fn routes() -> Routes {
         )
         .post(
             "/services/create",
-            doc("Make a service")
-                .success(StatusCode::CREATED)
-                .answers("IdResponse"),
+            doc("Make a service").creates("IdResponse"),
             create,
         )
         .get(
@@ -142,10 +140,7 @@ fn is_listed(service: &Service, filters: &Filters) -> bool {
         && filters.prefix("name", service_name(service))
         && filters.any("mode", |wanted| wanted == mode)
         && filters.any("runtime", |wanted| wanted == "container")
-        && match annotations {
-            Some(annotations) => filters.stored_labels("label", &annotations.labels),
-            None => filters.values("label").is_empty(),
-        }
+        && filters.annotations("label", annotations)
 }
 
 async fn inspect(

@@ -11,11 +11,6 @@ use serde_json::Value;
 use super::container::ContainerSpecJson;
 use crate::json::common::{Driver, is_default};
 
-/// Returns true if a list is empty.
-pub(super) fn is_empty<T>(list: &[T]) -> bool {
-    list.is_empty()
-}
-
 /// `ServiceSpec`.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, rename = "ServiceSpec", rename_all = "PascalCase")]
@@ -54,7 +49,7 @@ pub(crate) struct TaskSpecJson {
     pub(crate) restart_policy: Option<RestartPolicyJson>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) placement: Option<PlacementJson>,
-    #[serde(skip_serializing_if = "is_empty")]
+    #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) networks: Vec<NetworkAttachmentConfigJson>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) log_driver: Option<Driver>,
@@ -131,7 +126,7 @@ fn ratio<S: Serializer>(ratio: &f32, serializer: S) -> Result<S::Ok, S::Error> {
 pub(crate) struct EndpointSpecJson {
     #[serde(skip_serializing_if = "String::is_empty")]
     pub(crate) mode: String,
-    #[serde(skip_serializing_if = "is_empty")]
+    #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) ports: Vec<PortConfigJson>,
 }
 
@@ -185,7 +180,7 @@ pub(crate) struct ResourcesJson {
     pub(crate) nano_cpus: i64,
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) memory_bytes: i64,
-    #[serde(skip_serializing_if = "is_empty")]
+    #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) generic_resources: Vec<GenericResourceJson>,
 }
 
@@ -237,13 +232,13 @@ pub(crate) struct RestartPolicyJson {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, rename = "Placement", rename_all = "PascalCase")]
 pub(crate) struct PlacementJson {
-    #[serde(skip_serializing_if = "is_empty")]
+    #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) constraints: Vec<String>,
-    #[serde(skip_serializing_if = "is_empty")]
+    #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) preferences: Vec<PlacementPreferenceJson>,
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) max_replicas: u64,
-    #[serde(skip_serializing_if = "is_empty")]
+    #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) platforms: Vec<PlatformJson>,
 }
 
@@ -277,7 +272,7 @@ pub(crate) struct PlatformJson {
 pub(crate) struct NetworkAttachmentConfigJson {
     #[serde(skip_serializing_if = "String::is_empty")]
     pub(crate) target: String,
-    #[serde(skip_serializing_if = "is_empty")]
+    #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) aliases: Vec<String>,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) driver_opts: BTreeMap<String, String>,

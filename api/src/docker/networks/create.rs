@@ -96,21 +96,18 @@ pub(super) async fn create(
 ) -> Result<Response, ApiError> {
     check_name(&request.name, version)?;
     if has_networks(&api) {
-        let name = request.name.clone();
-        api.read(move |state| check_free(state, &name)).await??;
+        api.read(|state| check_free(state, &request.name)).await??;
     }
     check(&request, version)?;
     check_role(&api)?;
     let id = new_id()?;
     let network = network(id.clone(), request);
-    let checked = network.clone();
-    api.read(move |state| check_in(state, &checked)).await??;
+    api.read(|state| check_in(state, &network)).await??;
     let op = Op::CreateNetwork(CreateNetwork {
         network: Some(network),
     });
     api.propose(actor, op).await?;
-    let shown = id.clone();
-    let warning = api.read(move |state| warnings(state, &shown)).await;
+    let warning = api.read(|state| warnings(state, &id)).await;
     let created = CreatedJson {
         id,
         warning: warning.unwrap_or_default(),

@@ -45,9 +45,7 @@ pub(crate) fn routes() -> Routes {
         )
         .post(
             "/networks/create",
-            doc("Create a network of the cluster")
-                .success(StatusCode::CREATED)
-                .answers("NetworkCreated"),
+            doc("Create a network of the cluster").creates("NetworkCreated"),
             create::create,
         )
         .post(
@@ -66,9 +64,7 @@ pub(crate) fn routes() -> Routes {
         )
         .delete(
             "/networks/{id}",
-            doc("Remove a network that nobody uses")
-                .success(StatusCode::NO_CONTENT)
-                .empty(),
+            doc("Remove a network that nobody uses").no_content(),
             remove,
         )
 }

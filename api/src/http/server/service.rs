@@ -1,16 +1,10 @@
 //! The entry point of every request, for both the cluster and the Docker Engine.
 
-use std::{
-    convert::Infallible,
-    future::Future,
-    pin::Pin,
-    task::{Context, Poll},
-};
+use std::future::Future;
 
 use axum::{body::Body, response::Response};
 use futures::future::{Either, ready};
 use http::Request;
-use tower::Service;
 
 use super::path;
 use crate::{
@@ -18,7 +12,7 @@ use crate::{
     http::{extract::Peer, swarm_api::SwarmApi},
 };
 
-/// The API as a tower service; cheap to clone.
+/// The API as a service; cheap to clone.
 #[derive(Clone)]
 pub struct EngineService {
     pub(super) answers: Answers,
@@ -65,20 +59,5 @@ impl EngineService {
             Answers::Swarm(swarm) => Either::Left(swarm.answer(request)),
             Answers::Whole(whole) => Either::Right(whole.answer(request)),
         })
-    }
-}
-
-impl Service<Request<Body>> for EngineService {
-    type Response = Response;
-    type Error = Infallible;
-    type Future = Pin<Box<dyn Future<Output = Result<Response, Infallible>> + Send>>;
-
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
-        Poll::Ready(Ok(()))
-    }
-
-    fn call(&mut self, request: Request<Body>) -> Self::Future {
-        let answer = self.answer(request);
-        Box::pin(async move { Ok(answer.await) })
     }
 }

@@ -1,0 +1,163 @@
+//! Secrets and configs as JSON.
+
+use std::borrow::Cow;
+
+use serde::{Deserialize, Serialize};
+use waxseal_cluster::objects;
+
+use super::common::{AsBase64, Base64, Driver, Labels, Meta, annotations, no_labels};
+
+/// The label in which clients see the present version of a secret or config whose data was changed.
+pub(crate) const VERSION_LABEL: &str = "waxseal.version";
+
+/// The fields of a stored secret or config that clients may see.
+pub(crate) struct PayloadView<'a> {
+    pub(crate) id: &'a str,
+    pub(crate) annotations: Option<&'a objects::Annotations>,
+    meta: Option<&'a objects::Meta>,
+    history: Option<&'a objects::ContentHistory>,
+    /// `None` for a secret, whose data is never shown again.
+    data: Option<&'a [u8]>,
+    driver: Option<&'a objects::Driver>,
+    templating: Option<&'a objects::Driver>,
+}
+
+impl<'a> PayloadView<'a> {
+    pub(crate) fn from_secret(secret: &'a objects::Secret) -> PayloadView<'a> {
+        let spec = secret.spec.as_ref();
+        PayloadView {
+            id: &secret.id,
+            annotations: spec.and_then(|spec| spec.annotations.as_ref()),
+            meta: secret.meta.as_ref(),
+            history: secret.history.as_ref(),
+            data: None,
+            driver: spec.and_then(|spec| spec.driver.as_ref()),
+            templating: spec.and_then(|spec| spec.templating.as_ref()),
+        }
+    }
+
+    pub(crate) fn from_config(config: &'a objects::Config) -> PayloadView<'a> {
+        let spec = config.spec.as_ref();
+        PayloadView {
+            id: &config.id,
+            annotations: spec.and_then(|spec| spec.annotations.as_ref()),
+            meta: config.meta.as_ref(),
+            history: config.history.as_ref(),
+            data: Some(spec.map_or(&[], |spec| &spec.data)),
+            driver: None,
+            templating: spec.and_then(|spec| spec.templating.as_ref()),
+        }
+    }
+
+    pub(crate) fn name(&self) -> &'a str {
+        self.annotations.map_or("", |annotations| &annotations.name)
+    }
+
+    pub(crate) fn json(&self) -> PayloadJson<'a> {
+        let mut labels = Cow::Borrowed(self.annotations.map_or_else(no_labels, |it| &it.labels));
+        if let Some(history) = self.history {
+            let version = history.present.to_string();
+            labels.to_mut().insert(VERSION_LABEL.to_owned(), version);
+        }
+        PayloadJson {
+            id: self.id,
+            meta: Meta::of(self.meta),
+            spec: ShownSpec {
+                name: self.name(),
+                labels,
+                data: self.data.map(AsBase64),
+                driver: self.driver.map(Driver::from),
+                templating: self.templating.map(Driver::from),
+            },
+        }
+    }
+}
+
+/// A secret or config in a response.
+#[derive(Serialize)]
+pub(crate) struct PayloadJson<'a> {
+    #[serde(rename = "ID")]
+    id: &'a str,
+    #[serde(flatten)]
+    meta: Meta,
+    #[serde(rename = "Spec")]
+    spec: ShownSpec<'a>,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct ShownSpec<'a> {
+    name: &'a str,
+    labels: Cow<'a, Labels>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    data: Option<AsBase64<'a>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    driver: Option<Driver>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    templating: Option<Driver>,
+}
+
+/// A secret or config as a client sends it.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename = "SecretSpec", rename_all = "PascalCase")]
+pub(crate) struct PayloadSpec {
+    /// Unique without regard to case.
+    pub(crate) name: String,
+    /// The only field that an update may change.
+    pub(crate) labels: Labels,
+    /// The payload.
+    pub(crate) data: Base64,
+    /// A plugin that would deliver the payload.
+    pub(crate) driver: Option<Driver>,
+    /// A template driver.
+    pub(crate) templating: Option<Driver>,
+}
+
+/// A config as a client sends it. It has its own type because decoding errors name the type, and
+/// because `Driver` is ignored.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub(crate) struct ConfigSpec {
+    name: String,
+    labels: Labels,
+    data: Base64,
+    templating: Option<Driver>,
+}
+
+impl From<ConfigSpec> for PayloadSpec {
+    fn from(spec: ConfigSpec) -> PayloadSpec {
+        PayloadSpec {
+            name: spec.name,
+            labels: spec.labels,
+            data: spec.data,
+            driver: None,
+            templating: spec.templating,
+        }
+    }
+}
+
+impl From<PayloadSpec> for objects::SecretSpec {
+    fn from(spec: PayloadSpec) -> objects::SecretSpec {
+        objects::SecretSpec {
+            annotations: Some(annotations(spec.name, spec.labels)),
+            data: spec.data.into_vec(),
+            templating: template_driver(spec.templating),
+            driver: spec.driver.map(Into::into),
+        }
+    }
+}
+
+impl From<PayloadSpec> for objects::ConfigSpec {
+    fn from(spec: PayloadSpec) -> objects::ConfigSpec {
+        objects::ConfigSpec {
+            annotations: Some(annotations(spec.name, spec.labels)),
+            data: spec.data.into_vec(),
+            templating: template_driver(spec.templating),
+        }
+    }
+}
+
+fn template_driver(driver: Option<Driver>) -> Option<objects::Driver> {
+    // For clients an empty driver means none; engines would fail the tasks.
+    driver.filter(|it| !it.name.is_empty()).map(Into::into)
+}
