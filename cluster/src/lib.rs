@@ -26,6 +26,7 @@ pub use apply::{
 };
 pub use objects::cidr::{Cidr, CidrError};
 pub use objects::defaults::{NewCluster, default_cluster_spec, new_cluster};
+pub use objects::error_text::{chain_text, connection_error_text};
 pub use objects::ids::new_id;
 pub use objects::names::{
     config_name, hostname, network_name, node_name, secret_name, service_name, task_name,

@@ -1,6 +1,8 @@
 //! Failures of a verb: what happened, a hint, an exit code.
 
-use std::{error::Error, fmt::Write as _, io, process::ExitCode};
+use std::{io, process::ExitCode};
+
+pub(crate) use waxseal_cluster::chain_text as chain;
 
 use crate::output::{note, shown};
 
@@ -79,21 +81,6 @@ impl Failure {
         }
         ExitCode::from(self.exit as u8)
     }
-}
-
-/// An error and its causes, outermost first.
-pub(crate) fn chain(error: &(dyn Error + 'static)) -> String {
-    let mut text = error.to_string();
-    let mut cause = error.source();
-    while let Some(error) = cause {
-        let next = error.to_string();
-        // An error whose text already ends with its cause is not repeated.
-        if !text.ends_with(&next) {
-            let _ = write!(text, ": {next}");
-        }
-        cause = error.source();
-    }
-    text
 }
 
 /// Turns a daemon's status and text into a clearer text with a hint.

@@ -1,5 +1,7 @@
 //! The API's view of the daemon.
 
+use std::sync::Arc;
+
 use async_trait::async_trait;
 use futures::{
     StreamExt,
@@ -15,7 +17,7 @@ use waxseal_api::{
 };
 use waxseal_ca::rotation::UnsignedRoot;
 use waxseal_cluster::{
-    Applied, ChangeRecord, State, date_time,
+    Applied, ChangeRecord, State, chain_text, date_time,
     objects::{Actor, Cluster as ClusterObject, ContainerSpec, UpdateCluster, command::Op},
     timestamp,
     trust::unlock_key,
@@ -27,13 +29,13 @@ use zeroize::Zeroizing;
 
 use crate::{
     daemon::{Daemon, status::host::with_live},
-    error_text::chain_text,
+    error::internal,
 };
 
 /// The daemon's handle as the API's cluster. It is a handle so that work can continue after a
 /// caller has gone.
 #[derive(Clone)]
-pub struct DaemonCluster(pub std::sync::Arc<Daemon>);
+pub struct DaemonCluster(pub Arc<Daemon>);
 
 #[async_trait]
 impl NodeControl for DaemonCluster {
@@ -59,7 +61,8 @@ impl NodeControl for DaemonCluster {
     }
 
     fn certificate_expiry(&self) -> Option<OffsetDateTime> {
-        Some(self.0.view().tls.as_ref()?.identity()?.not_after)
+        let view = self.0.view();
+        Some(view.local_manager.as_ref()?.tls.identity()?.not_after)
     }
 
     fn certificate_renewal(&self) -> Option<OffsetDateTime> {
@@ -110,12 +113,10 @@ impl NodeControl for DaemonCluster {
         root: Vec<u8>,
         new: &UnsignedRoot,
     ) -> Result<String, ClusterError> {
-        let internal =
-            |error: &(dyn std::error::Error + 'static)| ClusterError::Internal(chain_text(error));
         let signer = self.0.manager()?.external_signer(urls, &root);
-        let signer = signer.map_err(|error| internal(&error))?;
+        let signer = signer.map_err(internal)?;
         let signed = signer.cross_sign(new.request.clone(), &new.info, self.now());
-        signed.await.map_err(|error| internal(&error))
+        signed.await.map_err(internal)
     }
 
     fn check_native(&self, spec: &ContainerSpec) -> Result<(), String> {
@@ -206,7 +207,7 @@ impl Store for DaemonCluster {
         }
     }
 
-    fn local_cluster_object(&self) -> Option<std::sync::Arc<ClusterObject>> {
+    fn local_cluster_object(&self) -> Option<Arc<ClusterObject>> {
         self.0
             .view()
             .manager()?
@@ -294,17 +295,15 @@ impl Registry for DaemonCluster {
 
 /// Runs a transition to its end even if the caller disconnects.
 async fn detached<T, F>(
-    daemon: &std::sync::Arc<Daemon>,
-    work: impl FnOnce(std::sync::Arc<Daemon>) -> F,
+    daemon: &Arc<Daemon>,
+    work: impl FnOnce(Arc<Daemon>) -> F,
 ) -> Result<T, ClusterError>
 where
     T: Send + 'static,
     F: Future<Output = Result<T, ClusterError>> + Send + 'static,
 {
-    match tokio::spawn(work(std::sync::Arc::clone(daemon))).await {
-        Ok(result) => result,
-        Err(error) => Err(ClusterError::Internal(chain_text(&error))),
-    }
+    let running = tokio::spawn(work(Arc::clone(daemon)));
+    running.await.map_err(internal)?
 }
 
 fn cluster_error(error: ProposeError) -> ClusterError {
@@ -321,7 +320,7 @@ fn cluster_error(error: ProposeError) -> ClusterError {
             ClusterError::Unavailable(error.to_string())
         }
         ProposeError::NoSpace { reason } => ClusterError::Storage(reason),
-        other => ClusterError::Internal(chain_text(&other)),
+        other => internal(other),
     }
 }
 

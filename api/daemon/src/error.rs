@@ -5,12 +5,12 @@ use std::{io, path::PathBuf};
 use waxseal_api::ClusterError;
 use waxseal_autolock::OpenError;
 use waxseal_ca::TrustError;
+use waxseal_cluster::chain_text;
 use waxseal_manager::StartError;
 use waxseal_raft_store::StoreError;
 
 use crate::{
     address::AddressError,
-    error_text::chain_text,
     files::{keys::KeysError, node_file::NodeFileError},
     unlock::cluster_key::FetchKeyError,
 };
@@ -139,6 +139,13 @@ impl MemberError {
             })
         )
     }
+}
+
+pub(crate) type AnyError = Box<dyn std::error::Error + Send + Sync>;
+
+/// Reports an unexpected error, with its causes, to the API's caller.
+pub(crate) fn internal(error: impl Into<AnyError>) -> ClusterError {
+    ClusterError::Internal(chain_text(&*error.into()))
 }
 
 /// The API's error for an init or join whose member did not start.

@@ -10,7 +10,6 @@ mod config;
 mod context;
 mod daemon;
 mod error;
-mod error_text;
 mod files;
 mod member;
 mod metrics;

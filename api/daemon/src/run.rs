@@ -2,11 +2,13 @@
 
 use std::{collections::BTreeMap, future::Future, io, path::PathBuf, sync::Arc};
 
+use futures::future::LocalBoxFuture;
 use tokio::sync::watch;
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
-use waxseal_agent::{Executor, HostFacts, NodeSettings};
+use waxseal_agent::{HostFacts, NodeSettings};
 use waxseal_api::{Listener, Server};
 use waxseal_ca::Clock;
+use waxseal_cluster::chain_text;
 use waxseal_engine::{Gate, GateConfig, GateError};
 use waxseal_native::{NativeConfig, NativeExecutor};
 
@@ -15,7 +17,6 @@ use crate::{
     config::{DaemonConfig, LiveConfig},
     context::DaemonContext,
     daemon::{Daemon, init::random_id, status::host::daemon_info},
-    error_text::chain_text,
     files::{
         data_root::{DataRoot, DataRootError},
         engine_record::EngineRecord,
@@ -64,7 +65,18 @@ pub enum RunError {
 /// # Errors
 /// [`RunError`]. The daemon also runs if the node is locked or in error, and the API says what to
 /// do.
-pub async fn run(
+pub fn run<'a>(
+    config: DaemonConfig,
+    clock: Arc<dyn Clock>,
+    ready: Box<dyn FnOnce() + 'a>,
+    shutdown: LocalBoxFuture<'a, ()>,
+) -> LocalBoxFuture<'a, Result<(), RunError>> {
+    // Boxed, because an `async fn` would be compiled again in the caller's crate, together with all
+    // the futures that it awaits.
+    Box::pin(serve(config, clock, ready, shutdown))
+}
+
+async fn serve(
     mut config: DaemonConfig,
     clock: Arc<dyn Clock>,
     ready: impl FnOnce(),
@@ -91,6 +103,66 @@ pub async fn run(
     own_sockets.extend_from_slice(&config.hosts);
     // 2. The executors: that of native tasks finds those that an earlier daemon left running, and the
     // gate answers the Docker Engine from the start, whose containers wait for it.
+    let (context, _following) = start_executors(config, root, clock, id, &own_sockets)?;
+    let config = &context.config;
+    // 3. The sockets, before the node starts, so that clients see the states `locked` and `error`.
+    let (listeners, _renewing) = listeners(config, &context.clock, activated).await?;
+    if let Some(engine) = &config.engine {
+        sockets::engine::check_apart(engine, &own_sockets)?;
+    }
+    let stopped = CancellationToken::new();
+    let daemon = Daemon::new(Arc::clone(&context), stopped.clone());
+    let mut server = Server::new(Arc::new(DaemonCluster(Arc::clone(&daemon))).into());
+    if let Some(socket) = config.engine.clone() {
+        server = server.with_engine(socket, context.root.path().join(ENGINE_VERSION_FILE));
+    }
+    let _metrics = metrics::serve(&daemon).await?;
+    // 4. The node, which starts while the API already answers what does not depend on it.
+    let resuming = tokio::spawn({
+        let daemon = Arc::clone(&daemon);
+        async move { daemon.resume().await }
+    });
+    let _reporting = AbortOnDropHandle::new(tokio::spawn({
+        let daemon = Arc::clone(&daemon);
+        async move {
+            loop {
+                daemon.context.config.report.notified().await;
+                daemon.report();
+            }
+        }
+    }));
+    ready();
+    tracing::info!(
+        "every user who can open the API socket has full control of the swarm; keep its group small"
+    );
+    for address in config.tcp.iter().flat_map(|(addresses, _)| addresses) {
+        tracing::info!(
+            %address,
+            "every client with a certificate from a CA of --tlscacert has full control of the swarm"
+        );
+    }
+    server.serve(listeners, shutdown).await;
+    // 5. Shutdown: the API closes, then the node; tasks continue under their shims.
+    stopped.cancel();
+    if let Err(error) = resuming.await {
+        tracing::warn!(%error, "the start of the node was interrupted");
+    }
+    daemon.stop().await;
+    for path in &config.hosts {
+        let _ = std::fs::remove_file(path);
+    }
+    Ok(())
+}
+
+/// Starts the executors. The node's labels and resources follow the configuration until the second
+/// value is dropped.
+fn start_executors(
+    config: DaemonConfig,
+    root: DataRoot,
+    clock: Arc<dyn Clock>,
+    id: String,
+    own_sockets: &[PathBuf],
+) -> Result<(Arc<DaemonContext>, AbortOnDropHandle<()>), RunError> {
     let native = NativeExecutor::new(NativeConfig {
         exec_root: config.exec_root.clone(),
         data_root: config.data_root.clone(),
@@ -115,7 +187,7 @@ pub async fn run(
         })
     });
     let gate = gate.transpose()?.map(Arc::new);
-    let (declared, _following) = follow(config.live.clone());
+    let (declared, following) = follow(config.live.clone());
     let mut facts = HostFacts::read(
         env!("CARGO_PKG_VERSION"),
         declared,
@@ -127,63 +199,8 @@ pub async fn run(
     }
     let memory = u64::try_from(facts.memory_bytes).unwrap_or(0);
     let info = daemon_info(&config, id, memory, &*clock);
-    // 3. The sockets, before the node starts, so that clients see the states `locked` and `error`.
-    let (listeners, _renewing) = listeners(&config, &clock, activated).await?;
-    if let Some(engine) = &config.engine {
-        sockets::engine::check_apart(engine, &own_sockets)?;
-    }
-    let (hosts, report) = (config.hosts.clone(), Arc::clone(&config.report));
-    let tcp = config
-        .tcp
-        .iter()
-        .flat_map(|(addresses, _)| addresses.clone());
-    let tcp: Vec<_> = tcp.collect();
-    let engine = config.engine.clone();
-    let version_file = root.path().join(ENGINE_VERSION_FILE);
-    let stopped = CancellationToken::new();
-    let executor: Arc<dyn Executor> = Arc::new(native);
-    let context = DaemonContext::new(config, root, clock, executor, gate, facts, info);
-    let daemon = Daemon::new(context, stopped.clone());
-    let mut server = Server::new(Arc::new(DaemonCluster(Arc::clone(&daemon))).into());
-    if let Some(socket) = engine {
-        server = server.with_engine(socket, version_file);
-    }
-    let _metrics = metrics::serve(&daemon).await?;
-    // 4. The node, which starts while the API already answers what does not depend on it.
-    let resuming = tokio::spawn({
-        let daemon = Arc::clone(&daemon);
-        async move { daemon.resume().await }
-    });
-    let _reporting = AbortOnDropHandle::new(tokio::spawn({
-        let daemon = Arc::clone(&daemon);
-        async move {
-            loop {
-                report.notified().await;
-                daemon.report();
-            }
-        }
-    }));
-    ready();
-    tracing::info!(
-        "every user who can open the API socket has full control of the swarm; keep its group small"
-    );
-    for address in tcp {
-        tracing::info!(
-            %address,
-            "every client with a certificate from a CA of --tlscacert has full control of the swarm"
-        );
-    }
-    server.serve(listeners, shutdown).await;
-    // 5. Shutdown: the API closes, then the node; tasks continue under their shims.
-    stopped.cancel();
-    if let Err(error) = resuming.await {
-        tracing::warn!(%error, "the start of the node was interrupted");
-    }
-    daemon.stop().await;
-    for path in hosts {
-        let _ = std::fs::remove_file(path);
-    }
-    Ok(())
+    let context = DaemonContext::new(config, root, clock, Arc::new(native), gate, facts, info);
+    Ok((context, following))
 }
 
 /// The sockets of the API. The files of mutual TLS are read again at each reload of the
@@ -269,10 +286,7 @@ impl Pidfile {
         if let Some(dir) = path.parent() {
             std::fs::create_dir_all(dir).map_err(io)?;
         }
-        std::fs::write(&path, std::process::id().to_string()).map_err(|source| RunError::Io {
-            path: path.clone(),
-            source,
-        })?;
+        std::fs::write(&path, std::process::id().to_string()).map_err(io)?;
         Ok(Pidfile(path))
     }
 }

@@ -8,7 +8,6 @@ use zeroize::{Zeroize, Zeroizing};
 use crate::{
     challenge::Challenge,
     endpoint::Endpoint,
-    error_text,
     request::{Request, Secret, body, refused},
 };
 

@@ -2,6 +2,7 @@
 
 pub(crate) mod cidr;
 pub(crate) mod defaults;
+pub(crate) mod error_text;
 pub mod generic_resources;
 pub(crate) mod ids;
 pub(crate) mod names;

@@ -79,7 +79,8 @@ pub(crate) fn run(
         log: log.queue(),
     })?;
     runtime.block_on(async {
-        let running = waxseal_daemon::run(settings.daemon, clock, notify::ready, stop.notified());
+        let (ready, stopped) = (Box::new(notify::ready), Box::pin(stop.notified()));
+        let running = waxseal_daemon::run(settings.daemon, clock, ready, stopped);
         running.await.map_err(|error| {
             let failure = Failure::refused(chain(&error));
             match chain(&error).contains("ermission denied") {

@@ -242,34 +242,11 @@ fn interface_address(
     interface: &str,
     local: &[LocalAddress],
 ) -> Result<Option<IpAddr>, AddressError> {
-    let of_kind = |v4: bool| {
-        local
-            .iter()
-            .filter(move |entry| entry.interface == interface && entry.address.is_ipv4() == v4)
-            .map(|entry| entry.address)
-    };
-    let mut candidates = of_kind(true).peekable();
-    if candidates.peek().is_some() {
-        return only(interface, candidates);
+    let entries = || local.iter().filter(|entry| entry.interface == interface);
+    if let Some(address) = only_one(entries().filter(|entry| entry.address.is_ipv4()))? {
+        return Ok(Some(address));
     }
-    only(
-        interface,
-        of_kind(false).filter(|address| !is_link_local(address)),
-    )
-}
-
-fn only(
-    interface: &str,
-    mut candidates: impl Iterator<Item = IpAddr>,
-) -> Result<Option<IpAddr>, AddressError> {
-    match (candidates.next(), candidates.next()) {
-        (Some(first), Some(second)) => Err(AddressError::SeveralOnInterface {
-            interface: interface.to_owned(),
-            first,
-            second,
-        }),
-        (only, _) => Ok(only),
-    }
+    only_one(entries().filter(|entry| entry.address.is_ipv6() && !is_link_local(&entry.address)))
 }
 
 /// The system's only address that others can reach, IPv4 before IPv6. As in a Docker Engine,

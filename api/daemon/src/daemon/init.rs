@@ -10,7 +10,7 @@ use waxseal_ca::{
     TOKEN_SECRET_BYTES, TrustBundle, chain_from_pem,
 };
 use waxseal_cluster::{
-    NewCluster as NewClusterObject, new_cluster, new_id,
+    NewCluster as NewClusterObject, chain_text, new_cluster, new_id,
     objects::{
         Annotations, Availability, Certificate, Cluster, IssuanceState, IssuanceStatus,
         JoinTokens as TokenTexts, ManagerStatus, Membership, Node, NodeRole, NodeSpec, NodeState,
@@ -24,7 +24,7 @@ use zeroize::Zeroize;
 use crate::{
     address::{local_addresses, manager::is_local, resolve_advertise, resolve_listen},
     context::DaemonContext,
-    error_text::chain_text,
+    error::{AnyError, internal},
     files::{
         keys::{Keys, new_raft_keys},
         node_file::{NodeFile, Phase},
@@ -91,12 +91,13 @@ pub(crate) async fn create_cluster(
 ) -> Result<Member, ClusterError> {
     let authority = authority(&plan.request, context.clock.now())
         .map_err(|error| ClusterError::InvalidArgument(chain_text(&error)))?;
-    let unlock_key = match plan.request.auto_lock_managers {
-        true => Some(new_unlock_key()?),
-        false => None,
-    };
+    let unlock_key = plan
+        .request
+        .auto_lock_managers
+        .then(new_unlock_key)
+        .transpose()?;
     let created = new_state(context, &plan, &authority, unlock_key.as_ref());
-    let (cluster, first) = created.map_err(|error| internal(&*error))?;
+    let (cluster, first) = created.map_err(internal)?;
     let incarnation = cluster.incarnation;
     let start = Start::Bootstrap(Box::new(NewCluster {
         cluster,
@@ -137,14 +138,11 @@ pub(crate) async fn start_first(
         ..NodeFile::joining(&header.cluster_id, &header.node_id)
     };
     // 1. The mark of an init in progress, then the keys that the log needs.
-    context
-        .write_node_file(&node_file)
-        .map_err(|error| internal(&error))?;
+    context.write_node_file(&node_file).map_err(internal)?;
     let disk = &context.config.disk;
-    let keys = Keys::create(disk, &context.root.swarm(), first.keys, unlock_key)
-        .map_err(|error| internal(&error))?;
-    keys.save_trust(first.trust.pem())
-        .map_err(|error| internal(&error))?;
+    let keys =
+        Keys::create(disk, &context.root.swarm(), first.keys, unlock_key).map_err(internal)?;
+    keys.save_trust(first.trust.pem()).map_err(internal)?;
     // 2. The log with the state, and the manager on it.
     let chain_pem = first.credentials.chain_pem().to_owned();
     let local_manager = LocalManager::new(context, keys, first.trust, first.credentials)?;
@@ -153,12 +151,11 @@ pub(crate) async fn start_first(
     // 3. The certificate, then the mark that this is a member.
     let shown = async {
         let keys = member.local_manager.keys.lock().await;
-        keys.save_certificate(&chain_pem)
-            .map_err(|error| internal(&error))?;
+        keys.save_certificate(&chain_pem).map_err(internal)?;
         node_file.phase = Phase::Member.into();
         context
             .change_node_file(|file| file.phase = node_file.phase)
-            .map_err(|error| internal(&error))
+            .map_err(internal)
     };
     match shown.await {
         Ok(()) => {
@@ -172,13 +169,9 @@ pub(crate) async fn start_first(
     }
 }
 
-fn internal(error: &(dyn std::error::Error + 'static)) -> ClusterError {
-    ClusterError::Internal(chain_text(error))
-}
-
 /// A random unlock key.
 pub(crate) fn new_unlock_key() -> Result<UnlockKey, ClusterError> {
-    UnlockKey::generate(|bytes| getrandom::fill(bytes)).map_err(|error| internal(&error))
+    UnlockKey::generate(|bytes| getrandom::fill(bytes)).map_err(internal)
 }
 
 /// The root of a new cluster: a new one, one from the operator with its key, or an intermediate
@@ -197,8 +190,6 @@ fn authority(
         false => RootAuthority::from_pem(&ca.signing_ca_cert, &ca.signing_ca_key, now),
     }
 }
-
-pub(crate) type AnyError = Box<dyn std::error::Error + Send + Sync>;
 
 fn new_state(
     context: &DaemonContext,
@@ -319,10 +310,6 @@ fn cluster_object(
     unlock_key: Option<&UnlockKey>,
 ) -> Result<Cluster, AnyError> {
     let digest = BundleDigest::of(authority.cert_pem().as_bytes());
-    let (mut worker, mut manager) = ([0u8; TOKEN_SECRET_BYTES], [0u8; TOKEN_SECRET_BYTES]);
-    getrandom::fill(&mut worker)?;
-    getrandom::fill(&mut manager)?;
-    let tokens = JoinTokens::generate(digest, &worker, &manager);
     // The operator's signing certificate and key are stored in one place only.
     let mut spec = request.spec.clone();
     let forced = spec.ca_config.as_ref().map_or(0, |ca| ca.force_rotate);
@@ -336,10 +323,7 @@ fn cluster_object(
             ca_key: authority.key_pem().as_bytes().to_vec(),
             ca_cert: authority.cert_pem().as_bytes().to_vec(),
             ca_cert_hash: digest.to_string(),
-            join_tokens: Some(TokenTexts {
-                worker: tokens.token(Role::Worker).expose_text().to_owned(),
-                manager: tokens.token(Role::Manager).expose_text().to_owned(),
-            }),
+            join_tokens: Some(new_tokens(authority)?),
             root_rotation: None,
             // The root is new, so these settings must not request another one when they are sent
             // back.
@@ -355,6 +339,20 @@ fn cluster_object(
     cluster.subnet_size = request.subnet_size;
     cluster.data_path_port = request.data_path_port;
     Ok(cluster)
+}
+
+/// Generates both join tokens for a root.
+pub(crate) fn new_tokens(authority: &RootAuthority) -> Result<TokenTexts, AnyError> {
+    let (mut worker, mut manager) = ([0u8; TOKEN_SECRET_BYTES], [0u8; TOKEN_SECRET_BYTES]);
+    getrandom::fill(&mut worker)?;
+    getrandom::fill(&mut manager)?;
+    let digest = BundleDigest::of(authority.cert_pem().as_bytes());
+    let tokens = JoinTokens::generate(digest, &worker, &manager);
+    let text = |role| tokens.token(role).expose_text().to_owned();
+    Ok(TokenTexts {
+        worker: text(Role::Worker),
+        manager: text(Role::Manager),
+    })
 }
 
 fn node_record(

@@ -8,6 +8,7 @@ use waxseal_agent::{JoinError, Joined, Withdrawal};
 use waxseal_api::{ClusterError, JoinRequest};
 use waxseal_autolock::{KeyFile, KeyFileHeader, LocalNodeEvent, UnlockState};
 use waxseal_ca::{NodeCredentials, Role, TrustBundle};
+use waxseal_cluster::chain_text;
 
 use crate::{
     address::{
@@ -17,8 +18,7 @@ use crate::{
     },
     context::DaemonContext,
     daemon::{Control, Daemon, status::view::View},
-    error::MemberError,
-    error_text::chain_text,
+    error::{MemberError, internal},
     files::{
         keys::{Keys, new_raft_keys},
         node_file::{NodeFile, Phase},
@@ -245,8 +245,8 @@ impl WrittenJoin {
             let remotes: Vec<_> = managers.into_iter().map(|known| known.address).collect();
             unlock = fetch_unlock_key(&remotes, &trust, &credentials, &context.clock)
                 .await
-                .map_err(|error| internal(&error))?;
-            raft = Some(new_raft_keys().map_err(|error| internal(&error))?);
+                .map_err(internal)?;
+            raft = Some(new_raft_keys().map_err(internal)?);
         }
         let header = KeyFileHeader {
             cluster_id: identity.cluster_id.clone(),
@@ -254,24 +254,20 @@ impl WrittenJoin {
             kek_epoch: unlock.epoch,
         };
         // 2. The mark of a join in progress, then keys and certificates.
-        context
-            .write_node_file(&node_file)
-            .map_err(|error| internal(&error))?;
-        let file = KeyFile::new(header, &credentials.key().pkcs8_pem(), raft)
-            .map_err(|error| internal(&error))?;
+        context.write_node_file(&node_file).map_err(internal)?;
+        let file = KeyFile::new(header, &credentials.key().pkcs8_pem(), raft).map_err(internal)?;
         let keys = Keys::create(
             &context.config.disk,
             &context.root.swarm(),
             file,
             unlock.key,
         )
-        .map_err(|error| internal(&error))?;
+        .map_err(internal)?;
         let saved = keys
             .save_trust(trust.pem())
             .and_then(|()| keys.save_certificate(credentials.chain_pem()));
-        saved.map_err(|error| internal(&error))?;
-        let trust = TrustBundle::from_pem(trust.pem(), context.clock.now())
-            .map_err(|error| internal(&error))?;
+        saved.map_err(internal)?;
+        let trust = TrustBundle::from_pem(trust.pem(), context.clock.now()).map_err(internal)?;
         Ok(WrittenJoin {
             node_file,
             keys,
@@ -305,10 +301,6 @@ fn leaves_record(error: ClusterError, node_id: &str) -> ClusterError {
         "{error}; remove the record that this try left on a manager with `docker node demote \
          {node_id}` and `docker node rm --force {node_id}`"
     ))
-}
-
-fn internal(error: &(dyn std::error::Error + 'static)) -> ClusterError {
-    ClusterError::Internal(chain_text(error))
 }
 
 /// The addresses of a node that joins, before its role is known.

@@ -19,7 +19,7 @@ use tokio_util::sync::CancellationToken;
 use waxseal_agent::Found;
 use waxseal_api::{ClusterError, RestoreRequest, Restored};
 use waxseal_autolock::{CollectedShares, LocalNodeEvent, LocalNodeState};
-use waxseal_cluster::objects::TaskStatus;
+use waxseal_cluster::{chain_text, objects::TaskStatus};
 use waxseal_manager::Manager;
 
 use crate::{
@@ -34,7 +34,7 @@ use crate::{
             view::{LEFT_BEHIND, View},
         },
     },
-    error_text::chain_text,
+    error::internal,
     member::{Member, local_manager::LocalManager},
 };
 
@@ -103,7 +103,6 @@ impl Daemon {
             node_addr: host_of(&member.node_file.advertise_addr),
             local_manager: Some(Arc::clone(&member.local_manager)),
             agent: Some(member.status()),
-            tls: Some(Arc::clone(&member.local_manager.tls)),
             ..View::bare(self.after(LocalNodeEvent::Ready))
         };
         self.context.note_member(member.local_manager.is_manager());
@@ -263,7 +262,7 @@ impl Daemon {
         let kept = managers.iter().map(Into::into).collect();
         self.context
             .change_node_file(|file| file.managers = kept)
-            .map_err(|error| ClusterError::Internal(chain_text(&error)))
+            .map_err(internal)
     }
 
     /// The last status of each task here; `None` during a transition of the node.

@@ -199,11 +199,8 @@ impl Keys {
     ) -> Result<Keys, KeysError> {
         let dir = swarm.join("certificates");
         let path = dir.join(KEY);
-        let text = match read_bounded(&path) {
-            Err(KeysError::Io { source, .. }) if source.kind() == io::ErrorKind::NotFound => {
-                return Err(KeysError::NoKeyFile { path });
-            }
-            text => unix_text(text?),
+        let Some(text) = read_text(&path)? else {
+            return Err(KeysError::NoKeyFile { path });
         };
         let file = KeyFile::open(&text, unlock_key.as_ref())
             .map_err(|source| KeysError::Open { path, source })?;
@@ -221,11 +218,8 @@ impl Keys {
     /// If it cannot be read.
     pub(crate) fn header(swarm: &Path) -> Result<Option<KeyFileHeader>, KeysError> {
         let path = swarm.join("certificates").join(KEY);
-        let text = match read_bounded(&path) {
-            Err(KeysError::Io { source, .. }) if source.kind() == io::ErrorKind::NotFound => {
-                return Ok(None);
-            }
-            text => unix_text(text?),
+        let Some(text) = read_text(&path)? else {
+            return Ok(None);
         };
         match KeyFile::peek(&text) {
             Ok((header, _)) => Ok(Some(header)),
@@ -560,13 +554,19 @@ fn read_trust(dir: &Path, now: OffsetDateTime) -> Result<TrustBundle, KeysError>
 
 fn read_issuers(dir: &Path, trust: &TrustBundle) -> Result<IssuerRules, KeysError> {
     let path = dir.join(ISSUERS);
-    match read_bounded(&path) {
-        Ok(text) => issuer_rules::decode(&unix_text(text), &trust.digest())
-            .ok_or(KeysError::Issuers { path }),
-        Err(KeysError::Io { source, .. }) if source.kind() == io::ErrorKind::NotFound => {
-            Ok(IssuerRules::default())
+    match read_text(&path)? {
+        Some(text) => {
+            issuer_rules::decode(&text, &trust.digest()).ok_or(KeysError::Issuers { path })
         }
-        Err(error) => Err(error),
+        None => Ok(IssuerRules::default()),
+    }
+}
+
+/// Returns `None` if the file doesn't exist.
+fn read_text(path: &Path) -> Result<Option<Zeroizing<String>>, KeysError> {
+    match read_bounded(path) {
+        Err(KeysError::Io { source, .. }) if source.kind() == io::ErrorKind::NotFound => Ok(None),
+        text => Ok(Some(unix_text(text?))),
     }
 }
 
@@ -580,12 +580,9 @@ fn read_bounded(path: &Path) -> Result<String, KeysError> {
 
 /// Reads a file of certificates; `help` names a place with another copy.
 fn read_certificates(path: &Path, help: &'static str) -> Result<Zeroizing<String>, KeysError> {
-    match read_bounded(path) {
-        Err(KeysError::Io { path, source }) if source.kind() == io::ErrorKind::NotFound => {
-            Err(KeysError::Missing { path, help })
-        }
-        text => Ok(unix_text(text?)),
-    }
+    let text = read_text(path)?;
+    let path = path.to_owned();
+    text.ok_or(KeysError::Missing { path, help })
 }
 
 /// Removes a byte-order mark and carriage returns, which editors of other systems add.

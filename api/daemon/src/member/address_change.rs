@@ -3,11 +3,11 @@
 use std::{sync::Arc, time::Duration};
 
 use waxseal_agent::KnownManagers;
+use waxseal_cluster::chain_text;
 
 use crate::{
     address::manager::{ManagerAddresses, is_local, restart_addresses},
     error::MemberError,
-    error_text::chain_text,
     member::local_manager::LocalManager,
 };
 
@@ -38,17 +38,7 @@ impl AddressFollower {
                 })
             });
         let mut seen = Stable::default();
-        loop {
-            let pause = tokio::time::sleep(POLL_INTERVAL);
-            if self
-                .local_manager
-                .stopped
-                .run_until_cancelled(pause)
-                .await
-                .is_none()
-            {
-                return;
-            }
+        while self.local_manager.pause(POLL_INTERVAL).await {
             let now = self.new_addresses(home);
             let Some(moved) = seen.observe(now) else {
                 continue;

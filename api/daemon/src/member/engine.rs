@@ -15,28 +15,17 @@ use crate::{
 };
 
 /// Tells the gate when the host has another address.
-pub(crate) struct EngineAddressFollower {
-    pub(crate) local_manager: Arc<LocalManager>,
-}
-
-impl EngineAddressFollower {
-    pub(crate) async fn run(self) {
-        let context = &self.local_manager.context;
-        let Some(gate) = &context.gate else {
-            return;
-        };
-        let mut seen = Stable::default();
-        loop {
-            let pause = tokio::time::sleep(POLL_INTERVAL);
-            let stopped = &self.local_manager.stopped;
-            if stopped.run_until_cancelled(pause).await.is_none() {
-                return;
-            }
-            let file = context.node_file().ok();
-            let now = file.as_ref().and_then(engine_address);
-            if let Some(address) = seen.observe(now) {
-                gate.change_address(address);
-            }
+pub(super) async fn follow_engine_address(local_manager: Arc<LocalManager>) {
+    let context = &local_manager.context;
+    let Some(gate) = &context.gate else {
+        return;
+    };
+    let mut seen = Stable::default();
+    while local_manager.pause(POLL_INTERVAL).await {
+        let file = context.node_file().ok();
+        let now = file.as_ref().and_then(engine_address);
+        if let Some(address) = seen.observe(now) {
+            gate.change_address(address);
         }
     }
 }

@@ -1,9 +1,12 @@
 //! The manager that runs on this node: none on a worker, started at a promotion, stopped at a
 //! demotion.
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicBool, Ordering},
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
 };
 
 use arc_swap::ArcSwapOption;
@@ -14,12 +17,12 @@ use tokio_util::sync::CancellationToken;
 use waxseal_agent::{LocalCa, ManagerAddress, SelfIssuedChain};
 use waxseal_autolock::Owner;
 use waxseal_ca::{IssuerRules, LiveTls, NodeCredentials, Role, TrustBundle};
+use waxseal_cluster::chain_text;
 use waxseal_manager::{Manager, ManagerConfig, OwnCertificate, Start, StartError};
 
 use crate::{
     context::DaemonContext,
     error::MemberError,
-    error_text::chain_text,
     files::{
         keys::{Keys, KeysError, new_raft_keys},
         node_file::{NodeFile, NodeFileError, Phase},
@@ -99,6 +102,11 @@ impl LocalManager {
     /// The running manager.
     pub(crate) fn manager(&self) -> Option<Arc<Manager>> {
         self.manager.load_full()
+    }
+
+    /// The running manager and this node's ID.
+    pub(crate) fn manager_and_id(&self) -> Option<(Arc<Manager>, String)> {
+        Some((self.manager()?, self.tls.identity()?.node_id.clone()))
     }
 
     /// Returns true if the certificate is a manager's, even if no manager runs.
@@ -295,6 +303,12 @@ impl LocalManager {
                 .shutdown(self.context.config.shutdown_timeout())
                 .await;
         }
+    }
+
+    /// Sleeps between the rounds of a background task. Returns false once the member stops.
+    pub(crate) async fn pause(&self, duration: Duration) -> bool {
+        let sleep = tokio::time::sleep(duration);
+        self.stopped.run_until_cancelled(sleep).await.is_some()
     }
 
     /// Completes when a manager has started since the last wait.

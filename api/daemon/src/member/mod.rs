@@ -14,16 +14,16 @@ use tokio::sync::watch;
 use tokio_util::task::TaskTracker;
 use waxseal_agent::{Agent, AgentConfig, AgentStatus, IdentityStore, LocalCa, ManagerAddress};
 use waxseal_api::{ClusterError, InitRequest};
+use waxseal_cluster::chain_text;
 use waxseal_manager::StartError;
 
 use crate::{
     address::{local_addresses, manager::is_local, resolve_advertise, resolve_listen},
     context::DaemonContext,
     error::MemberError,
-    error_text::chain_text,
     files::node_file::{NodeFile, Phase},
     member::{
-        address_change::AddressFollower, engine::EngineAddressFollower, file_keeper::FileKeeper,
+        address_change::AddressFollower, engine::follow_engine_address, file_keeper::keep_files,
         local_manager::LocalManager, supervisor::Supervisor, unlock_key::UnlockKeyFollower,
     },
     unlock::keeper::SavedKeyKeeper,
@@ -74,14 +74,8 @@ impl Member {
         };
         tasks.spawn(keeper.run());
         tasks.spawn(Arc::clone(&local_manager).run_enrollment());
-        let follower = EngineAddressFollower {
-            local_manager: Arc::clone(&local_manager),
-        };
-        tasks.spawn(follower.run());
-        let keeper = FileKeeper {
-            local_manager: Arc::clone(&local_manager),
-        };
-        tasks.spawn(keeper.run());
+        tasks.spawn(follow_engine_address(Arc::clone(&local_manager)));
+        tasks.spawn(keep_files(Arc::clone(&local_manager)));
         Ok(Member {
             node_file,
             agent,

@@ -6,11 +6,11 @@ use std::{io, sync::Arc};
 use futures::future::BoxFuture;
 use waxseal_agent::{IdentityStore, ManagerAddress};
 use waxseal_ca::{IssuerRules, NodeCredentials, Role, TrustBundle};
+use waxseal_cluster::chain_text;
 
 use crate::{
     address::manager::{is_local, manager_addresses},
     error::MemberError,
-    error_text::chain_text,
     files::{keys::new_raft_keys, node_file::Phase},
     member::local_manager::LocalManager,
     unlock::cluster_key::fetch_unlock_key,

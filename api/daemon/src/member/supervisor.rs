@@ -9,16 +9,14 @@ use std::{
 use tokio::sync::watch;
 use tonic::Code;
 use waxseal_ca::LiveTls;
+use waxseal_cluster::chain_text;
 use waxseal_manager::{Leader, Manager};
 use waxseal_wire::{
     Credentials, ManagerChannel, engine_text,
     waxseal::{MembersRequest, ReadIndexRequest},
 };
 
-use crate::{
-    error::MemberError, error_text::chain_text, files::node_file::Phase,
-    member::local_manager::LocalManager,
-};
+use crate::{error::MemberError, files::node_file::Phase, member::local_manager::LocalManager};
 
 /// Delay before a failed start is repeated; it doubles with each failure.
 const RETRY_DELAY: Duration = Duration::from_secs(1);

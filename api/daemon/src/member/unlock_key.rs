@@ -5,12 +5,11 @@ use std::{sync::Arc, time::Duration};
 use tokio::sync::broadcast;
 use waxseal_agent::Renewals;
 use waxseal_autolock::UnlockKey;
-use waxseal_cluster::{Change, ChangeRecord};
+use waxseal_cluster::{Change, ChangeRecord, chain_text};
 use waxseal_manager::Manager;
 
 use crate::{
     error::MemberError,
-    error_text::chain_text,
     files::node_file::NodeFile,
     member::local_manager::LocalManager,
     unlock::{cluster_key::cluster_unlock_state, stores::NotStored},

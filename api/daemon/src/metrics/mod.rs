@@ -65,7 +65,8 @@ fn host(page: &mut Page, daemon: &Daemon) {
 
 /// This node, in any state.
 fn node(page: &mut Page, daemon: &Daemon, view: &View, manager: Option<&Manager>) {
-    let identity = view.tls.as_ref().and_then(|tls| tls.identity());
+    let tls = view.local_manager.as_ref().map(|local| &local.tls);
+    let identity = tls.and_then(|tls| tls.identity());
     if let Some(identity) = &identity {
         let labels = [
             ("node_id", identity.node_id.as_str()),
@@ -92,7 +93,7 @@ fn node(page: &mut Page, daemon: &Daemon, view: &View, manager: Option<&Manager>
     let help = "Warnings that waxseal status shows";
     page.gauge("waxseal_warnings", help, daemon.local_node().warnings.len());
     let ends = identity.map(|identity| ("node", seconds(identity.not_after)));
-    let root = view.tls.as_ref().map(|tls| tls.trust().not_after());
+    let root = tls.map(|tls| tls.trust().not_after());
     let ends = ends
         .into_iter()
         .chain(root.map(|end| ("root", seconds(end))));

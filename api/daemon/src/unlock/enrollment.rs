@@ -8,7 +8,7 @@ use std::{
 use waxseal_autolock::{MachineFile, SALT_LEN, UnlockKey};
 use waxseal_ca::NodeKey;
 use waxseal_cluster::{
-    Refusal,
+    Refusal, chain_text,
     objects::{ConfirmMachine, EnrolMachine, MachineRecord, command::Op},
     trust::{
         peer_unlock::{self, EnrollmentStep, OwnEnrollment},
@@ -24,7 +24,7 @@ use super::{
     stores::{QUORUM_TIMEOUT, catch_up},
 };
 use crate::{
-    error_text::chain_text, files::node_file::NodeFile, member::local_manager::LocalManager,
+    files::node_file::NodeFile, member::local_manager::LocalManager,
     unlock::cluster_key::cluster_unlock_state,
 };
 

@@ -229,29 +229,20 @@ impl SavedKeyKeeper {
     }
 
     fn is_previous_key_needed(&self) -> bool {
-        let Some((manager, identity)) = self
-            .local_manager
-            .manager()
-            .zip(self.local_manager.tls.identity())
-        else {
+        let Some((manager, node_id)) = self.local_manager.manager_and_id() else {
             return false;
         };
         manager.read(|state| {
-            let mut others = unlock_key::managers(state).filter(|node| node.id != identity.node_id);
+            let mut others = unlock_key::managers(state).filter(|node| node.id != node_id);
             others.any(|node| unlock_key::pending(state, node) == Some(Pending::PreviousKey))
         })
     }
 
     /// Tells the cluster that this manager uses the current key, unless it already knows.
     async fn confirm(&self, held: &UnlockState) -> Result<(), Behind> {
-        let Some((manager, identity)) = self
-            .local_manager
-            .manager()
-            .zip(self.local_manager.tls.identity())
-        else {
+        let Some((manager, node_id)) = self.local_manager.manager_and_id() else {
             return Ok(());
         };
-        let node_id = identity.node_id.clone();
         let due = manager.read(|state| {
             let cluster = cluster_unlock_state(state)?;
             let is_due = unlock_key::is_tracked(state.cluster()?)

@@ -1,13 +1,13 @@
 //! The unlock methods that the operator configured.
 
 use waxseal_autolock::{SavedKeys, UnlockKey};
+use waxseal_cluster::chain_text;
 
 use super::{
     command::{self, CommandLine},
     key_file::{KeyPlace, shell_word},
     ways::Way,
 };
-use crate::error_text::chain_text;
 
 const PEERS_PROTECTION: &str = "this protects a disk that is started with another address or on \
                                 other hardware, or while this manager runs, not one that takes its \

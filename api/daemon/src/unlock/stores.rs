@@ -14,14 +14,14 @@ use std::{
 };
 
 use waxseal_autolock::{SavedKeys, UnlockKey, UnlockState};
-use waxseal_cluster::trust::{peer_unlock, unlock_key};
+use waxseal_cluster::{
+    chain_text,
+    trust::{peer_unlock, unlock_key},
+};
 use waxseal_manager::Manager;
 
 use super::{CommandLine, KeyPlace, UnlockSettings, Way, state::MAX_STORED_KEYS};
-use crate::{
-    error_text::chain_text, member::local_manager::LocalManager,
-    unlock::cluster_key::cluster_unlock_state,
-};
+use crate::{member::local_manager::LocalManager, unlock::cluster_key::cluster_unlock_state};
 
 /// Timeout for a response from a majority of the managers.
 pub(super) const QUORUM_TIMEOUT: Duration = Duration::from_secs(5);
@@ -198,11 +198,10 @@ impl LocalManager {
     }
 
     fn others_need_older_keys(&self, held_epoch: u64) -> bool {
-        let Some((manager, identity)) = self.manager().zip(self.tls.identity()) else {
+        let Some((manager, node_id)) = self.manager_and_id() else {
             return true;
         };
-        manager
-            .read(|state| unlock_key::others_need_older_keys(state, &identity.node_id, held_epoch))
+        manager.read(|state| unlock_key::others_need_older_keys(state, &node_id, held_epoch))
     }
 
     /// Sets or clears a method's problem, and logs a new one.

@@ -6,14 +6,14 @@ use openraft::ServerState;
 use tokio::time;
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status};
-use waxseal_cluster::plan::MemberView;
+use waxseal_cluster::{connection_error_text, plan::MemberView};
 use waxseal_wire::{
     ManagerChannel,
     waxseal::{JoinRequest, Joined, MoveRequest, ProbeRequest, RaftMember, join_response::Answer},
 };
 
 use crate::{
-    consensus::{clones::REFUSED_RETRY_INTERVAL, engine::Engine, peers::chain_text},
+    consensus::{clones::REFUSED_RETRY_INTERVAL, engine::Engine},
     election::leader::Leader,
     error::{MembershipError, StartError},
 };
@@ -70,7 +70,7 @@ impl Engine {
             let channel = match self.peers.dial(&remote).await {
                 Ok(channel) => channel,
                 Err(error) => {
-                    problems.reason = format!("{remote}: {}", chain_text(&error));
+                    problems.reason = format!("{remote}: {}", connection_error_text(&error));
                     time::sleep(RETRY_INTERVAL).await;
                     continue;
                 }
@@ -225,7 +225,7 @@ impl Engine {
             reason,
         };
         let channel = self.peers.dial(addr).await;
-        let channel = channel.map_err(|error| unreachable(chain_text(&error)))?;
+        let channel = channel.map_err(|error| unreachable(connection_error_text(&error)))?;
         let node_id = channel.server().map(|server| server.node_id.clone());
         let member = self.members().into_iter().find(|member| {
             Some(&member.node_id) == node_id.as_ref() && member.raft_id != self.me.raft_id

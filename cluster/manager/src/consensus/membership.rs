@@ -14,6 +14,7 @@ use openraft::{
 use tokio::{sync::OwnedMutexGuard, time};
 use tonic::Status;
 use waxseal_cluster::{
+    connection_error_text,
     objects::NodeRole,
     plan::{self, MemberView},
 };
@@ -24,7 +25,7 @@ use waxseal_wire::{
 };
 
 use crate::{
-    consensus::{RaftId, clones::Arrival, codec, engine::Engine, peers::chain_text},
+    consensus::{RaftId, clones::Arrival, codec, engine::Engine},
     context::Core,
     election::leader::Leader,
     error::MembershipError,
@@ -277,7 +278,7 @@ impl Engine {
 
     async fn probe_at(&self, raft_id: RaftId, addr: &str) -> Result<ProbeResponse, String> {
         let channel = self.peers.dial(addr).await;
-        let channel = channel.map_err(|error| chain_text(&error))?;
+        let channel = channel.map_err(|error| connection_error_text(&error))?;
         let request = ProbeRequest {
             header: Some(self.me.header(raft_id)),
             addr: String::new(),

@@ -13,6 +13,7 @@ use std::{
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::{Instant, timeout};
 use waxseal_ca::{LiveTls, NodeIdentity, Role, Serial};
+use waxseal_cluster::connection_error_text;
 use waxseal_raft_store::Member;
 use waxseal_wire::{Credentials, ManagerChannel};
 
@@ -272,7 +273,7 @@ impl Peers {
         let dialling = ManagerChannel::dial(addr, Credentials::Member(&self.0.live));
         let channel = match timeout(DIAL_TIMEOUT, dialling).await {
             Ok(Ok(channel)) => channel,
-            Ok(Err(error)) => return Err(PeerError::Unreachable(chain_text(&error))),
+            Ok(Err(error)) => return Err(PeerError::Unreachable(connection_error_text(&error))),
             Err(_) => {
                 let text = format!(
                     "{addr} did not answer within {} ms",
@@ -338,19 +339,4 @@ impl Addr {
     fn current(&self) -> &str {
         self.moved.as_deref().unwrap_or(&self.member)
     }
-}
-
-/// The text of an error and its causes, on one line.
-pub(crate) fn chain_text(error: &(dyn std::error::Error + 'static)) -> String {
-    let mut text = error.to_string();
-    let mut cause = error.source();
-    while let Some(error) = cause {
-        let words = error.to_string();
-        if !text.contains(&words) {
-            text.push_str(": ");
-            text.push_str(&words);
-        }
-        cause = error.source();
-    }
-    text
 }

@@ -6,6 +6,7 @@ mod retry;
 use std::sync::Arc;
 
 use waxseal_autolock::{LocalNodeEvent, UnlockKey};
+use waxseal_cluster::chain_text;
 
 use crate::{
     address::{host_of, manager::restart_addresses},
@@ -14,7 +15,6 @@ use crate::{
         status::{next_steps::StateCopy, view::View},
     },
     error::MemberError,
-    error_text::chain_text,
     files::{
         data_root::NODE_FILE,
         keys::Keys,

@@ -7,7 +7,7 @@ pub(crate) mod next_steps;
 pub(crate) mod view;
 
 use waxseal_agent::{AgentStatus, SessionStatus};
-use waxseal_api::{HostEngine, LocalNode, ManagerGroup, UnlockWay};
+use waxseal_api::{HostEngine, LocalNode, ManagerGroup, UnlockWay, authorization_warning};
 use waxseal_autolock::LocalNodeState;
 use waxseal_cluster::{
     State, hostname,
@@ -15,14 +15,26 @@ use waxseal_cluster::{
     timestamp,
     trust::{reclaim, unlock_key},
 };
-use waxseal_engine::EngineStatus;
+use waxseal_engine::Gate;
 use waxseal_manager::{Leader, Manager};
 
-use self::view::LEFT_BEHIND;
+use self::{
+    next_steps::StateCopy,
+    view::{LEFT_BEHIND, View},
+};
 use crate::{address::host_of, daemon::Daemon, unlock::Way};
 
 const SET_CLOCK: &str =
     "check this host's clock and set it if it is wrong; the node then continues by itself";
+
+/// Conditions that cause both a warning and a next step.
+struct Problems {
+    held_elsewhere: Option<String>,
+    clock_trouble: Option<String>,
+    refusal: Option<String>,
+    /// True if a cluster's files appeared after the daemon had started.
+    came_late: bool,
+}
 
 impl Daemon {
     /// The Raft group as this node's manager knows it.
@@ -47,130 +59,30 @@ impl Daemon {
         let view = self.view();
         let agent = view.agent.as_ref().map(|agent| agent.borrow().clone());
         let manager = view.manager();
-        let remote_managers = match (&manager, &agent) {
-            (Some(manager), _) => {
-                let members = manager.raft.members().into_iter();
-                members
-                    .map(|member| (member.node_id, member.addr))
-                    .collect()
-            }
-            (None, Some(agent)) => agent
-                .managers
-                .iter()
-                .map(|manager| (manager.node_id.clone(), manager.address.clone()))
-                .collect(),
-            (None, None) => view.remotes.clone(),
-        };
-        let mut warnings = Vec::new();
-        if self.context.config.allow_tls12 {
-            warnings.push("TLS 1.2 is accepted (--tls12)".to_owned());
-        }
-        warnings.extend(disk_space::warning(&self.context.config.data_root));
         let unlock_ways = self.unlock_ways(view.state);
-        warnings.extend(unlock_ways.iter().filter_map(|way| way.problem.clone()));
-        warnings.extend(self.unlock_warnings());
-        let engine = self.context.gate.as_ref().map(|gate| gate.status());
-        let engine = engine.map(|status| status.borrow().clone());
-        warnings.extend(engine.as_ref().and_then(|engine| engine.problem.clone()));
-        let plugins = engine
-            .as_ref()
-            .map(|engine| &engine.authorization_plugins[..]);
-        warnings.extend(plugins.and_then(waxseal_api::authorization_warning));
-        if let Some(trouble) = view
-            .local_manager
-            .as_ref()
-            .and_then(|local_manager| local_manager.trouble())
-        {
-            warnings.push(format!("this node's manager does not run: {trouble}"));
-        }
-        if view.is_left_behind() {
-            warnings.push(LEFT_BEHIND.to_owned());
-        }
-        let held_elsewhere = manager
-            .as_ref()
-            .and_then(|manager| manager.raft.held_elsewhere());
-        warnings.extend(held_elsewhere.clone());
-        let clock_trouble = manager.as_ref().and_then(|manager| manager.clock_trouble());
-        warnings.extend(clock_trouble.clone());
-        let now = timestamp(self.context.clock.now());
-        warnings.extend(manager.iter().flat_map(|manager| clones(manager, &now)));
-        let weakness = manager
-            .as_ref()
-            .and_then(|manager| manager.read(State::vault_weakness));
-        warnings.extend(weakness.map(str::to_owned));
-        warnings.extend(manager.iter().flat_map(|manager| manager.warnings()));
-        let refusal = refusal(manager.as_deref(), agent.as_ref());
-        if let Some(agent) = &agent {
-            let session = refusal.as_deref().or_else(|| agent.session.error());
-            warnings.extend(session.map(|error| format!("no session with a manager: {error}")));
-            let renewal = agent.renewal.error.as_ref();
-            let failed = |error| match agent.renewal.reclaim_reason {
-                None => format!("the certificate could not be renewed: {error}"),
-                Some(away) => format!(
-                    "this node is away from its cluster ({away}) and proves itself with its \
-                     former key: {error}"
-                ),
-            };
-            warnings.extend(renewal.map(failed));
-            warnings.extend(agent.ignored.iter().map(|text| (*text).to_owned()));
-        }
+        let engine = self.context.gate.as_deref().map(host_engine);
+        let problems = Problems {
+            held_elsewhere: manager
+                .as_ref()
+                .and_then(|manager| manager.raft.held_elsewhere()),
+            clock_trouble: manager.as_ref().and_then(|manager| manager.clock_trouble()),
+            refusal: refusal(manager.as_deref(), agent.as_ref()),
+            came_late: view.state == LocalNodeState::Inactive
+                && self.is_settled()
+                && self.context.root.has_swarm().unwrap_or(false),
+        };
+        let mut warnings = self.host_warnings(&unlock_ways, engine.as_ref());
+        warnings.extend(self.manager_warnings(&view, manager.as_deref(), &problems));
+        warnings.extend(
+            agent
+                .iter()
+                .flat_map(|agent| agent_warnings(agent, &problems)),
+        );
         if view.state == LocalNodeState::Inactive {
-            let aside = self.context.root.aside().into_iter();
-            warnings.extend(aside.map(|path| {
-                format!(
-                    "{} holds the files and keys of a swarm that did not start here before this \
-                     node left it; remove them when they are not needed",
-                    path.display()
-                )
-            }));
+            warnings.extend(self.data_root_warnings(problems.came_late));
         }
-        let came_late = view.state == LocalNodeState::Inactive
-            && self.is_settled()
-            && self.context.root.has_swarm().unwrap_or(false);
-        if came_late {
-            warnings.push(format!(
-                "{} holds the state of a swarm, which appeared after this daemon had started",
-                self.context.root.swarm().display()
-            ));
-        }
-        let next = match view.state {
-            LocalNodeState::Error if view.clock_is_off => vec![SET_CLOCK.to_owned()],
-            LocalNodeState::Error => view.state_copy.next_steps(),
-            _ if clock_trouble.is_some() => vec![SET_CLOCK.to_owned()],
-            // A node that joins knows the addresses of managers.
-            LocalNodeState::Pending if view.remotes.is_empty() => {
-                vec!["wait, the node starts with the state that it has on its disk".to_owned()]
-            }
-            LocalNodeState::Inactive if came_late => vec![
-                "restart the daemon to start this node with the swarm in its data directory"
-                    .to_owned(),
-            ],
-            _ if held_elsewhere.is_some() => vec![
-                "waxseal swarm leave --force, here, if the other host is the one to keep: nothing \
-                 changes for that one"
-                    .to_owned(),
-                "waxseal swarm leave --force, on the other host, if this is the one to keep: it \
-                 takes its place soon after"
-                    .to_owned(),
-            ],
-            _ if view.is_left_behind() => vec![
-                "waxseal swarm leave --force, here, then waxseal swarm join: the swarm goes on \
-                 without this manager"
-                    .to_owned(),
-            ],
-            _ => Vec::new(),
-        };
-        let next = match next.is_empty() && refusal.is_some() {
-            true => vec![
-                "waxseal swarm leave --force, here, then waxseal swarm join, with the line that a \
-                 manager prints for waxseal swarm join-token: the managers refuse this node, as the \
-                 warning above says"
-                    .to_owned(),
-            ],
-            false => next,
-        };
         LocalNode {
-            next,
+            next: next_steps(&view, &problems),
             state: view.state,
             node_id: view.node_id.clone(),
             // A manager changes its address with its host.
@@ -181,15 +93,70 @@ impl Daemon {
             control_available: manager.is_some(),
             entering: manager.is_none() && view.is_manager(),
             error: view.error.clone(),
-            engine: engine.map(|engine| self.host_engine(engine)),
-            remote_managers,
+            engine,
+            remote_managers: remote_managers(&view, manager.as_deref(), agent.as_ref()),
             unlock_ways,
             warnings,
         }
     }
-}
 
-impl Daemon {
+    fn host_warnings(&self, ways: &[UnlockWay], engine: Option<&HostEngine>) -> Vec<String> {
+        let mut warnings = Vec::new();
+        if self.context.config.allow_tls12 {
+            warnings.push("TLS 1.2 is accepted (--tls12)".to_owned());
+        }
+        warnings.extend(disk_space::warning(&self.context.config.data_root));
+        warnings.extend(ways.iter().filter_map(|way| way.problem.clone()));
+        warnings.extend(self.unlock_warnings());
+        if let Some(engine) = engine {
+            warnings.extend(engine.problem.clone());
+            warnings.extend(authorization_warning(&engine.authorization_plugins));
+        }
+        warnings
+    }
+
+    fn manager_warnings(
+        &self,
+        view: &View,
+        manager: Option<&Manager>,
+        problems: &Problems,
+    ) -> Vec<String> {
+        let mut warnings = Vec::new();
+        if let Some(trouble) = view.local_manager.as_ref().and_then(|it| it.trouble()) {
+            warnings.push(format!("this node's manager does not run: {trouble}"));
+        }
+        if view.is_left_behind() {
+            warnings.push(LEFT_BEHIND.to_owned());
+        }
+        if let Some(manager) = manager {
+            warnings.extend(problems.held_elsewhere.clone());
+            warnings.extend(problems.clock_trouble.clone());
+            warnings.extend(clones(manager, &timestamp(self.now())));
+            warnings.extend(manager.read(State::vault_weakness).map(str::to_owned));
+            warnings.extend(manager.warnings());
+        }
+        warnings
+    }
+
+    fn data_root_warnings(&self, came_late: bool) -> Vec<String> {
+        let mut warnings = Vec::new();
+        let aside = self.context.root.aside().into_iter();
+        warnings.extend(aside.map(|path| {
+            format!(
+                "{} holds the files and keys of a swarm that did not start here before this \
+                 node left it; remove them when they are not needed",
+                path.display()
+            )
+        }));
+        if came_late {
+            warnings.push(format!(
+                "{} holds the state of a swarm, which appeared after this daemon had started",
+                self.context.root.swarm().display()
+            ));
+        }
+        warnings
+    }
+
     /// Warnings about invalid shares, and about managers that won't be unlocked as configured.
     pub(crate) fn unlock_warnings(&self) -> Vec<String> {
         let manager = self.view().manager();
@@ -236,18 +203,95 @@ impl Daemon {
         });
         ways.chain(shares).collect()
     }
+}
 
-    fn host_engine(&self, status: EngineStatus) -> HostEngine {
-        let socket = self.context.gate.as_ref().map(|gate| gate.socket());
-        let dockerd = status.description.as_ref();
-        let dockerd = dockerd.and_then(|description| description.engine.as_ref());
-        HostEngine {
-            socket: socket.map_or_else(String::new, |path| path.display().to_string()),
-            version: dockerd.map(|dockerd| dockerd.engine_version.clone()),
-            connected: status.connected,
-            problem: status.problem,
-            authorization_plugins: status.authorization_plugins,
+fn host_engine(gate: &Gate) -> HostEngine {
+    let status = gate.status().borrow().clone();
+    let dockerd = status.description.as_ref();
+    let dockerd = dockerd.and_then(|description| description.engine.as_ref());
+    HostEngine {
+        socket: gate.socket().display().to_string(),
+        version: dockerd.map(|dockerd| dockerd.engine_version.clone()),
+        connected: status.connected,
+        problem: status.problem,
+        authorization_plugins: status.authorization_plugins,
+    }
+}
+
+/// The node ID and address of each known manager.
+fn remote_managers(
+    view: &View,
+    manager: Option<&Manager>,
+    agent: Option<&AgentStatus>,
+) -> Vec<(String, String)> {
+    match (manager, agent) {
+        (Some(manager), _) => {
+            let members = manager.raft.members().into_iter();
+            members
+                .map(|member| (member.node_id, member.addr))
+                .collect()
         }
+        (None, Some(agent)) => agent
+            .managers
+            .iter()
+            .map(|manager| (manager.node_id.clone(), manager.address.clone()))
+            .collect(),
+        (None, None) => view.remotes.clone(),
+    }
+}
+
+fn agent_warnings(agent: &AgentStatus, problems: &Problems) -> Vec<String> {
+    let mut warnings = Vec::new();
+    let session = problems
+        .refusal
+        .as_deref()
+        .or_else(|| agent.session.error());
+    warnings.extend(session.map(|error| format!("no session with a manager: {error}")));
+    let renewal = agent.renewal.error.as_ref();
+    let failed = |error| match agent.renewal.reclaim_reason {
+        None => format!("the certificate could not be renewed: {error}"),
+        Some(away) => format!(
+            "this node is away from its cluster ({away}) and proves itself with its \
+             former key: {error}"
+        ),
+    };
+    warnings.extend(renewal.map(failed));
+    warnings.extend(agent.ignored.iter().map(|text| (*text).to_owned()));
+    warnings
+}
+
+fn next_steps(view: &View, problems: &Problems) -> Vec<String> {
+    match view.state {
+        LocalNodeState::Error if view.clock_is_off => vec![SET_CLOCK.to_owned()],
+        LocalNodeState::Error if view.state_copy != StateCopy::None => view.state_copy.next_steps(),
+        _ if problems.clock_trouble.is_some() => vec![SET_CLOCK.to_owned()],
+        // A node that joins knows the addresses of managers.
+        LocalNodeState::Pending if view.remotes.is_empty() => {
+            vec!["wait, the node starts with the state that it has on its disk".to_owned()]
+        }
+        LocalNodeState::Inactive if problems.came_late => vec![
+            "restart the daemon to start this node with the swarm in its data directory".to_owned(),
+        ],
+        _ if problems.held_elsewhere.is_some() => vec![
+            "waxseal swarm leave --force, here, if the other host is the one to keep: nothing \
+             changes for that one"
+                .to_owned(),
+            "waxseal swarm leave --force, on the other host, if this is the one to keep: it \
+             takes its place soon after"
+                .to_owned(),
+        ],
+        _ if view.is_left_behind() => vec![
+            "waxseal swarm leave --force, here, then waxseal swarm join: the swarm goes on \
+             without this manager"
+                .to_owned(),
+        ],
+        _ if problems.refusal.is_some() => vec![
+            "waxseal swarm leave --force, here, then waxseal swarm join, with the line that a \
+             manager prints for waxseal swarm join-token: the managers refuse this node, as the \
+             warning above says"
+                .to_owned(),
+        ],
+        _ => Vec::new(),
     }
 }
 

@@ -21,7 +21,6 @@ pub(crate) struct View {
     pub(crate) node_addr: String,
     pub(crate) local_manager: Option<Arc<LocalManager>>,
     pub(crate) agent: Option<tokio::sync::watch::Receiver<waxseal_agent::AgentStatus>>,
-    pub(crate) tls: Option<Arc<waxseal_ca::LiveTls>>,
     pub(crate) remotes: Vec<(String, String)>,
     /// True in state error if the host's clock is wrong.
     pub(crate) clock_is_off: bool,
@@ -59,7 +58,6 @@ impl View {
             node_addr: String::new(),
             local_manager: None,
             agent: None,
-            tls: None,
             remotes: Vec::new(),
             clock_is_off: false,
             state_copy: StateCopy::None,

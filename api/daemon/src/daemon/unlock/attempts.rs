@@ -3,10 +3,10 @@
 use std::{sync::Arc, time::Duration};
 
 use waxseal_api::ClusterError;
+use waxseal_cluster::chain_text;
 
 use crate::{
     daemon::{Control, Daemon},
-    error_text::chain_text,
     unlock::{UnlockSettings, Way},
 };
 

@@ -8,11 +8,12 @@ use std::{sync::Arc, time::Duration};
 
 use waxseal_api::{ClusterError, Unlocked};
 use waxseal_autolock::{LocalNodeEvent, UnlockKey};
+use waxseal_cluster::chain_text;
 use zeroize::Zeroizing;
 
 use crate::{
     daemon::{Control, Daemon},
-    error_text::chain_text,
+    error::internal,
     files::keys::Keys,
     unlock::Way,
 };
@@ -98,7 +99,7 @@ impl Daemon {
     ) -> Result<(), ClusterError> {
         let file = self
             .member_file()
-            .map_err(|error| ClusterError::Internal(chain_text(&error)))?
+            .map_err(internal)?
             .ok_or_else(|| ClusterError::Internal("the key file is missing".to_owned()))?;
         let locked = self.view();
         self.moved(LocalNodeEvent::Unlock);

@@ -6,7 +6,7 @@ use waxseal_api::{ClusterError, ShareProgress};
 use waxseal_autolock::{Share, ShareOwner, UnlockKey};
 use zeroize::Zeroizing;
 
-use crate::{daemon::Daemon, error_text::chain_text, files::keys::Keys, unlock::Way};
+use crate::{daemon::Daemon, error::internal, files::keys::Keys, unlock::Way};
 
 impl Daemon {
     /// Adds a share, and unlocks the manager once there are enough. They are kept in memory until
@@ -22,7 +22,7 @@ impl Daemon {
         let share = Share::parse(&text).map_err(|error| refused(&error))?;
         let swarm = self.context.root.swarm();
         let header = Keys::header(&swarm)
-            .map_err(|error| ClusterError::Internal(chain_text(&error)))?
+            .map_err(internal)?
             .ok_or_else(|| ClusterError::Internal("the key file is missing".to_owned()))?;
         let owner = ShareOwner {
             cluster_id: &header.cluster_id,

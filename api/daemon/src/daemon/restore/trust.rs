@@ -1,0 +1,154 @@
+//! Decides which credentials a restored cluster keeps. Hosts of the old cluster may be compromised,
+//! so the join tokens and the unlock key are replaced, and so is the root if possible.
+
+use time::OffsetDateTime;
+use waxseal_autolock::UnlockKey;
+use waxseal_ca::{
+    BundleDigest, RootAuthority,
+    rotation::{Change, ChangeRefusal, CurrentCa, RequestedCa, decide_change},
+};
+use waxseal_cluster::{
+    RestoredRoot,
+    backup::has_autolock,
+    local_authority,
+    objects::{Cluster, JoinTokens, RootCa, UnlockKeyRecord},
+};
+
+use crate::{
+    daemon::init::{new_tokens, new_unlock_key},
+    error::AnyError,
+};
+
+/// The credentials that a cluster restarts with.
+pub(super) struct Trust {
+    /// Signs the first manager's certificate.
+    pub(super) authority: RootAuthority,
+    pub(super) root: RestoredRoot,
+    /// Tells the operator why the root was kept.
+    pub(super) root_note: Option<&'static str>,
+    pub(super) tokens: JoinTokens,
+    pub(super) unlock_key: Option<UnlockKey>,
+    pub(super) key_record: Option<UnlockKeyRecord>,
+}
+
+impl Trust {
+    /// Replaces the credentials of a cluster from a backup.
+    pub(super) fn after_backup(
+        cluster: &Cluster,
+        keeps_root: bool,
+        now: OffsetDateTime,
+    ) -> Result<Trust, AnyError> {
+        let (authority, root, root_note) = root_of(cluster, keeps_root, now)?;
+        let unlock_key = has_autolock(cluster).then(new_unlock_key).transpose()?;
+        Ok(Trust {
+            tokens: new_tokens(&authority)?,
+            key_record: next_key_record(cluster.unlock_key.as_ref(), unlock_key.as_ref()),
+            authority,
+            root,
+            root_note,
+            unlock_key,
+        })
+    }
+}
+
+/// The unlock key record for the restored cluster. The epoch never decreases, even if autolock is
+/// off.
+fn next_key_record(
+    old: Option<&UnlockKeyRecord>,
+    key: Option<&UnlockKey>,
+) -> Option<UnlockKeyRecord> {
+    if key.is_none() && old.is_none_or(|old| old.key.is_empty()) {
+        return old.cloned();
+    }
+    Some(UnlockKeyRecord {
+        key: key.map_or_else(Vec::new, |key| key.expose_bytes().to_vec()),
+        epoch: old.map_or(0, |old| old.epoch) + 1,
+    })
+}
+
+const KEPT_ON_REQUEST: &str = "the root certificate was kept, so the former managers still have its \
+    signing key; replace it with `waxseal ca rotate` if they may be compromised";
+const KEPT_INTERMEDIATE: &str = "your root certificate and intermediate CA were kept, because the \
+    root's key isn't in the backup. The former managers still have the intermediate's key; replace it \
+    with `waxseal ca rotate --cert CHAIN --key KEY`";
+const KEPT_PATH_LENGTH: &str = "your root certificate was kept, because its path length constraint \
+    doesn't allow it to sign a new root. The former managers still have its signing key";
+
+/// The CA that signs for the new manager, the root of the restored cluster, and a message for the
+/// operator if the root is kept.
+fn root_of(
+    cluster: &Cluster,
+    keeps_root: bool,
+    now: OffsetDateTime,
+) -> Result<(RootAuthority, RestoredRoot, Option<&'static str>), AnyError> {
+    let root = cluster
+        .root_ca
+        .as_ref()
+        .ok_or("there is no root in the backup")?;
+    let chain = &cluster.signing_way;
+    let present = match root.ca_key.as_slice() {
+        // An external CA signs, which a manager without a certificate cannot ask.
+        [] => None,
+        key => local_authority(&root.ca_cert, chain, key, now)
+            .inspect_err(|error| tracing::warn!(%error, "the root of the backup cannot sign"))
+            .ok(),
+    };
+    let Some(authority) = present else {
+        let authority = RootAuthority::generate(now)?;
+        let replaced = RestoredRoot::Replaced(Box::new(RootCa {
+            ca_key: authority.key_pem().as_bytes().to_vec(),
+            ca_cert: authority.cert_pem().as_bytes().to_vec(),
+            ca_cert_hash: BundleDigest::of(authority.cert_pem().as_bytes()).to_string(),
+            last_forced_rotation: root.last_forced_rotation,
+            ..RootCa::default()
+        }));
+        return Ok((authority, replaced, None));
+    };
+    if !chain.is_empty() {
+        return Ok((authority, RestoredRoot::Kept, Some(KEPT_INTERMEDIATE)));
+    }
+    if keeps_root {
+        return Ok((authority, RestoredRoot::Kept, Some(KEPT_ON_REQUEST)));
+    }
+    let present = CurrentCa {
+        cert_pem: &root.ca_cert,
+        key_pem: &root.ca_key,
+        issuer_chain_pem: chain,
+        target_pem: None,
+        forced: root.last_forced_rotation,
+    };
+    let wanted = RequestedCa::read(&[], &[], root.last_forced_rotation.wrapping_add(1))?;
+    match decide_change(&present, &wanted, now) {
+        Ok(Change::Rotate(new)) => Ok((authority, RestoredRoot::Rotated(new), None)),
+        Ok(_) => Err("the root certificate can't be replaced; restore with --keep-root".into()),
+        Err(ChangeRefusal::PathLength) => {
+            Ok((authority, RestoredRoot::Kept, Some(KEPT_PATH_LENGTH)))
+        }
+        Err(error) => Err(format!("{error}; restore with --keep-root").into()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_key_record_stays_empty_while_autolock_is_off() {
+        let record = |key: &[u8], epoch| UnlockKeyRecord {
+            key: key.to_vec(),
+            epoch,
+        };
+        assert_eq!(next_key_record(None, None), None);
+        let off = record(&[], 2);
+        assert_eq!(next_key_record(Some(&off), None), Some(off.clone()));
+        let (on, key) = (
+            record(&[1; 32], 3),
+            UnlockKey::from_slice(&[2; 32]).unwrap(),
+        );
+        assert_eq!(
+            next_key_record(Some(&on), Some(&key)),
+            Some(record(&[2; 32], 4))
+        );
+        assert_eq!(next_key_record(Some(&on), None), Some(record(&[], 4)));
+    }
+}
