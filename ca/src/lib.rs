@@ -25,79 +25,64 @@
 //! | [`tls`] | rustls configurations whose certificate and trust can change |
 
 pub mod authority;
-mod certify;
-pub mod cfssl;
-pub mod chain;
 pub mod clock;
-mod compatibility;
-pub mod cross;
-pub mod csr;
-mod der;
-pub mod digest;
-pub mod foreign_certificate;
-pub mod identity;
 pub mod import;
-pub mod issuance;
-pub mod key;
-pub mod limited;
-pub mod machine;
-mod pem;
-mod permanent;
-pub mod profile;
-pub mod reclaim;
-pub mod renewal;
-pub mod role;
-pub mod root;
-pub mod root_path;
+mod node;
 pub mod rotation;
-pub mod serial;
-mod signature;
-mod signing_key;
 pub mod skew;
 #[cfg(test)]
 mod test_roots;
 pub mod test_util;
 pub mod tls;
-pub mod token;
+mod x509;
 
 /// The name of [`foreign_certificate`] in 0.1.
 #[deprecated(since = "0.2.0", note = "renamed to `foreign_certificate`")]
 pub mod outside {
-    pub use crate::foreign_certificate::*;
+    pub use crate::x509::foreign_certificate::*;
 }
 
+pub use authority::{cfssl, cross};
+pub use node::{
+    chain, identity, issuance, key, limited, machine, profile, reclaim, renewal, role, root_path,
+    token,
+};
+pub use x509::{csr, digest, foreign_certificate, root, serial};
+
+#[expect(deprecated, reason = "names of 0.1")]
+pub use authority::cfssl::ForeignCertificateError;
+pub use authority::cfssl::{CfsslError, ExternalCertificateError, ExternalIssuer};
+pub use authority::cross::CrossSignError;
+pub use authority::signing_key::SigningKeyError;
 pub use authority::{IssueError, IssuedCertificate, RootAuthority, RootAuthorityError};
-pub use cfssl::{CfsslError, ExternalCertificateError, ExternalIssuer};
-pub use chain::{
+pub use clock::{Clock, SystemClock};
+pub use node::chain::{
     ChainError, ChainLimitError, CredentialsError, IssuerInfo, IssuerRules, NodeCredentials,
     Purpose, VerifiedChain, chain_from_pem, chain_to_pem, verify_chain,
 };
-pub use clock::{Clock, SystemClock};
-pub use cross::CrossSignError;
-pub use csr::{Csr, CsrError};
-pub use digest::{BundleDigest, PublicKeyDigest};
-pub use identity::{IdentityError, NodeIdentity, peer_identity};
-pub use issuance::{
+pub use node::identity::{IdentityError, NodeIdentity, peer_identity};
+#[expect(deprecated, reason = "names of 0.1")]
+pub use node::issuance::IDEMPOTENT_JOIN;
+pub use node::issuance::{
     IssuanceDecision, IssuanceRefusal, IssuanceView, IssuedNode, JOIN_RETRY_WINDOW, JoinRequest,
     NodeRecord, NodeTable, WaitReason, decide_issuance,
 };
-pub use key::{KeyError, NodeKey};
-pub use limited::{SecretDigest, find_limited, generate_limited};
-pub use pem::PemError;
-pub use profile::{CertificateExpiry, ExpiryError, NodeProfile, ProfileViolation};
-pub use renewal::{renewal_backoff, renewal_time};
-pub use role::Role;
-pub use root::{TrustBundle, TrustError};
-pub use serial::{SERIAL_BYTES, Serial, SerialError};
-pub use signing_key::SigningKeyError;
+pub use node::key::{KeyError, NodeKey};
+pub use node::limited::{SecretDigest, find_limited, generate_limited};
+pub use node::profile::{CertificateExpiry, ExpiryError, NodeProfile, ProfileViolation};
+pub use node::renewal::{renewal_backoff, renewal_time};
+pub use node::role::Role;
+pub use node::token::{JoinToken, JoinTokens, TOKEN_SECRET_BYTES, TokenError};
 pub use skew::{describe_root_skew, describe_set_back, describe_skew, describe_validity_skew};
 pub use tls::{
     ClientCertificates, LiveTls, TlsError, TlsOptions, client_tls, describe_handshake_failure,
     fetch_root_tls, join_tls, server_tls, signer_tls,
 };
-pub use token::{JoinToken, JoinTokens, TOKEN_SECRET_BYTES, TokenError};
-#[expect(deprecated, reason = "names of 0.1")]
-pub use {cfssl::ForeignCertificateError, issuance::IDEMPOTENT_JOIN};
+pub use x509::csr::{Csr, CsrError};
+pub use x509::digest::{BundleDigest, PublicKeyDigest};
+pub use x509::pem::PemError;
+pub use x509::root::{TrustBundle, TrustError};
+pub use x509::serial::{SERIAL_BYTES, Serial, SerialError};
 
 /// How far a leaf's and a root's `not_before` lies before the time of signing, and so how far the
 /// clock of a peer may lag. The same as swarmkit's `CertBackdate`.

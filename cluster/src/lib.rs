@@ -25,7 +25,6 @@ pub use apply::{
     awaits_approval, bound_task_status,
 };
 pub use objects::cidr::{Cidr, CidrError};
-pub use objects::defaults::{NewCluster, default_cluster_spec, new_cluster};
 pub use objects::error_text::{chain_text, connection_error_text};
 pub use objects::ids::new_id;
 pub use objects::names::{
@@ -35,27 +34,28 @@ pub use objects::references::{config_ids, is_final, observed_state, secret_ids};
 pub use objects::text::{counted, is_harmless};
 pub use objects::timestamps::{date_time, timestamp};
 pub use state::State;
-pub use state::change::{Applied, Change, Refusal};
-pub use state::codec::{
-    COMMAND_FORMAT, CodecError, MAX_BATCH_BYTES, MAX_COMMAND_BYTES, batch_takes, decode_batch,
-    decode_command, encode_batch, encode_command,
+pub use state::certificates::{
+    Record, Revoked, SUPERSEDED_GRACE_SECS, SerialKey, Standing, serial_of,
 };
-pub use state::contents::SentContent;
+pub use state::change::{Applied, Change, Refusal};
 pub use state::credentials::MAX_REGISTRY_AUTH_BYTES;
+pub use state::defaults::{NewCluster, default_cluster_spec, new_cluster};
 pub use state::feature_level::{
     FEATURE_LEVEL, GENERIC_LEVEL, ISSUERS_LEVEL, NETWORKS_LEVEL, PARTED_LEVEL, RECORDS_LEVEL,
     ROOTS_LEVEL, ROTATION_LEVEL, SERVICES_LEVEL, TEMPLATES_LEVEL, UNLOCK_LEVEL, described_level,
     feature_level_plugin, is_ours, runs_containers,
 };
+pub use state::format::codec::{
+    COMMAND_FORMAT, CodecError, MAX_BATCH_BYTES, MAX_COMMAND_BYTES, batch_takes, decode_batch,
+    decode_command, encode_batch, encode_command,
+};
+pub use state::format::snapshot::{FrozenState, Restorer, SNAPSHOT_FORMAT};
 pub use state::lookup::Lookup;
 pub use state::meta::version_of;
 pub use state::record::ChangeRecord;
-pub use state::snapshot::{FrozenState, Restorer, SNAPSHOT_FORMAT};
-pub use state::vault::{PlainVault, Vault};
-pub use state::wiped::Wiped;
-pub use trust::certificates::{
-    Record, Revoked, SUPERSEDED_GRACE_SECS, SerialKey, Standing, serial_of,
-};
+pub use state::secrecy::vault::{PlainVault, Vault};
+pub use state::secrecy::wiped::Wiped;
+pub use state::versions::SentContent;
 pub use trust::external_ca::{signer_urls, url_without_credentials};
 pub use trust::join_tokens::{
     MAX_LIMITED_TOKENS, MAX_TOKEN_CIDRS, MAX_TOKEN_TTL_SECS, MAX_TOKEN_USES, RESERVATION_SECS,

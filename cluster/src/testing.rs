@@ -10,18 +10,14 @@ use crate::{
         ConfigSpec, ContainerSpec, CreateConfig, CreateNode, CreateSecret, CreateService,
         FileTarget, IssuanceState, IssuanceStatus, Node, NodeRole, NodeSpec, PluginDescription,
         ReplicatedService, ReportTasks, RootCa, Secret, SecretReference, SecretSpec, Service,
-        ServiceSpec, Task, TaskChange, TaskReport, TaskSpec, TaskState, TaskStatus,
-        actor::Who,
-        command::Op,
-        config_reference,
-        defaults::{NewCluster, default_cluster_spec, new_cluster},
-        service_spec::Mode,
-        task_change,
+        ServiceSpec, Task, TaskChange, TaskReport, TaskSpec, TaskState, TaskStatus, actor::Who,
+        command::Op, config_reference, service_spec::Mode, task_change,
     },
     state::{
         State,
         change::{Applied, Refusal},
-        vault::Vault,
+        defaults::{NewCluster, default_cluster_spec, new_cluster},
+        secrecy::vault::Vault,
     },
 };
 

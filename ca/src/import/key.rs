@@ -7,9 +7,12 @@ use zeroize::Zeroizing;
 
 use super::ImportError;
 use super::text::ENCRYPTED;
-use crate::der::{self, INTEGER, OCTET_STRING, OID, SEQUENCE, Value};
-use crate::pem::Block;
-use crate::signing_key::{Curve, EC_PUBLIC_KEY, RSA_ENCRYPTION, SigningKey, SigningKeyError};
+use crate::authority::signing_key::{
+    Curve, EC_PUBLIC_KEY, RSA_ENCRYPTION, SigningKey, SigningKeyError,
+};
+use crate::x509::der;
+use crate::x509::der::{INTEGER, OCTET_STRING, OID, SEQUENCE, Value};
+use crate::x509::pem::Block;
 
 const PKCS8: &str = "PRIVATE KEY";
 pub(super) const PKCS1: &str = "RSA PRIVATE KEY";

@@ -12,11 +12,10 @@ use x509_parser::certificate::X509Certificate;
 use x509_parser::prelude::FromDer;
 use zeroize::Zeroizing;
 
-use crate::chain::chain_to_pem;
-use crate::der;
-use crate::pem::{self, Block, PemError};
-use crate::signature;
-use crate::signing_key::SigningKeyError;
+use crate::authority::signing_key::SigningKeyError;
+use crate::node::chain::chain_to_pem;
+use crate::x509::pem::{Block, PemError};
+use crate::x509::{der, pem, signature};
 
 pub use text::MAX_FILE_BYTES;
 

@@ -4,7 +4,7 @@ use time::OffsetDateTime;
 use time::macros::datetime;
 
 use super::*;
-use crate::chain::{Purpose, chain_from_pem, verify_chain};
+use crate::node::chain::{Purpose, chain_from_pem, verify_chain};
 use crate::test_roots::{leaf, profile};
 use crate::{Role, RootAuthority};
 

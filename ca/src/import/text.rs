@@ -6,7 +6,7 @@ use base64::engine::general_purpose::STANDARD;
 use zeroize::Zeroizing;
 
 use super::ImportError;
-use crate::pem::{Block, PemError};
+use crate::x509::pem::{Block, PemError};
 
 /// Most bytes of a file; a bundle of all public CAs has a quarter of that.
 pub const MAX_FILE_BYTES: usize = 1 << 20;

@@ -5,20 +5,21 @@
 
 use time::OffsetDateTime;
 
+use crate::authority::cfssl::cross_sign_request;
+use crate::authority::compatibility::old_managers_support;
+use crate::authority::cross::CrossSignError;
 use crate::authority::{IssueError, RootAuthority, RootAuthorityError};
-use crate::cfssl::cross_sign_request;
-use crate::chain::{
+use crate::import;
+use crate::import::{ImportError, SigningPairError};
+use crate::node::chain::{
     ChainError, IssuerInfo, Purpose, chain_from_pem, first_certificate, verify_chain,
 };
-use crate::compatibility::old_managers_support;
-use crate::cross::CrossSignError;
-use crate::csr::Csr;
-use crate::import::{self, ImportError, SigningPairError};
-use crate::key::NodeKey;
-use crate::profile::{CertificateExpiry, NodeProfile};
-use crate::role::Role;
-use crate::root::{TrustBundle, TrustError};
-use crate::serial::Serial;
+use crate::node::key::NodeKey;
+use crate::node::profile::{CertificateExpiry, NodeProfile};
+use crate::node::role::Role;
+use crate::x509::csr::Csr;
+use crate::x509::root::{TrustBundle, TrustError};
+use crate::x509::serial::Serial;
 
 /// Least remaining validity of a root that the cluster rotates to.
 pub(crate) const MIN_ROOT_LIFE: time::Duration = time::Duration::days(365);
@@ -696,7 +697,7 @@ mod tests {
             let request: serde_json::Value = serde_json::from_str(&new.request).unwrap();
             assert_eq!(request["profile"], "CA");
             let csr = request["certificate_request"].as_str().unwrap();
-            let csr = crate::csr::Csr::parse(csr.as_bytes()).unwrap();
+            let csr = crate::x509::csr::Csr::parse(csr.as_bytes()).unwrap();
             assert_eq!(csr.spki_der(), new.info.public_key_der);
             let signed = new.signed("cross".to_owned());
             assert!(signed.key_pem.starts_with("-----BEGIN PRIVATE KEY-----"));

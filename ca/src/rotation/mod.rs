@@ -15,8 +15,8 @@ mod tests;
 
 use time::{Duration, OffsetDateTime};
 
-use crate::chain::IssuerInfo;
-use crate::role::Role;
+use crate::node::chain::IssuerInfo;
+use crate::node::role::Role;
 
 pub(crate) use change::MIN_ROOT_LIFE;
 pub use change::{

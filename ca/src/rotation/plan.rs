@@ -6,7 +6,7 @@ use super::{
     Action, CertificateState, Contact, Laggards, Member, Options, Plan, Progress, RENEWAL_TIMEOUT,
     STALL_TIMEOUT, View, Wait,
 };
-use crate::role::Role;
+use crate::node::role::Role;
 
 /// Plans the next actions.
 ///

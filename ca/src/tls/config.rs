@@ -13,7 +13,7 @@ use rustls::{
 use super::live::{ClockTime, LiveResolver, LiveTls};
 use super::verify::{ClientVerifier, DangerAcceptAnyServer, ServerVerifier, Trust};
 use crate::clock::{Clock, SystemClock};
-use crate::root::TrustBundle;
+use crate::x509::root::TrustBundle;
 
 const H2: &[u8] = b"h2";
 const HTTP_1_1: &[u8] = b"http/1.1";

@@ -10,10 +10,10 @@ use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 use rustls::time_provider::TimeProvider;
 
-use crate::chain::{ChainError, IssuerRules, NodeCredentials, VerifiedChain, unix_time};
 use crate::clock::Clock;
-use crate::identity::NodeIdentity;
-use crate::root::TrustBundle;
+use crate::node::chain::{ChainError, IssuerRules, NodeCredentials, VerifiedChain, unix_time};
+use crate::node::identity::NodeIdentity;
+use crate::x509::root::TrustBundle;
 
 /// A node's credentials and trust. They can be replaced while connections are open, and every
 /// configuration reads them at each handshake.

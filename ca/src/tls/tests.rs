@@ -9,10 +9,10 @@ use rustls::{
 use time::OffsetDateTime;
 
 use super::*;
-use crate::chain::ChainError;
 use crate::clock::Clock;
-use crate::identity::peer_identity;
-use crate::role::Role;
+use crate::node::chain::ChainError;
+use crate::node::identity::peer_identity;
+use crate::node::role::Role;
 use crate::test_roots::*;
 use crate::test_util::ManualClock;
 use crate::{BACKDATE, CA_SERVER_NAME, MANAGER_SERVER_NAME, NodeIdentity, RootAuthority};

@@ -13,11 +13,11 @@ use webpki::EndEntityCert;
 
 use super::config::ClientCertificates;
 use super::live::LiveTls;
-use crate::chain::{ChainError, Purpose, VerifiedChain, unix_time, verify_chain, wall_time};
-use crate::identity::IdentityError;
-use crate::role::Role;
-use crate::root::TrustBundle;
+use crate::node::chain::{ChainError, Purpose, VerifiedChain, unix_time, verify_chain, wall_time};
+use crate::node::identity::IdentityError;
+use crate::node::role::Role;
 use crate::skew::describe_validity_skew;
+use crate::x509::root::TrustBundle;
 
 /// Algorithms for handshake signatures: all that ring can verify.
 static HANDSHAKE: LazyLock<WebPkiSupportedAlgorithms> =

@@ -9,7 +9,6 @@ use crate::{
     networks::{
         attachment::{attached_container, has_address},
         is_overlay,
-        subnet::{subnets, without_prefix},
     },
     objects::{
         AttachContainer, ContainerAttachmentSpec, DetachContainer, Network, NetworkAddress,
@@ -17,6 +16,7 @@ use crate::{
     },
     state::{
         State,
+        address_book::subnet::{subnets, without_prefix},
         change::{Change, Refusal},
         feature_level::{ATTACHMENTS_LEVEL, check_feature},
         meta::Stamp,

@@ -7,38 +7,32 @@
 
 mod attachment;
 mod backup;
-mod certificate;
 mod cluster;
 mod config;
-mod contents;
 mod engine;
-mod join_token;
 mod network;
 mod node;
 #[cfg(test)]
 mod properties;
-mod records;
-mod renewal;
 mod restored;
-mod returns;
 mod secret;
 mod service;
-mod signer;
 mod task;
-mod unlock;
+mod trust;
+mod versions;
 
 pub use cluster::MAX_PAST_ROOTS;
-pub use records::{MAX_LIVE_CERTIFICATES, UNASKED_RENEWAL_SECS};
 pub(crate) use restored::is_manager;
 pub use restored::{FirstManager, RestoredRoot, awaits_approval};
 pub use task::bound_task_status;
+pub use trust::records::{MAX_LIVE_CERTIFICATES, UNASKED_RENEWAL_SECS};
 
 use crate::{
     objects::{Actor, Command, Meta, command::Op},
     state::{
         State,
         change::{Applied, Change, Refusal},
-        codec::COMMAND_FORMAT,
+        format::codec::COMMAND_FORMAT,
         meta::{Stamp, version_of},
     },
 };
@@ -202,7 +196,7 @@ mod tests {
     use super::*;
     use crate::{
         objects::{RemoveSecret, StateSnapshot},
-        state::vault::PlainVault,
+        state::secrecy::vault::PlainVault,
         testing::{at, bootstrap, bootstrapped, command, create_secret, run},
     };
 

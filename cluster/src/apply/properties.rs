@@ -15,9 +15,11 @@ use crate::{
     state::{
         State,
         change::Refusal,
-        codec::{decode_command, encode_command},
+        format::{
+            codec::{decode_command, encode_command},
+            snapshot::Restorer,
+        },
         meta::version_of,
-        snapshot::Restorer,
     },
     testing::{
         FlippingVault, annotations, at, bootstrapped, change_tasks, command, create_config,

@@ -20,9 +20,8 @@ use crate::{
     state::{
         State,
         change::Refusal,
-        snapshot::{FrozenState, Restorer},
-        vault::Vault,
-        wiped::Wiped,
+        format::snapshot::{FrozenState, Restorer},
+        secrecy::{vault::Vault, wiped::Wiped},
     },
 };
 

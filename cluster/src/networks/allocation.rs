@@ -8,13 +8,13 @@ use std::{
 
 use ipnet::Ipv4Net;
 
-use super::{OVERLAY, driver_of, is_ingress, subnet::Subnet};
+use super::{OVERLAY, driver_of, is_ingress};
 use crate::{
     objects::{
         Driver, IpamConfig, IpamOptions, Network, NetworkCursors, Node, ipam_config::AddressFamily,
         names,
     },
-    state::{State, change::Refusal},
+    state::{State, address_book::subnet::Subnet, change::Refusal},
 };
 
 /// The option with the VXLAN ids of an overlay network, one for each subnet.

@@ -6,13 +6,13 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use super::{allocation::exclude_each_other, is_overlay, subnet::subnets};
+use super::{allocation::exclude_each_other, is_overlay};
 use crate::{
     objects::{
         Network, NetworkAddress, Node, PortConfig, Task, TaskSpec, names, port_config::PublishMode,
         references,
     },
-    state::{State, change::Change},
+    state::{State, address_book::subnet::subnets, change::Change},
 };
 
 impl State {

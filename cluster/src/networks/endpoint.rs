@@ -1,6 +1,5 @@
 //! Published ports and virtual IPs of services.
 
-use super::subnet;
 use crate::{
     objects::{
         Endpoint, EndpointSpec, NetworkAddress, PortConfig, Service, ServiceSpec, Summary, Task,
@@ -9,6 +8,7 @@ use crate::{
     },
     state::{
         State,
+        address_book::subnet,
         change::{Change, Refusal},
     },
 };

@@ -6,21 +6,17 @@
 //! change of leader gives an address twice. What is in use is read from the objects themselves
 //! (`address_book`), so that a restored state cannot disagree with them.
 
-pub(crate) mod address_book;
-mod address_set;
 pub(crate) mod allocation;
 pub(crate) mod attachment;
 pub(crate) mod endpoint;
 mod keys;
 mod outgoing;
-mod ports;
 mod service_check;
-pub(crate) mod subnet;
 
 #[cfg(test)]
 mod tests;
 
-pub use address_book::SubnetUsage;
+pub use crate::state::address_book::SubnetUsage;
 pub use keys::{KEYS_IN_USE, KeySet};
 pub use outgoing::{NetworkTable, attachments_of};
 

@@ -4,13 +4,13 @@ use std::{collections::BTreeMap, net::IpAddr};
 
 use ipnet::IpNet;
 
-use super::{endpoint::uses_vip, is_overlay, subnet::with_prefix};
+use super::{endpoint::uses_vip, is_overlay};
 use crate::{
     objects::{
         Endpoint, Network, NetworkAddress, NetworkAttachment, NetworkAttachmentConfig, Node,
         Shared, Task, TaskSpec,
     },
-    state::State,
+    state::{State, address_book::subnet::with_prefix},
 };
 
 impl State {

@@ -8,7 +8,6 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use proptest::{collection::vec, prelude::*};
 
-use super::subnet::{subnets, with_prefix, without_prefix};
 use crate::{
     Applied, Refusal, State,
     objects::{
@@ -22,7 +21,10 @@ use crate::{
         task_change,
     },
     plan::{check_outgoing_networks, check_outgoing_task, schedule},
-    state::meta::version_of,
+    state::{
+        address_book::subnet::{subnets, with_prefix, without_prefix},
+        meta::version_of,
+    },
     testing::{
         annotations, bootstrapped, change_tasks, create_service, create_worker, describe, report,
         run, service_spec, status,

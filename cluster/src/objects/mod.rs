@@ -1,7 +1,6 @@
 //! Objects and commands, generated from `proto/`, and functions that interpret their fields.
 
 pub(crate) mod cidr;
-pub(crate) mod defaults;
 pub(crate) mod error_text;
 pub mod generic_resources;
 pub(crate) mod ids;

@@ -18,7 +18,6 @@
 //! nothing.
 
 mod changes;
-mod contents;
 mod networks;
 mod nodes;
 mod orchestrator;
@@ -31,12 +30,8 @@ mod task;
 #[cfg(test)]
 mod testing;
 mod times;
+mod versions;
 
-pub(crate) use contents::can_change;
-pub use contents::{
-    ContentsPlan, Outlook, check_following, follow_contents, is_replaced, outlook,
-    pending_rejection,
-};
 pub use networks::{
     is_key_rotation_due, key_rotation, new_ingress, nodes_without_ingress,
     nodes_without_newest_keys, offline_nodes_with_old_keys,
@@ -58,3 +53,8 @@ pub use scheduler::{
     schedule, unplaceable,
 };
 pub use task::{Place, attachments, build_task, is_attachment, is_host_image, is_job, is_wanted};
+pub(crate) use versions::can_change;
+pub use versions::{
+    ContentsPlan, Outlook, check_following, follow_contents, is_replaced, outlook,
+    pending_rejection,
+};

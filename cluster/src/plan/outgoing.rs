@@ -5,11 +5,12 @@ use waxseal_secrets::TemplateError;
 
 use super::is_attachment;
 use crate::{
-    networks::{allocation::VXLAN_IDS, is_overlay, subnet},
+    networks::{allocation::VXLAN_IDS, is_overlay},
     objects::{
         ContainerSpec, FileTarget, Network, NetworkAttachment, Shared, Task, config_reference,
         templates::faulty_field,
     },
+    state::address_book::subnet,
 };
 
 /// Reasons why a task must not be sent to a node.

@@ -4,7 +4,8 @@ use std::{fmt, sync::Arc};
 
 use crate::{
     objects::{Cluster, Config, Network, Node, Secret, Service, Task},
-    trust::{certificates::Record, join_tokens::TokenRefusal},
+    state::certificates::Record,
+    trust::join_tokens::TokenRefusal,
     versions::drops_versions,
 };
 

@@ -24,7 +24,7 @@ use crate::{
         State,
         feature_level::runs_containers,
         index::{User, Users},
-        vault::Vault,
+        secrecy::vault::Vault,
     },
 };
 

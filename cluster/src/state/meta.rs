@@ -100,7 +100,7 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
-    use crate::{objects::Cluster, state::vault::PlainVault};
+    use crate::{objects::Cluster, state::secrecy::vault::PlainVault};
 
     #[test]
     fn a_spec_is_replaced_by_who_read_it_since_it_changed() {

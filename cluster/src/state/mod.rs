@@ -3,21 +3,23 @@
 //! Commands change it in `apply/`, objects are put in place and indexed in
 //! `store.rs`, names and prefixes are resolved in `lookup.rs`.
 
+pub(crate) mod address_book;
+pub(crate) mod certificates;
 pub(crate) mod change;
-pub(crate) mod codec;
-pub(crate) mod contents;
 pub(crate) mod credentials;
+pub(crate) mod defaults;
 pub(crate) mod feature_level;
+pub(crate) mod format;
+pub(crate) mod history;
 pub(crate) mod index;
 pub(crate) mod last_use;
 pub(crate) mod lookup;
 pub(crate) mod meta;
 pub(crate) mod record;
-pub(crate) mod redact;
-pub(crate) mod snapshot;
+pub(crate) mod removed_nodes;
+pub(crate) mod secrecy;
 pub(crate) mod store;
-pub(crate) mod vault;
-pub(crate) mod wiped;
+pub(crate) mod versions;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -30,26 +32,22 @@ use waxseal_secrets::{AssignmentSet, Kind, TaskNeeds};
 use zeroize::Zeroizing;
 
 use crate::{
-    networks::{
-        NetworkTable,
-        address_book::{AddressBook, SubnetUsage},
-    },
+    networks::NetworkTable,
     objects::{
         Ban, Cluster, Config, LimitedToken, Network, Node, Secret, Service, Task, names, references,
     },
     state::{
         change::Refusal,
-        contents::EarlierContents,
         credentials::Credentials,
         index::{Groups, Names, Users},
         last_use::LastUses,
-        vault::Vault,
-    },
-    trust::{
-        certificates::{Certificates, Record, serial_of},
-        removed_nodes::Bans,
     },
 };
+use address_book::{AddressBook, SubnetUsage};
+use certificates::{Certificates, Record, serial_of};
+use removed_nodes::Bans;
+use secrecy::vault::Vault;
+use versions::EarlierContents;
 
 /// The replicated state of a cluster.
 ///

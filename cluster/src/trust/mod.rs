@@ -1,11 +1,9 @@
 //! Trust within the cluster: roots, certificates, join tokens, removed nodes.
 
-pub(crate) mod certificates;
 pub(crate) mod external_ca;
 pub(crate) mod join_tokens;
 pub mod peer_unlock;
 pub mod reclaim;
-pub(crate) mod removed_nodes;
 pub(crate) mod root;
 pub mod unlock_key;
 #[cfg(test)]

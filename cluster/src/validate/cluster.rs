@@ -75,7 +75,8 @@ fn is_negative(duration: &Duration) -> bool {
 mod tests {
     use super::*;
     use crate::{
-        objects::{CaConfig, DispatcherConfig, defaults::default_cluster_spec},
+        objects::{CaConfig, DispatcherConfig},
+        state::defaults::default_cluster_spec,
         testing::annotations,
     };
 

@@ -25,16 +25,15 @@
 //! checks the invariants.
 
 mod gap;
-mod history;
 mod node;
 mod orders;
 mod stack_file;
 #[cfg(test)]
 mod tests;
 
+pub use crate::state::history::present_version;
+pub(crate) use crate::state::history::{FIRST_VERSION, drops_versions};
 pub use gap::Doubt;
-pub use history::present_version;
-pub(crate) use history::{FIRST_VERSION, drops_versions};
 pub use node::FileWork;
 pub(crate) use orders::order_number;
 pub use orders::{

@@ -14,7 +14,7 @@ use super::FIRST_VERSION;
 use crate::{
     Refusal, State,
     objects::{Annotations, UpdateConfigObject, UpdateSecret, command::Op, templates::is_template},
-    state::contents::SealedContent,
+    state::versions::SealedContent,
 };
 
 /// The label that the Docker CLI puts on every object of a stack.

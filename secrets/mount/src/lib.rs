@@ -9,33 +9,24 @@
 //! [`View::enter`], then the view's own methods. Each of them changes the view of this process and
 //! its descendants, and nothing on the host.
 
-mod capabilities;
 mod change;
 mod error;
-mod files_tmpfs;
-pub mod harden;
-mod hide;
-mod locked_pages;
-mod mirror;
-mod namespaces;
+mod files;
 mod process;
-mod running_process;
-mod signal_target;
-pub mod signals;
 mod syscalls;
-mod task_file;
 mod view;
 
-pub use capabilities::{CapError, CapSet};
 pub use change::{ChangeError, FilesOf, NewContent, change_files, differing_files};
 pub use error::MountError;
-pub use files_tmpfs::{FilesTmpfs, MAX_FILES};
-pub use locked_pages::{LockedPages, lock_memory};
-pub use mirror::{MAX_MIRROR_ENTRIES, MIRROR_BYTES};
-pub use namespaces::{UserNamespace, isolate, set_hostname};
+pub use files::files_tmpfs::{FilesTmpfs, MAX_FILES};
+pub use files::locked_pages::{LockedPages, lock_memory};
+pub use files::task_file::TaskFile;
+pub use process::capabilities::{CapError, CapSet};
+pub use process::namespaces::{UserNamespace, isolate, set_hostname};
+pub use process::running_process::RunningProcess;
 pub use process::{
     Forked, child_status, children, children_of, fork, is_alive, parent_of, processes, start_time,
 };
-pub use running_process::RunningProcess;
-pub use task_file::TaskFile;
+pub use process::{harden, signals};
+pub use view::mirror::{MAX_MIRROR_ENTRIES, MIRROR_BYTES};
 pub use view::{BindMount, TmpfsMount, View, ViewReport};

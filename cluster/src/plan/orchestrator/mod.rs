@@ -19,7 +19,7 @@ pub use self::slot::is_current;
 use time::OffsetDateTime;
 
 use self::slot::{Blocked, Slot, Standing};
-use super::{Place, build_task, changes::Changes, contents, is_attachment, reaper, times::earlier};
+use super::{Place, build_task, changes::Changes, is_attachment, reaper, times::earlier, versions};
 use crate::{
     State, is_final,
     objects::{Node, Service, Task, TaskChange, TaskState, command::Op, service_spec::Mode},
@@ -62,14 +62,14 @@ impl<'a> View<'a> {
     /// As [`is_current`], and the task need not be replaced to get its secrets and configs.
     fn is_current(&self, service: &Service, task: &Task) -> bool {
         is_current(service, task, self.node(&task.node_id))
-            && !contents::is_replaced(self.state, service, task)
+            && !versions::is_replaced(self.state, service, task)
     }
 
     /// Returns true if an update starts a new task in a slot whose last task has ended, although
     /// the restart policy doesn't.
     fn runs_again(&self, service: &Service, last: &Task) -> bool {
         !is_current(service, last, self.node(&last.node_id))
-            || contents::is_retried(self.state, service, last)
+            || versions::is_retried(self.state, service, last)
     }
 }
 
@@ -176,7 +176,7 @@ fn add_task(
     if !at_once && slot.blocked_until(view, None) != Blocked::No {
         task.desired_state = TaskState::Ready as i32;
     }
-    task.contents = contents::inherited(view.state, service, &slot.tasks, &task);
+    task.contents = versions::inherited(view.state, service, &slot.tasks, &task);
     // The spec comes from the state, and a command needs it unsealed.
     view.state.open_in(task.spec.as_mut());
     draft.changes.create(task);

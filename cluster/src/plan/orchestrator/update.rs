@@ -21,9 +21,10 @@ use crate::{
     },
     observed_state,
     plan::{
-        Place, contents,
+        Place,
         task::{created_at, ended_by_itself, running_since, status_time},
         times::{after, moment, span},
+        versions,
     },
     timestamp, version_of,
 };
@@ -99,7 +100,7 @@ pub(super) fn plan(
     takes_new: &dyn Fn(&Place) -> bool,
     draft: &mut Draft<'_>,
 ) {
-    if let Some(until) = contents::deploy_settles_at(view.state, service, view.now) {
+    if let Some(until) = versions::deploy_settles_at(view.state, service, view.now) {
         return draft.wake(until);
     }
     let status = service.update_status.as_ref();
@@ -150,7 +151,7 @@ fn has_new_contents(view: &View<'_>, service: &Service, settled: &[Settled<'_>])
     let matches_spec = |task: &Task| is_current(service, task, view.node(&task.node_id));
     outdated(view, service, settled).any(matches_spec)
         && outdated(view, service, settled).all(|task| is_final(task) || matches_spec(task))
-        && contents::changed_after(view.state, service)
+        && versions::changed_after(view.state, service)
 }
 
 /// The tasks that an update would replace.
@@ -381,7 +382,7 @@ fn act_on_failure(
         // The service's own spec is not at fault if only secrets or configs have changed.
         FailureAction::Rollback
             if service.previous_spec.is_none()
-                || contents::caused_update(view.state, service, failed) =>
+                || versions::caused_update(view.state, service, failed) =>
         {
             (paused, what("update paused"))
         }

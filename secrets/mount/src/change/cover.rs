@@ -9,7 +9,7 @@ use super::mount_table::MountTable;
 use super::namespace::Namespace;
 use super::own_file::OwnFile;
 use crate::error::MountError;
-use crate::files_tmpfs::{FilesTmpfs, TmpfsFile};
+use crate::files::files_tmpfs::{FilesTmpfs, TmpfsFile};
 use crate::syscalls;
 
 /// The name of the file in its own tmpfs, by which a later daemon recognizes the mount.

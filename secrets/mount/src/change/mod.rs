@@ -28,8 +28,8 @@ use std::time::Duration;
 use rustix::fs::OFlags;
 use zeroize::Zeroizing;
 
-use crate::running_process::RunningProcess;
-use crate::signals;
+use crate::process::running_process::RunningProcess;
+use crate::process::signals;
 use cover::Cover;
 pub use error::ChangeError;
 use error::step;

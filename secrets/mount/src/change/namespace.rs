@@ -17,7 +17,7 @@ use rustix::thread::{LinkNameSpaceType, UnshareFlags, move_into_link_name_space,
 
 use super::error::{ChangeError, step};
 use super::mount_table::MountTable;
-use crate::running_process::RunningProcess;
+use crate::process::running_process::RunningProcess;
 
 /// Attempts at a cached lookup, which also fails if anything on the host is mounted at that moment.
 const LOOKUP_ATTEMPTS: u32 = 50;

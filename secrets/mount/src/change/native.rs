@@ -16,7 +16,7 @@ use super::error::{ChangeError, step};
 use super::mount_table::{Mount, MountTable};
 use super::namespace::Namespace;
 use super::own_file::OwnFile;
-use crate::files_tmpfs::{MAX_FILES, room_for};
+use crate::files::files_tmpfs::{MAX_FILES, room_for};
 use crate::syscalls;
 
 /// The tmpfs with a native task's files.

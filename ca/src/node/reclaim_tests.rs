@@ -1,0 +1,479 @@
+use std::cell::RefCell;
+use std::collections::HashMap;
+
+use super::*;
+use crate::node::chain::chain_from_pem;
+use crate::test_roots::{CLUSTER, NOW, csr, profile, serial};
+use crate::{IssuedCertificate, RootAuthority};
+
+const ADDR: &str = "192.0.2.7";
+const WINDOW: std::time::Duration = std::time::Duration::from_secs(30 * 86_400);
+const BINDING: ChannelBinding = ChannelBinding([7; 32]);
+
+/// A cluster with node `n1`, whose certificate has serial 1.
+struct World {
+    root: RootAuthority,
+    issuers: Vec<KnownIssuer>,
+    table: Table,
+    window: std::time::Duration,
+    old: IssuedCertificate,
+    old_key: NodeKey,
+    new_key: NodeKey,
+    now: OffsetDateTime,
+}
+
+#[derive(Default)]
+struct Table {
+    nodes: HashMap<String, ReclaimRecord>,
+    keys: HashMap<PublicKeyDigest, String>,
+    removed: RefCell<Vec<String>>,
+    revoked: Vec<Serial>,
+    managed_since: Option<OffsetDateTime>,
+}
+
+impl ReclaimTable for Table {
+    fn node(&self, node_id: &str) -> Option<ReclaimRecord> {
+        self.nodes.get(node_id).cloned()
+    }
+
+    fn is_removed(&self, node_id: &str) -> bool {
+        self.removed
+            .borrow()
+            .iter()
+            .any(|removed| removed == node_id)
+    }
+
+    fn node_of_key(&self, key: &PublicKeyDigest) -> Option<String> {
+        self.keys.get(key).cloned()
+    }
+
+    fn is_revoked(&self, serial: &Serial) -> bool {
+        self.revoked.contains(serial)
+    }
+
+    fn managed_since(&self) -> Option<OffsetDateTime> {
+        self.managed_since
+    }
+}
+
+fn known(number: u8, key: &NodeKey) -> KnownCertificate {
+    KnownCertificate {
+        serial: serial(number),
+        public_key: key.public_key_digest(),
+    }
+}
+
+fn issuer(root: &RootAuthority) -> KnownIssuer {
+    KnownIssuer {
+        issuer: root.trust().issuer_info().clone(),
+        retired_at: None,
+        compromised: false,
+    }
+}
+
+impl World {
+    /// The node's certificate expired a day ago.
+    fn new() -> World {
+        let root = RootAuthority::generate(NOW).unwrap();
+        let old_key = NodeKey::generate().unwrap();
+        let old = root
+            .issue(&profile("n1", Role::Worker), &csr(&old_key), serial(1), NOW)
+            .unwrap();
+        let record = ReclaimRecord {
+            role: Role::Worker,
+            accepted: true,
+            newest: Some(known(1, &old_key)),
+            in_use: Some(known(1, &old_key)),
+            last_reclaim: None,
+            approved: None,
+        };
+        let mut table = Table::default();
+        table.nodes.insert("n1".to_owned(), record);
+        table
+            .keys
+            .insert(old_key.public_key_digest(), "n1".to_owned());
+        World {
+            issuers: vec![issuer(&root)],
+            root,
+            table,
+            window: WINDOW,
+            now: old.identity.not_after + Duration::DAY,
+            old,
+            old_key,
+            new_key: NodeKey::generate().unwrap(),
+        }
+    }
+
+    fn record(&mut self) -> &mut ReclaimRecord {
+        self.table.nodes.get_mut("n1").unwrap()
+    }
+
+    /// The decision on a correct request after `change` has altered it.
+    fn decide_with(&self, change: impl FnOnce(&mut Sent)) -> ReclaimDecision {
+        let csr_pem = self.new_key.csr_pem().unwrap();
+        let mut sent = Sent {
+            certificate: self.old.der.to_vec(),
+            csr_pem: csr_pem.clone(),
+            signed_csr: csr_pem,
+            cluster_id: CLUSTER.to_owned(),
+            node_id: "n1".to_owned(),
+            unix_seconds: self.now.unix_timestamp(),
+            signed_seconds: self.now.unix_timestamp(),
+            signed_binding: BINDING,
+            binding: Some(BINDING),
+            signature: None,
+            addr: ADDR.to_owned(),
+        };
+        change(&mut sent);
+        let statement = ReclaimStatement {
+            binding: &sent.signed_binding,
+            csr_pem: sent.signed_csr.as_bytes(),
+            cluster_id: &sent.cluster_id,
+            node_id: &sent.node_id,
+            unix_seconds: sent.signed_seconds,
+        };
+        let signature = match sent.signature {
+            Some(signature) => signature,
+            None => statement.sign(&self.old_key).unwrap(),
+        };
+        let request = ReclaimRequest {
+            certificate: &sent.certificate,
+            csr_pem: sent.csr_pem.as_bytes(),
+            unix_seconds: sent.unix_seconds,
+            signature: &signature,
+            addr: &sent.addr,
+        };
+        let view = ReclaimView {
+            cluster_id: CLUSTER,
+            issuers: &self.issuers,
+            nodes: &self.table,
+            window: self.window,
+            binding: sent.binding.as_ref(),
+        };
+        decide_reclaim(&request, &view, self.now)
+    }
+
+    fn decide(&self) -> ReclaimDecision {
+        self.decide_with(|_| {})
+    }
+}
+
+struct Sent {
+    certificate: Vec<u8>,
+    csr_pem: String,
+    signed_csr: String,
+    cluster_id: String,
+    node_id: String,
+    unix_seconds: i64,
+    signed_seconds: i64,
+    signed_binding: ChannelBinding,
+    binding: Option<ChannelBinding>,
+    signature: Option<Vec<u8>>,
+    addr: String,
+}
+
+fn refused(decision: ReclaimDecision) -> ReclaimRefusal {
+    match decision {
+        ReclaimDecision::Refuse(refusal) => refusal,
+        other => panic!("not refused: {other:?}"),
+    }
+}
+
+fn granted(decision: &ReclaimDecision) -> bool {
+    matches!(decision, ReclaimDecision::Grant { .. })
+}
+
+fn waits(decision: ReclaimDecision) -> ReclaimWait {
+    match decision {
+        ReclaimDecision::Wait { reason, .. } => reason,
+        other => panic!("does not wait: {other:?}"),
+    }
+}
+
+#[test]
+fn a_proof_for_another_connection_request_node_cluster_or_time_is_refused() {
+    let world = World::new();
+    let other = || ChannelBinding([8; 32]);
+    let bad = |change: fn(&mut Sent)| refused(world.decide_with(change));
+    assert_eq!(bad(|sent| sent.binding = None), ReclaimRefusal::NoBinding);
+    for change in [
+        (|sent| sent.signed_binding = ChannelBinding([8; 32])) as fn(&mut Sent),
+        |sent| sent.signed_csr = NodeKey::generate().unwrap().csr_pem().unwrap(),
+        |sent| sent.csr_pem = NodeKey::generate().unwrap().csr_pem().unwrap(),
+        |sent| sent.node_id = "n2".to_owned(),
+        |sent| sent.cluster_id = "another".to_owned(),
+        |sent| sent.signed_seconds += 1,
+        |sent| sent.signature = Some(Vec::new()),
+        |sent| sent.signature = Some(vec![0x30; 70]),
+    ] {
+        assert_eq!(refused(world.decide_with(change)), ReclaimRefusal::BadProof);
+    }
+    // A man in the middle has a connection of his own to the manager.
+    let relayed = refused(world.decide_with(|sent| sent.binding = Some(other())));
+    assert_eq!(relayed, ReclaimRefusal::BadProof);
+}
+
+#[test]
+fn a_signature_by_another_key_is_refused() {
+    let mut world = World::new();
+    world.old_key = NodeKey::generate().unwrap();
+    assert_eq!(refused(world.decide()), ReclaimRefusal::BadProof);
+}
+
+#[test]
+fn a_clock_difference_is_refused_with_its_direction() {
+    let world = World::new();
+    for (seconds, direction) in [(301, "ahead of"), (-301, "behind")] {
+        let refusal = refused(world.decide_with(|sent| {
+            sent.unix_seconds += seconds;
+            sent.signed_seconds += seconds;
+        }));
+        let text = refusal.to_string();
+        assert!(text.contains("5 min") && text.contains(direction), "{text}");
+    }
+    assert!(granted(&world.decide_with(|sent| {
+        sent.unix_seconds += 300;
+        sent.signed_seconds += 300;
+    })));
+    let never = refused(world.decide_with(|sent| sent.unix_seconds = i64::MAX));
+    assert_eq!(never, ReclaimRefusal::BadProof);
+}
+
+#[test]
+fn foreign_and_malformed_certificates_are_refused() {
+    let mut world = World::new();
+    let bytes = refused(world.decide_with(|sent| sent.certificate = vec![0x30; 100]));
+    assert!(matches!(bytes, ReclaimRefusal::Certificate(_)), "{bytes:?}");
+    let large =
+        refused(world.decide_with(|sent| sent.certificate = vec![0; MAX_CERTIFICATE_BYTES + 1]));
+    assert!(matches!(large, ReclaimRefusal::Certificate(_)), "{large:?}");
+    // A root with the same name that this cluster never had.
+    let thief = RootAuthority::generate(NOW).unwrap();
+    let forged = thief.issue(
+        &profile("n1", Role::Worker),
+        &csr(&world.old_key),
+        serial(1),
+        NOW,
+    );
+    let forged = forged.unwrap().der.to_vec();
+    let refusal = refused(world.decide_with(|sent| sent.certificate = forged));
+    assert_eq!(refusal, ReclaimRefusal::UnknownIssuer);
+    // One of the same root for another cluster.
+    let mut elsewhere = profile("n1", Role::Worker);
+    elsewhere.cluster_id = "another".to_owned();
+    let issued = world
+        .root
+        .issue(&elsewhere, &csr(&world.old_key), serial(1), NOW);
+    world.old = issued.unwrap();
+    let refusal = refused(world.decide_with(|sent| sent.cluster_id = "another".to_owned()));
+    assert_eq!(refusal, ReclaimRefusal::OtherCluster);
+}
+
+#[test]
+fn a_compromised_issuer_is_refused_even_if_another_record_trusts_it() {
+    let mut world = World::new();
+    let mut compromised = world.issuers[0].clone();
+    compromised.compromised = true;
+    world.issuers.push(compromised);
+    assert_eq!(refused(world.decide()), ReclaimRefusal::CompromisedIssuer);
+}
+
+#[test]
+fn removed_revoked_and_unknown_nodes_are_refused() {
+    let mut world = World::new();
+    world.table.removed.borrow_mut().push("n1".to_owned());
+    assert!(matches!(
+        refused(world.decide()),
+        ReclaimRefusal::Removed { .. }
+    ));
+    world.table.removed.borrow_mut().clear();
+    world.record().accepted = false;
+    assert!(matches!(
+        refused(world.decide()),
+        ReclaimRefusal::NotAccepted { .. }
+    ));
+    world.record().accepted = true;
+    world.table.revoked.push(serial(1));
+    assert!(matches!(
+        refused(world.decide()),
+        ReclaimRefusal::Revoked { .. }
+    ));
+    world.table.revoked.clear();
+    world.table.nodes.clear();
+    assert!(matches!(
+        refused(world.decide()),
+        ReclaimRefusal::Removed { .. }
+    ));
+}
+
+#[test]
+fn an_older_certificate_may_be_a_clones_and_is_refused() {
+    let mut world = World::new();
+    let newer = NodeKey::generate().unwrap();
+    world.record().newest = Some(known(2, &newer));
+    world.record().in_use = Some(known(2, &newer));
+    let clone = ReclaimRefusal::PossibleClone {
+        node_id: "n1".to_owned(),
+        serial: serial(1),
+    };
+    assert_eq!(refused(world.decide()), clone);
+    // An operator's approval only applies to a node that waits.
+    world.record().approved = Some(world.old_key.public_key_digest());
+    assert_eq!(refused(world.decide()), clone);
+    // The right serial, but another key than on record.
+    world.record().newest = Some(known(1, &newer));
+    assert_eq!(refused(world.decide()), clone);
+    world.record().newest = None;
+    assert_eq!(refused(world.decide()), clone);
+}
+
+#[test]
+fn the_certificate_in_use_is_accepted_if_a_newer_one_was_lost() {
+    let mut world = World::new();
+    let lost = NodeKey::generate().unwrap();
+    world.record().newest = Some(known(2, &lost));
+    let ReclaimDecision::Grant {
+        presented,
+        expected,
+        ..
+    } = world.decide()
+    else {
+        panic!()
+    };
+    assert_eq!((presented, expected), (serial(1), serial(2)));
+}
+
+#[test]
+fn the_new_key_must_not_be_in_use() {
+    let mut world = World::new();
+    let new_key = world.new_key.public_key_digest();
+    world.table.keys.insert(new_key, "n2".to_owned());
+    assert_eq!(refused(world.decide()), ReclaimRefusal::KeyInUse);
+    world.table.keys.clear();
+    world.new_key = NodeKey::from_pkcs8_pem(world.old_key.pkcs8_pem().as_bytes()).unwrap();
+    assert_eq!(refused(world.decide()), ReclaimRefusal::KeyInUse);
+    world.new_key = NodeKey::generate().unwrap();
+    let garbage = refused(world.decide_with(|sent| {
+        sent.csr_pem = "garbage".to_owned();
+        sent.signed_csr = "garbage".to_owned();
+    }));
+    assert!(matches!(garbage, ReclaimRefusal::Csr(_)), "{garbage:?}");
+}
+
+#[test]
+fn a_node_outside_the_window_waits_for_an_operator() {
+    let mut world = World::new();
+    let expired = world.old.identity.not_after;
+    world.now = expired + WINDOW;
+    assert!(granted(&world.decide()));
+    world.now += Duration::SECOND;
+    let outside = ReclaimWait::OutsideWindow { since: expired };
+    assert_eq!(waits(world.decide()), outside);
+    world.window = std::time::Duration::ZERO;
+    world.now = expired + Duration::SECOND;
+    assert_eq!(waits(world.decide()), outside);
+    world.record().approved = Some(world.new_key.public_key_digest());
+    assert_eq!(waits(world.decide()), outside, "another key was approved");
+    world.record().approved = Some(world.old_key.public_key_digest());
+    assert!(granted(&world.decide()));
+}
+
+#[test]
+fn the_window_begins_when_managers_are_back() {
+    let mut world = World::new();
+    let expired = world.old.identity.not_after;
+    let again = expired + Duration::days(200);
+    world.now = again + WINDOW;
+    assert!(!granted(&world.decide()), "nothing is known of a pause");
+    world.table.managed_since = Some(again);
+    assert!(granted(&world.decide()));
+    world.now += Duration::SECOND;
+    let outside = ReclaimWait::OutsideWindow { since: expired };
+    assert_eq!(waits(world.decide()), outside);
+    world.table.managed_since = Some(expired - Duration::DAY);
+    world.now = expired + WINDOW + Duration::SECOND;
+    assert_eq!(waits(world.decide()), outside, "it was there before");
+}
+
+#[test]
+fn the_window_begins_when_the_issuer_was_replaced() {
+    let mut world = World::new();
+    let replaced = NOW + Duration::DAY;
+    world.issuers[0].retired_at = Some(replaced);
+    world.now = replaced + WINDOW;
+    assert!(granted(&world.decide()), "the certificate is still valid");
+    world.now += Duration::SECOND;
+    let outside = ReclaimWait::OutsideWindow { since: replaced };
+    assert_eq!(waits(world.decide()), outside);
+}
+
+#[test]
+fn a_valid_certificate_needs_no_window() {
+    let mut world = World::new();
+    world.now = NOW;
+    world.window = std::time::Duration::ZERO;
+    assert!(granted(&world.decide()));
+}
+
+#[test]
+fn a_certificate_reclaims_a_node_only_once() {
+    let mut world = World::new();
+    let granted_key = NodeKey::generate().unwrap();
+    let at = world.now;
+    world.record().newest = Some(known(2, &granted_key));
+    world.record().last_reclaim = Some(LastReclaim {
+        presented: serial(1),
+        granted: serial(2),
+        addr: ADDR.to_owned(),
+        at,
+    });
+    // The same host repeats its request soon.
+    assert!(granted(&world.decide()));
+    let elsewhere = world.decide_with(|sent| sent.addr = "192.0.2.8".to_owned());
+    let taken = ReclaimWait::TakenBefore {
+        addr: ADDR.to_owned(),
+        at,
+    };
+    assert_eq!(waits(elsewhere), taken);
+    world.now += RECLAIM_RETRY + Duration::SECOND;
+    assert_eq!(waits(world.decide()), taken);
+    // The same request is granted again from any address at any time, as it is for the same key.
+    world.new_key = granted_key;
+    let again = world.decide_with(|sent| sent.addr = "192.0.2.8".to_owned());
+    assert!(matches!(again, ReclaimDecision::Again { .. }), "{again:?}");
+}
+
+#[test]
+fn the_signed_message_is_unambiguous() {
+    let message = |cluster_id: &str, node_id: &str| {
+        let statement = ReclaimStatement {
+            binding: &BINDING,
+            csr_pem: b"csr",
+            cluster_id,
+            node_id,
+            unix_seconds: 1,
+        };
+        statement.message()
+    };
+    assert_ne!(message("ab", "c"), message("a", "bc"));
+    assert!(message("a", "b")[4..].starts_with(CONTEXT));
+    assert_eq!(format!("{BINDING:?}"), "ChannelBinding(..)");
+}
+
+#[test]
+fn a_p384_key_can_sign_the_proof() {
+    let p384 = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P384_SHA384).unwrap();
+    let mut world = World::new();
+    world.old_key = NodeKey::from_pkcs8_pem(p384.serialize_pem().as_bytes()).unwrap();
+    let issued = world.root.issue(
+        &profile("n1", Role::Worker),
+        &csr(&world.old_key),
+        serial(1),
+        NOW,
+    );
+    world.old = issued.unwrap();
+    let known = known(1, &world.old_key);
+    world.record().newest = Some(known);
+    assert!(granted(&world.decide()));
+    assert_eq!(chain_from_pem(world.old.pem.as_bytes()).unwrap().len(), 1);
+}

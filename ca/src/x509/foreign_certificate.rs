@@ -1,0 +1,96 @@
+//! Certificates of CAs other than the cluster's, such as an operator's CA for the API over TCP.
+
+use rustls::pki_types::SubjectPublicKeyInfoDer;
+use time::OffsetDateTime;
+use x509_parser::certificate::X509Certificate;
+use x509_parser::prelude::FromDer;
+use x509_parser::x509::X509Version;
+
+use crate::x509::root::may_sign_certificates;
+use crate::x509::signature;
+
+/// An unverified certificate of any CA.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ForeignCertificate {
+    /// Start of its validity.
+    pub not_before: OffsetDateTime,
+    /// End of its validity.
+    pub not_after: OffsetDateTime,
+    /// Whether it is a CA certificate that may sign others.
+    pub is_ca: bool,
+}
+
+impl ForeignCertificate {
+    /// Reads one certificate in DER; `None` if the bytes are anything else.
+    pub fn read(der: &[u8]) -> Option<ForeignCertificate> {
+        let Ok(([], certificate)) = X509Certificate::from_der(der) else {
+            return None;
+        };
+        let validity = certificate.validity();
+        Some(ForeignCertificate {
+            not_before: validity.not_before.to_datetime(),
+            not_after: validity.not_after.to_datetime(),
+            is_ca: may_sign_certificates(&certificate),
+        })
+    }
+
+    /// Whether it is valid at `now`.
+    pub fn is_valid_at(&self, now: OffsetDateTime) -> bool {
+        self.not_before <= now && now <= self.not_after
+    }
+}
+
+/// The name of [`ForeignCertificate`] in 0.1.
+#[deprecated(since = "0.2.0", note = "renamed to `ForeignCertificate`")]
+pub type OutsideCertificate = ForeignCertificate;
+
+/// The key of a version 1 certificate, `None` for other versions. Version 1 has no extensions;
+/// `openssl x509 -req` writes it without `-extfile`, and rustls cannot read it.
+pub fn version1_key(der: &[u8]) -> Option<SubjectPublicKeyInfoDer<'static>> {
+    let certificate = version1(der)?;
+    Some(certificate.public_key().raw.to_vec().into())
+}
+
+/// Whether `der` is a version 1 certificate signed by this CA.
+pub fn is_version1_of(der: &[u8], ca: &[u8]) -> bool {
+    match (version1(der), X509Certificate::from_der(ca)) {
+        (Some(leaf), Ok(([], ca))) => signature::is_issued_by(&leaf, &ca),
+        _ => false,
+    }
+}
+
+fn version1(der: &[u8]) -> Option<X509Certificate<'_>> {
+    match X509Certificate::from_der(der) {
+        Ok(([], certificate)) if certificate.version() == X509Version::V1 => Some(certificate),
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::test_roots::{NOW, leaf, profile};
+    use crate::{Role, RootAuthority, chain_from_pem};
+
+    #[test]
+    fn other_bytes_than_a_certificate_are_refused() {
+        assert_eq!(ForeignCertificate::read(b""), None);
+        assert_eq!(ForeignCertificate::read(&[0x30, 0x80]), None);
+        let root = RootAuthority::generate(NOW).unwrap();
+        let mut der = chain_from_pem(root.cert_pem().as_bytes()).unwrap()[0].to_vec();
+        der.push(0);
+        assert_eq!(ForeignCertificate::read(&der), None);
+    }
+
+    #[test]
+    fn reads_validity_and_whether_it_is_a_ca() {
+        let root = RootAuthority::generate(NOW).unwrap();
+        let der = chain_from_pem(root.cert_pem().as_bytes()).unwrap()[0].to_vec();
+        let ca = ForeignCertificate::read(&der).unwrap();
+        assert!(ca.is_ca && ca.is_valid_at(NOW));
+        assert!(!ca.is_valid_at(ca.not_before - time::Duration::SECOND));
+        assert!(!ca.is_valid_at(ca.not_after + time::Duration::SECOND));
+        let (issued, _) = leaf(&root, &profile("n1", Role::Worker), NOW);
+        assert!(!ForeignCertificate::read(&issued.der).unwrap().is_ca);
+    }
+}

@@ -1,0 +1,9 @@
+//! Commands for certificates, join tokens, and unlocking managers.
+
+pub(crate) mod certificate;
+pub(crate) mod join_token;
+pub(crate) mod records;
+pub(crate) mod renewal;
+pub(crate) mod returns;
+pub(crate) mod signer;
+pub(crate) mod unlock;

@@ -1,0 +1,522 @@
+//! Applies changes to the versions of secrets and configs, and orders for tasks.
+
+use std::{collections::BTreeSet, sync::Arc};
+
+use subtle::ConstantTimeEq;
+use waxseal_secrets::{KEPT_VERSIONS, Kind, MAX_VERSIONS, check_payload, surplus_versions};
+
+use super::Effect;
+use crate::{
+    Wiped,
+    objects::{
+        Annotations, ChangeContents, Config, ContentChange, ContentHistory, ContentVersion,
+        FollowContents, Secret, content_change::Change as Wanted, references, timestamps::later,
+    },
+    state::{
+        State,
+        change::{Change, Refusal},
+        feature_level::{VERSION_HISTORY_LEVEL, VERSIONS_LEVEL, check_feature},
+        meta::Stamp,
+        versions::SealedContent,
+    },
+    versions::{FIRST_VERSION, StackFile, present_version, stack_of},
+};
+
+/// The reason recorded for a version that an operator rolled back.
+const ROLLED_BACK: &str = "rolled back manually";
+
+/// A change to one object that has been checked and can't fail anymore.
+struct Step {
+    kind: Kind,
+    object_id: String,
+    history: ContentHistory,
+    /// The data of a new version.
+    data: Option<Wiped>,
+}
+
+/// A file from `docker stack deploy` that has been checked.
+pub(super) struct Deployment {
+    /// Set if the file creates a version.
+    step: Option<Step>,
+}
+
+impl State {
+    /// Changes all objects or none.
+    pub(super) fn change_contents(
+        &mut self,
+        op: ChangeContents,
+        stamp: &Stamp,
+    ) -> Result<Effect, Refusal> {
+        check_feature(self, VERSIONS_LEVEL, "new data for a secret or config")?;
+        let mut seen = BTreeSet::new();
+        let mut steps = Vec::new();
+        for change in op.changes {
+            if !seen.insert(change.object_id.clone()) {
+                return Err(Refusal::invalid(
+                    "a secret or config is named twice; give each one new version",
+                ));
+            }
+            steps.push(self.check_change(change, stamp)?);
+        }
+        let mut effect = Effect::default();
+        for step in steps {
+            effect.content_versions.push(step.history.present);
+            let change = self.store_step(step, &op.digest_key, stamp);
+            effect.changes.extend(change);
+        }
+        Ok(effect)
+    }
+
+    /// Checks the data in a label update. Returns `None` if it isn't a file of the object's own
+    /// stack; then Docker's rule applies, and the data must not change.
+    pub(super) fn check_deployment(
+        &self,
+        (kind, id): (Kind, &str),
+        annotations: Option<&Annotations>,
+        data: &[u8],
+        digest_key: &[u8],
+        stamp: &Stamp,
+    ) -> Result<Option<Deployment>, Refusal> {
+        if digest_key.is_empty() || data.is_empty() || !self.records_version_history() {
+            return Ok(None);
+        }
+        let is_own = stack_of(self.content_annotations(kind, id)) == stack_of(annotations);
+        let step = match self.compare_stack_file(kind, id, data) {
+            StackFile::Unchanged => None,
+            _ if self.is_current_data(kind, id, data) => None,
+            _ if !is_own => return Ok(None),
+            // It may be the original file, which must not undo a rotation.
+            StackFile::Unknown => None,
+            StackFile::Changed => {
+                let mut step = self.first_step(kind, id.to_owned())?;
+                self.add_version(&mut step, Wiped::new(data.to_vec()), true, stamp)?;
+                // This isn't a decision after a restore: the file may be older than a task's data.
+                Some(step)
+            }
+        };
+        Ok(Some(Deployment { step }))
+    }
+
+    /// Records the file of a deployment, and creates its version if it has changed.
+    pub(super) fn deploy(
+        &mut self,
+        deployment: Option<Deployment>,
+        (kind, id): (Kind, &str),
+        data: &[u8],
+        digest_key: &[u8],
+        stamp: &Stamp,
+    ) -> Option<Change> {
+        let Deployment { step } = deployment?;
+        self.record_stack_file(kind, id, data, digest_key);
+        self.store_step(step?, digest_key, stamp)
+    }
+
+    /// A step that changes nothing.
+    fn first_step(&self, kind: Kind, object_id: String) -> Result<Step, Refusal> {
+        let history = self.full_history(kind, &object_id);
+        Ok(Step {
+            history: history.ok_or_else(|| Refusal::not_found(kind.as_str(), &object_id))?,
+            kind,
+            object_id,
+            data: None,
+        })
+    }
+
+    fn check_change(&self, change: ContentChange, stamp: &Stamp) -> Result<Step, Refusal> {
+        let mut step = self.first_step(change.kind(), change.object_id)?;
+        let present = step.history.present;
+        if change.expected != 0 && change.expected != present {
+            return Err(Refusal::Stale);
+        }
+        match change.change.ok_or(Refusal::missing("change"))? {
+            Wanted::Data(data) => {
+                let data = Wiped::new(data);
+                check_payload(step.kind, data.len())?;
+                if !self.is_current_data(step.kind, &step.object_id, &data) {
+                    self.add_version(&mut step, data, false, stamp)?;
+                } else if !self.awaits_decision(step.kind, &step.object_id) {
+                    return Ok(step);
+                }
+                self.record_decision(&mut step.history, stamp);
+            }
+            Wanted::Rollback(version) => {
+                self.roll_back_content(&mut step, version, &change.problem, stamp)?;
+            }
+            Wanted::Pause(_) => step.history.set_problem(present, &change.problem),
+            Wanted::Reject(version) => {
+                check_feature(self, VERSION_HISTORY_LEVEL, "rejecting an earlier version")?;
+                step.history.set_problem(version, &change.problem);
+            }
+            Wanted::Retry(version) => {
+                check_feature(self, VERSION_HISTORY_LEVEL, "retrying a deployed version")?;
+                step.history.version(version).ok_or(Refusal::Stale)?;
+                self.make_current(&mut step.history, version, stamp);
+            }
+            Wanted::Keep(keep) => self.trim(&mut step, usize::try_from(keep).unwrap_or(usize::MAX)),
+        }
+        Ok(step)
+    }
+
+    fn is_current_data(&self, kind: Kind, id: &str, data: &[u8]) -> bool {
+        let current = self.content(kind, id, present_version(self.history(kind, id)));
+        current.is_some_and(|current| current.as_slice().ct_eq(data).into())
+    }
+
+    fn add_version(
+        &self,
+        step: &mut Step,
+        data: Wiped,
+        deployed: bool,
+        stamp: &Stamp,
+    ) -> Result<(), Refusal> {
+        let kind = step.kind;
+        check_payload(kind, data.len())?;
+        let number = self.next_version(kind, &step.object_id, step.history.last);
+        step.history.last = number;
+        step.history.versions.push(ContentVersion {
+            number,
+            created_at: Some(stamp.time),
+            deployed,
+            ..ContentVersion::default()
+        });
+        self.make_current(&mut step.history, number, stamp);
+        self.trim(step, KEPT_VERSIONS);
+        if step.history.versions.len() > MAX_VERSIONS {
+            return Err(Refusal::precondition(format!(
+                "tasks still hold {} earlier versions of this {kind}; update their services with \
+                 --force so that they get the current version",
+                MAX_VERSIONS - 1
+            )));
+        }
+        step.data = Some(data);
+        Ok(())
+    }
+
+    /// Makes a kept version current again. `problem` is empty if an operator asks for this.
+    fn roll_back_content(
+        &self,
+        step: &mut Step,
+        version: u64,
+        problem: &str,
+        stamp: &Stamp,
+    ) -> Result<(), Refusal> {
+        let Step { kind, history, .. } = step;
+        let (present, is_recorded) = (history.present, self.records_version_history());
+        let target = match version {
+            0 if is_recorded => history.rollback_target(),
+            0 => history.numbers().filter(|number| *number < present).max(),
+            version => history.version(version).map(|kept| kept.number),
+        };
+        let target = target.ok_or_else(|| {
+            Refusal::precondition(format!(
+                "this {kind} has no such version to roll back to; run `waxseal {kind} history` to \
+                 list its versions, and choose one with --to"
+            ))
+        })?;
+        if target == present && !is_recorded {
+            return Ok(());
+        }
+        if !is_recorded || !problem.is_empty() {
+            history.set_problem(present, problem);
+        } else if (version == 0 || target < present) && !history.is_rejected(present) {
+            history.set_problem(present, ROLLED_BACK);
+        }
+        self.make_current(history, target, stamp);
+        if problem.is_empty() {
+            self.record_decision(history, stamp);
+        }
+        Ok(())
+    }
+
+    fn make_current(&self, history: &mut ContentHistory, number: u64, stamp: &Stamp) {
+        let is_recorded = self.records_version_history();
+        history.accept(number, is_recorded.then_some(stamp.time));
+        if is_recorded {
+            history.record_end_of_current();
+        }
+        history.present = number;
+    }
+
+    fn record_decision(&self, history: &mut ContentHistory, stamp: &Stamp) {
+        if self.records_version_history() {
+            let gap = self.history_gap();
+            history.decided_at = Some(gap.map_or(stamp.time, |gap| later(gap, stamp.time)));
+        }
+    }
+
+    /// Removes all but `keep` versions and those that tasks need.
+    fn trim(&self, step: &mut Step, keep: usize) {
+        let history = &mut step.history;
+        let in_use = self.versions_in_use(step.kind, &step.object_id);
+        let surplus = if self.records_version_history() {
+            history.surplus(keep, &in_use)
+        } else {
+            surplus_versions(&history.numbers().collect(), history.present, &in_use, keep)
+        };
+        let versions = &mut history.versions;
+        versions.retain(|version| !surplus.contains(&version.number));
+    }
+
+    /// Stores a new history, and moves data between the object's spec and the earlier versions.
+    fn store_step(&mut self, step: Step, digest_key: &[u8], stamp: &Stamp) -> Option<Change> {
+        let Step {
+            kind,
+            object_id: id,
+            history,
+            data,
+        } = step;
+        if self.full_history(kind, &id)? == history {
+            return None;
+        }
+        if history.version(FIRST_VERSION).is_none() {
+            self.remember_original_file(kind, &id, digest_key);
+        }
+        let before = present_version(self.history(kind, &id));
+        if history.present != before
+            && let Some(data) = self.content(kind, &id, before)
+        {
+            let sealed = SealedContent::new(&*self.vault, &data);
+            self.earlier_contents.insert(&id, before, sealed);
+        }
+        let restored = self.earlier_contents.remove(&id, history.present);
+        let restored = restored.map(|content| self.vault.open(&content.sealed));
+        let data = data.as_deref().or(restored.as_deref());
+        self.earlier_contents
+            .retain(&id, &history.numbers().collect());
+        Some(match kind {
+            Kind::Secret => {
+                let mut secret = Secret::clone(self.secret(&id)?);
+                secret.meta = stamp.updated(secret.meta.as_ref());
+                secret.history = Some(history);
+                self.set_secret(secret, data.map(Vec::as_slice))
+            }
+            Kind::Config => {
+                let mut config = Config::clone(self.config(&id)?);
+                config.meta = stamp.updated(config.meta.as_ref());
+                config.history = Some(history);
+                if let (Some(spec), Some(data)) = (&mut config.spec, data) {
+                    spec.data.clone_from(data);
+                }
+                self.set_config(&id, Some(config))
+            }
+        })
+    }
+
+    /// Skips tasks that no longer exist, have ended, or don't need an order.
+    pub(super) fn follow_contents(&mut self, op: FollowContents, stamp: &Stamp) -> Effect {
+        let mut effect = Effect::default();
+        for task_id in op.task_ids {
+            let task = self.task(&task_id).map(Arc::clone);
+            let task = task.filter(|task| !references::is_final(task));
+            let Some(old) = task.filter(|task| self.needs_order(task)) else {
+                effect.skipped += 1;
+                continue;
+            };
+            let mut new = (*old).clone();
+            new.contents = Some(Box::new(self.new_order(&old, &op.signal, stamp)));
+            new.meta = stamp.updated(old.meta.as_ref());
+            effect.changes.push(self.set_task(&task_id, Some(new)));
+        }
+        effect
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use prost::Message;
+
+    use super::*;
+    use crate::{
+        held_version,
+        objects::{
+            ContentsReport, ReportTasks, StateSnapshot, Task, TaskReport, TaskState, command::Op,
+        },
+        testing::{FlippingVault, report, run, status, with_running_service},
+        versions::is_confirmed,
+        wanted_version,
+    };
+
+    fn change(id: &str, wanted: Wanted) -> ContentChange {
+        ContentChange {
+            object_id: id.into(),
+            is_config: id.starts_with('c'),
+            change: Some(wanted),
+            ..ContentChange::default()
+        }
+    }
+
+    fn apply(state: &mut State, changes: Vec<ContentChange>) -> Result<usize, Refusal> {
+        let digest_key = vec![7; 32];
+        let op = Op::ChangeContents(ChangeContents {
+            changes,
+            digest_key,
+        });
+        run(state, op).map(|applied| applied.changes.len())
+    }
+
+    fn update(state: &mut State, id: &str, data: &[u8]) -> Result<usize, Refusal> {
+        apply(state, vec![change(id, Wanted::Data(data.into()))])
+    }
+
+    fn follow(state: &mut State, task_id: &str) -> usize {
+        let op = Op::FollowContents(FollowContents {
+            task_ids: vec![task_id.into()],
+            signal: "HUP".into(),
+        });
+        run(state, op).unwrap().changes.len()
+    }
+
+    fn content(state: &State, version: u64) -> Option<Vec<u8>> {
+        let content = state.content(Kind::Secret, "s1", version);
+        content.map(|content| content.to_vec())
+    }
+
+    fn task(state: &State) -> Task {
+        Task::clone(state.task("t1").unwrap())
+    }
+
+    #[test]
+    fn changes_that_are_refused_change_nothing() {
+        let mut state = with_running_service();
+        let data = |id: &str, bytes: usize| change(id, Wanted::Data(vec![7; bytes]));
+        let stale = ContentChange {
+            expected: 4,
+            ..data("s1", 1)
+        };
+        let before = state.snapshot();
+        for (changes, text) in [
+            (vec![data("s9", 1)], "secret s9 not found"),
+            (vec![data("s1", 0)], "secret data must be larger than 0"),
+            (
+                vec![data("s1", 512_000)],
+                "secret data must be larger than 0",
+            ),
+            (vec![data("s1", 1), data("s1", 2)], "is named twice"),
+            (vec![data("s1", 1), data("c1", 0)], "config data must be"),
+            (vec![stale], "update out of sequence"),
+            (vec![change("s1", Wanted::Rollback(0))], "no such version"),
+            (vec![change("s1", Wanted::Rollback(2))], "no such version"),
+        ] {
+            let refusal = apply(&mut state, changes).unwrap_err().to_string();
+            assert!(refusal.contains(text), "{refusal}");
+            assert_eq!(state.snapshot(), before);
+        }
+        let mut cluster = state.cluster().unwrap().as_ref().clone();
+        cluster.feature_level = VERSIONS_LEVEL - 1;
+        state.set_cluster(cluster);
+        let refusal = update(&mut state, "s1", b"x").unwrap_err().to_string();
+        assert!(refusal.contains("needs feature level 9"), "{refusal}");
+    }
+
+    #[test]
+    fn a_secret_keeps_its_id_and_its_versions() {
+        let mut state = with_running_service();
+        assert_eq!(update(&mut state, "s1", b"payload"), Ok(0), "the same data");
+        assert!(state.history(Kind::Secret, "s1").is_none());
+        for data in [&b"two"[..], b"three"] {
+            assert_eq!(update(&mut state, "s1", data), Ok(1));
+        }
+        assert_eq!(state.secret_payload("s1").unwrap().as_slice(), b"three");
+        assert_eq!(content(&state, 1).unwrap(), b"payload");
+        assert_eq!(content(&state, 2).unwrap(), b"two");
+        // Back, and on with a new number.
+        apply(&mut state, vec![change("s1", Wanted::Rollback(0))]).unwrap();
+        assert_eq!(state.secret_payload("s1").unwrap().as_slice(), b"two");
+        update(&mut state, "s1", b"four").unwrap();
+        assert_eq!(content(&state, 4).unwrap(), b"four");
+        assert_eq!(content(&state, 3).unwrap(), b"three");
+        // The task has the first one.
+        apply(&mut state, vec![change("s1", Wanted::Keep(0))]).unwrap();
+        assert_eq!(content(&state, 1).unwrap(), b"payload");
+        assert!(content(&state, 2).is_none() && content(&state, 3).is_none());
+        assert_eq!(state.content_bytes(Kind::Secret, "s1", 1), Some(7));
+    }
+
+    #[test]
+    fn secrets_and_configs_change_together() {
+        let mut state = with_running_service();
+        let pair = ["s1", "c1"].map(|id| change(id, Wanted::Data(b"new".into())));
+        assert_eq!(apply(&mut state, pair.into()), Ok(2));
+        let config = state.config("c1").unwrap();
+        assert_eq!(config.spec.as_ref().unwrap().data, b"new");
+        let earlier = state.content(Kind::Config, "c1", 1).unwrap();
+        assert_eq!(earlier.as_slice(), b"data");
+    }
+
+    #[test]
+    fn versions_are_sealed_and_in_snapshots() {
+        let mut state = with_running_service();
+        update(&mut state, "s1", b"two").unwrap();
+        follow(&mut state, "t1");
+        let snapshot = state.snapshot().encode_to_vec();
+        let pieces: Vec<u8> = state
+            .freeze()
+            .pieces()
+            .flat_map(|piece| piece.to_vec())
+            .collect();
+        assert_eq!(pieces, snapshot);
+        let restored = StateSnapshot::decode(snapshot.as_slice()).unwrap();
+        let restored = State::restore(restored, Arc::new(FlippingVault)).unwrap();
+        assert_eq!(restored.snapshot().encode_to_vec(), snapshot);
+        assert_eq!(content(&restored, 1).unwrap(), b"payload");
+        let sealed = restored.earlier_contents.get("s1", 1).unwrap();
+        assert_ne!(&*sealed.sealed, b"payload");
+        assert!(!format!("{:?}", change("s1", Wanted::Data(b"marker".into()))).contains("109"));
+        // With the secret its versions go.
+        for op in [
+            Op::RemoveService(crate::objects::RemoveService {
+                service_id: "svc1".into(),
+            }),
+            Op::RemoveSecret(crate::objects::RemoveSecret {
+                secret_id: "s1".into(),
+            }),
+        ] {
+            run(&mut state, op).unwrap();
+        }
+        assert_eq!(state.earlier_contents.sealed_bytes(), 0);
+    }
+
+    #[test]
+    fn a_task_has_its_version_until_its_node_says_otherwise() {
+        let mut state = with_running_service();
+        run(&mut state, report("w1", "t1", TaskState::Running)).unwrap();
+        assert_eq!(follow(&mut state, "t1"), 0, "nothing is new");
+        update(&mut state, "s1", b"two").unwrap();
+        assert_eq!(
+            (
+                wanted_version(&task(&state), "s1"),
+                held_version(&task(&state), "s1")
+            ),
+            (1, 1)
+        );
+        assert_eq!(follow(&mut state, "t1"), 1);
+        assert_eq!(follow(&mut state, "t1"), 0, "it has been told");
+        let told = task(&state);
+        assert_eq!(
+            (wanted_version(&told, "s1"), held_version(&told, "s1")),
+            (2, 1)
+        );
+        let contents = ContentsReport {
+            changed: told.contents.unwrap().changed,
+            ..ContentsReport::default()
+        };
+        let mut changed = status(TaskState::Running);
+        changed.contents = Some(Box::new(contents));
+        let reports = |status| {
+            Op::ReportTasks(ReportTasks {
+                node_id: "w1".into(),
+                reports: vec![TaskReport {
+                    task_id: "t1".into(),
+                    status: Some(status),
+                }],
+            })
+        };
+        run(&mut state, reports(changed)).unwrap();
+        assert_eq!(held_version(&task(&state), "s1"), 2);
+        // A daemon that was just started does not take that back.
+        let mut silent = status(TaskState::Running);
+        silent.message = "started".into();
+        run(&mut state, reports(silent)).unwrap();
+        assert!(is_confirmed(&task(&state)));
+    }
+}

@@ -1,0 +1,4 @@
+//! The encodings of commands and snapshots.
+
+pub(crate) mod codec;
+pub(crate) mod snapshot;

@@ -1,0 +1,5 @@
+//! Keeps secret data encrypted in memory, wipes it after use, and leaves it out of logs.
+
+pub(crate) mod redact;
+pub(crate) mod vault;
+pub(crate) mod wiped;

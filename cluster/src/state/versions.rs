@@ -1,0 +1,270 @@
+//! Stores the data of secret and config versions, and selects what a task's node is sent.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+use waxseal_secrets::{Kind, check_payload};
+use zeroize::Zeroizing;
+
+use crate::{
+    objects::{
+        Annotations, ChangeContents, ContentHistory, Driver, EarlierContent, Meta, Task,
+        content_change::Change,
+        references,
+        templates::{check_payload_template, is_template},
+    },
+    state::{State, change::Refusal, index::User, secrecy::vault::Vault},
+    versions::{DIGEST_SLOT, present_version, wanted_version},
+};
+
+/// A version of a secret or config as it is sent to a task's node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SentContent<'a> {
+    /// The object's id.
+    pub object_id: &'a str,
+    /// The id there: that of the object, with the task's after a dot if it is for this task alone. Its
+    /// node prefers it.
+    pub sent_id: String,
+    /// The version.
+    pub version: u64,
+}
+
+/// The data of versions that are not present, by the object's id and the version. Those of configs are
+/// sealed too, as nothing reads them often.
+#[derive(Clone, Default)]
+pub(crate) struct EarlierContents(BTreeMap<String, BTreeMap<u64, SealedContent>>);
+
+/// Data as the vault sealed it.
+#[derive(Clone)]
+pub(crate) struct SealedContent {
+    pub(crate) sealed: Arc<[u8]>,
+    /// The size of the data.
+    pub(crate) bytes: usize,
+}
+
+impl SealedContent {
+    pub(crate) fn new(vault: &dyn Vault, data: &[u8]) -> SealedContent {
+        SealedContent {
+            sealed: Arc::from(vault.seal(data)),
+            bytes: data.len(),
+        }
+    }
+}
+
+impl EarlierContents {
+    pub(crate) fn get(&self, object_id: &str, version: u64) -> Option<&SealedContent> {
+        self.0.get(object_id)?.get(&version)
+    }
+
+    pub(crate) fn insert(&mut self, object_id: &str, version: u64, content: SealedContent) {
+        let versions = self.0.entry(object_id.to_owned()).or_default();
+        versions.insert(version, content);
+    }
+
+    pub(crate) fn remove(&mut self, object_id: &str, version: u64) -> Option<SealedContent> {
+        let versions = self.0.get_mut(object_id)?;
+        let removed = versions.remove(&version);
+        if versions.is_empty() {
+            self.0.remove(object_id);
+        }
+        removed
+    }
+
+    /// Keeps only these versions of an object, and the digest of its stack file.
+    pub(crate) fn retain(&mut self, object_id: &str, kept: &BTreeSet<u64>) {
+        if let Some(versions) = self.0.get_mut(object_id) {
+            versions.retain(|version, _| *version == DIGEST_SLOT || kept.contains(version));
+            if versions.is_empty() {
+                self.0.remove(object_id);
+            }
+        }
+    }
+
+    /// Drops all versions of an object that is removed.
+    pub(crate) fn forget(&mut self, object_id: &str) {
+        self.0.remove(object_id);
+    }
+
+    /// The total size of the sealed data.
+    pub(crate) fn sealed_bytes(&self) -> usize {
+        self.each().map(|(.., content)| content.sealed.len()).sum()
+    }
+
+    /// Each version with its data, opened one by one.
+    pub(crate) fn opened<'a>(
+        &'a self,
+        vault: &'a dyn Vault,
+    ) -> impl Iterator<Item = EarlierContent> + 'a {
+        self.each().map(|(object_id, version, content)| {
+            let mut data = vault.open(&content.sealed);
+            EarlierContent {
+                object_id: object_id.to_owned(),
+                version,
+                data: std::mem::take(&mut *data),
+            }
+        })
+    }
+
+    fn each(&self) -> impl Iterator<Item = (&str, u64, &SealedContent)> {
+        self.0.iter().flat_map(|(object_id, versions)| {
+            let versions = versions.iter();
+            versions.map(move |(version, content)| (object_id.as_str(), *version, content))
+        })
+    }
+}
+
+impl State {
+    /// The versions of a secret or config; `None` if there is only the first one.
+    pub fn history(&self, kind: Kind, id: &str) -> Option<&ContentHistory> {
+        match kind {
+            Kind::Secret => self.secret(id)?.history.as_ref(),
+            Kind::Config => self.config(id)?.history.as_ref(),
+        }
+    }
+
+    /// The data of a version of a secret or config; `None` if it is not kept.
+    pub fn content(&self, kind: Kind, id: &str, version: u64) -> Option<Zeroizing<Vec<u8>>> {
+        if version != present_version(self.history(kind, id)) {
+            let earlier = self.earlier_contents.get(id, version)?;
+            return Some(self.vault.open(&earlier.sealed));
+        }
+        match kind {
+            Kind::Secret => self.secret_payload(id),
+            Kind::Config => {
+                let spec = self.config(id)?.spec.as_ref()?;
+                Some(Zeroizing::new(spec.data.clone()))
+            }
+        }
+    }
+
+    /// What a task's node is sent of its secrets or configs: the present versions, and others for this
+    /// task alone if it is to have them. Engines look for configs by the object's id only.
+    pub fn contents_of_task<'a>(
+        &'a self,
+        task: &'a Task,
+        kind: Kind,
+    ) -> impl Iterator<Item = SentContent<'a>> {
+        let ids: Vec<&str> = match (&task.spec, kind) {
+            (None, _) => Vec::new(),
+            (Some(spec), Kind::Secret) => references::secret_ids(spec).collect(),
+            (Some(spec), Kind::Config) => references::config_ids(spec).collect(),
+        };
+        ids.into_iter().flat_map(move |object_id| {
+            let present = present_version(self.history(kind, object_id));
+            let wanted = wanted_version(task, object_id);
+            let own = (wanted != present).then(|| SentContent {
+                object_id,
+                sent_id: format!("{object_id}.{}", task.id),
+                version: wanted,
+            });
+            let shared = SentContent {
+                object_id,
+                sent_id: object_id.to_owned(),
+                version: present,
+            };
+            own.into_iter().chain([shared])
+        })
+    }
+
+    /// Checks new data before it is proposed: its size, and whether nodes can expand it if the object is a
+    /// template. All managers apply the command, whatever they know of templates.
+    ///
+    /// # Errors
+    /// [`Refusal::Invalid`], without the data.
+    pub fn check_new_contents(&self, op: &ChangeContents) -> Result<(), Refusal> {
+        for change in &op.changes {
+            let Some(Change::Data(data)) = &change.change else {
+                continue;
+            };
+            self.check_new_data(change.kind(), &change.object_id, data)?;
+        }
+        Ok(())
+    }
+
+    /// Checks the data of one new version, like [`State::check_new_contents`].
+    ///
+    /// # Errors
+    /// [`Refusal::Invalid`], without the data.
+    pub fn check_new_data(&self, kind: Kind, id: &str, data: &[u8]) -> Result<(), Refusal> {
+        check_payload(kind, data.len())?;
+        check_payload_template(kind, self.templating(kind, id), data)
+    }
+
+    /// Returns true if nodes expand the object's data as a template.
+    pub(crate) fn is_template(&self, kind: Kind, id: &str) -> bool {
+        is_template(self.templating(kind, id))
+    }
+
+    fn templating(&self, kind: Kind, id: &str) -> Option<&Driver> {
+        match kind {
+            Kind::Secret => self.secret(id)?.spec.as_ref()?.templating.as_ref(),
+            Kind::Config => self.config(id)?.spec.as_ref()?.templating.as_ref(),
+        }
+    }
+
+    /// The name and labels of a secret or config.
+    pub fn content_annotations(&self, kind: Kind, id: &str) -> Option<&Annotations> {
+        match kind {
+            Kind::Secret => self.secret(id)?.spec.as_ref()?.annotations.as_ref(),
+            Kind::Config => self.config(id)?.spec.as_ref()?.annotations.as_ref(),
+        }
+    }
+
+    /// The version and times of a secret or config.
+    pub fn content_meta(&self, kind: Kind, id: &str) -> Option<&Meta> {
+        match kind {
+            Kind::Secret => self.secret(id)?.meta.as_ref(),
+            Kind::Config => self.config(id)?.meta.as_ref(),
+        }
+    }
+
+    /// The size of a version's data in bytes, known without opening it; `None` if it is not kept.
+    pub fn content_bytes(&self, kind: Kind, id: &str, version: u64) -> Option<usize> {
+        if version != present_version(self.history(kind, id)) {
+            return Some(self.earlier_contents.get(id, version)?.bytes);
+        }
+        match kind {
+            Kind::Secret => self.secret_payload_bytes(id),
+            Kind::Config => Some(self.config(id)?.spec.as_ref()?.data.len()),
+        }
+    }
+
+    /// The tasks that use a secret or config and have not ended.
+    pub fn tasks_with(&self, kind: Kind, id: &str) -> impl Iterator<Item = &Arc<Task>> {
+        self.users_of(kind, id).filter_map(|user| match user {
+            User::Task(id) => self.task(id),
+            User::Service(_) => None,
+        })
+    }
+
+    /// IDs of the services that use a secret or config, in their spec or in a task. IDs can repeat.
+    pub(crate) fn services_with(&self, kind: Kind, id: &str) -> impl Iterator<Item = &str> {
+        self.users_of(kind, id).filter_map(|user| match user {
+            User::Task(id) => Some(self.task(id)?.service_id.as_str()),
+            User::Service(id) => Some(id.as_str()),
+        })
+    }
+
+    fn users_of(&self, kind: Kind, id: &str) -> impl Iterator<Item = &User> {
+        match kind {
+            Kind::Secret => self.secret_users.of(id),
+            Kind::Config => self.config_users.of(id),
+        }
+    }
+
+    /// The secrets and configs that have more than their first version.
+    pub(crate) fn versioned(&self) -> impl Iterator<Item = (Kind, &str)> {
+        self.versioned.iter().map(|(kind, id)| (*kind, id.as_str()))
+    }
+
+    /// Keeps the index of these up to date.
+    pub(crate) fn index_history(&mut self, kind: Kind, id: &str, is_versioned: bool) {
+        let key = (kind, id.to_owned());
+        match is_versioned {
+            true => drop(self.versioned.insert(key)),
+            false => drop(self.versioned.remove(&key)),
+        }
+    }
+}

@@ -1,0 +1,172 @@
+//! Forks processes, and identifies running ones.
+
+pub(crate) mod capabilities;
+pub mod harden;
+pub(crate) mod namespaces;
+pub(crate) mod running_process;
+pub(crate) mod signal_target;
+pub mod signals;
+
+use std::fs;
+use std::io;
+
+use rustix::process::{Pid, WaitOptions, WaitStatus, wait, waitpid};
+
+/// A side of a fork.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Forked {
+    /// The new process.
+    Child,
+    /// The process that forked, with the child's pid as numbered in its own pid namespace.
+    Parent(u32),
+}
+
+/// Forks this process, which must have one thread; with `pid_namespace` the child is pid 1 of a new
+/// one.
+///
+/// # Errors
+/// `InvalidInput` when the process has more than one thread, since the other threads' locks would
+/// stay held in the child; else the kernel's answer.
+pub fn fork(pid_namespace: bool) -> io::Result<Forked> {
+    // A call without effect, which fails with EINVAL exactly when there are other threads.
+    // SAFETY: without other threads the call changes nothing.
+    if unsafe { libc::unshare(libc::CLONE_THREAD) } != 0 {
+        return Err(io::Error::last_os_error());
+    }
+    let mut flags = libc::SIGCHLD as libc::c_ulong;
+    if pid_namespace {
+        flags |= libc::CLONE_NEWPID as libc::c_ulong;
+    }
+    let none = 0 as libc::c_ulong;
+    // SAFETY: without CLONE_VM and with no new stack this is fork(2): the child runs on a copy of
+    // this memory. The process has one thread, so no lock is held by anybody else. The argument
+    // order differs between machines, but all after the flags are zero.
+    match unsafe { libc::syscall(libc::SYS_clone, flags, none, none, none, none) } {
+        -1 => Err(io::Error::last_os_error()),
+        0 => Ok(Forked::Child),
+        pid => Ok(Forked::Parent(
+            u32::try_from(pid).map_err(io::Error::other)?,
+        )),
+    }
+}
+
+/// Reaps one child that has ended and returns its status: the given one, or any with `None`.
+/// `Ok(None)` if there is no such child or it still runs.
+///
+/// # Errors
+/// The kernel's answer, other than that there are no children.
+pub fn child_status(pid: Option<u32>) -> io::Result<Option<(u32, WaitStatus)>> {
+    let pid = pid.and_then(|pid| Pid::from_raw(pid.cast_signed()));
+    loop {
+        // Without a pid, `waitpid` waits for children of this process's group only.
+        let ended = match pid {
+            Some(pid) => waitpid(Some(pid), WaitOptions::NOHANG),
+            None => wait(WaitOptions::NOHANG),
+        };
+        match ended {
+            Ok(ended) => return Ok(ended.map(|(pid, status)| (pid_number(pid), status))),
+            Err(rustix::io::Errno::CHILD) => return Ok(None),
+            Err(rustix::io::Errno::INTR) => {}
+            Err(error) => return Err(error.into()),
+        }
+    }
+}
+
+fn pid_number(pid: Pid) -> u32 {
+    pid.as_raw_nonzero().get().cast_unsigned()
+}
+
+/// Lists the processes in `/proc`.
+///
+/// # Errors
+/// When `/proc` cannot be listed.
+pub fn processes() -> io::Result<Vec<u32>> {
+    let mut pids = Vec::new();
+    for entry in fs::read_dir("/proc")? {
+        let name = entry?.file_name();
+        pids.extend(name.to_str().and_then(|name| name.parse::<u32>().ok()));
+    }
+    Ok(pids)
+}
+
+/// Lists the children of this process, by `/proc`.
+///
+/// # Errors
+/// When `/proc` cannot be listed.
+pub fn children() -> io::Result<Vec<u32>> {
+    children_of(std::process::id())
+}
+
+/// Lists the children of a process, by `/proc`.
+///
+/// # Errors
+/// When `/proc` cannot be listed.
+pub fn children_of(parent: u32) -> io::Result<Vec<u32>> {
+    let mut children = processes()?;
+    children.retain(|pid| parent_of(*pid) == Some(parent));
+    Ok(children)
+}
+
+/// The parent of a process; `None` when there is no such process.
+pub fn parent_of(pid: u32) -> Option<u32> {
+    // Reading `stat` would block while the process hangs in execve(2).
+    let status = fs::read(format!("/proc/{pid}/status")).ok()?;
+    field(&String::from_utf8_lossy(&status), "PPid")?
+        .parse()
+        .ok()
+}
+
+/// Returns the value of a `name: value` line in a file under `/proc`.
+pub(crate) fn field<'t>(text: &'t str, name: &str) -> Option<&'t str> {
+    let mut lines = text.lines();
+    lines.find_map(|line| Some(line.strip_prefix(name)?.strip_prefix(':')?.trim()))
+}
+
+/// Returns the start time of a process, in clock ticks since boot (field 22 of `/proc/PID/stat`).
+/// Together with the pid it identifies a process until the machine reboots. `None` when there is no
+/// such process.
+pub fn start_time(pid: u32) -> Option<u64> {
+    stat_field(pid, 22)?.parse().ok()
+}
+
+/// Returns true if the process with this pid and start time exists and is not a zombie.
+pub fn is_alive(pid: u32, started: u64) -> bool {
+    let state = stat_field(pid, 3);
+    state.is_some_and(|state| state != "Z" && state != "X") && start_time(pid) == Some(started)
+}
+
+/// Returns a field of `/proc/PID/stat`, counted from 1 as in proc(5); fields 1 and 2 are not
+/// supported.
+fn stat_field(pid: u32, number: usize) -> Option<String> {
+    let text = fs::read(format!("/proc/{pid}/stat")).ok()?;
+    let text = String::from_utf8_lossy(&text);
+    // The name in parentheses may contain any character, even parentheses.
+    let (_, fields) = text.rsplit_once(')')?;
+    fields
+        .split_ascii_whitespace()
+        .nth(number.checked_sub(3)?)
+        .map(str::to_owned)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_process_with_several_threads_cannot_fork() {
+        let (release, held) = std::sync::mpsc::channel::<()>();
+        let other = std::thread::spawn(move || held.recv());
+        assert_eq!(fork(false).unwrap_err().raw_os_error(), Some(libc::EINVAL));
+        drop(release);
+        let _ = other.join();
+    }
+
+    #[test]
+    fn a_process_is_identified_by_its_start_time() {
+        let me = std::process::id();
+        let started = start_time(me).unwrap();
+        assert!(is_alive(me, started));
+        assert!(!is_alive(me, started + 1));
+        assert_eq!(start_time(u32::MAX), None);
+    }
+}
