@@ -10,10 +10,10 @@ use time::OffsetDateTime;
 use crate::{
     objects::{
         Availability, Config, Node, NodeRole, NodeState, Reachability, Secret, Service, names,
-        service_spec::Mode, update_status,
+        service_spec::Mode,
     },
     present_version,
-    state::{change::Change, record::ChangeRecord},
+    state::change::{Change, ChangeRecord},
 };
 
 /// One event of the cluster.
@@ -255,6 +255,7 @@ mod tests {
         objects::{
             NodeObservation, NodeSpec, NodeStatus, ObserveNodes, RemoveSecret, ServiceSpec,
             UpdateNode, UpdateService, UpdateStatus, command::Op, container_spec::PullOptions,
+            update_status,
         },
         state::State,
         testing::{

@@ -13,6 +13,7 @@ pub mod networks;
 #[allow(clippy::all, reason = "generated")]
 pub mod objects;
 pub mod plan;
+mod refusal;
 mod state;
 #[cfg(test)]
 mod testing;
@@ -21,8 +22,7 @@ mod validate;
 pub mod versions;
 
 pub use apply::{
-    FirstManager, MAX_LIVE_CERTIFICATES, MAX_PAST_ROOTS, RestoredRoot, UNASKED_RENEWAL_SECS,
-    awaits_approval, bound_task_status,
+    FirstManager, MAX_LIVE_CERTIFICATES, RestoredRoot, UNASKED_RENEWAL_SECS, bound_task_status,
 };
 pub use objects::cidr::{Cidr, CidrError};
 pub use objects::error_text::{chain_text, connection_error_text};
@@ -30,14 +30,16 @@ pub use objects::ids::new_id;
 pub use objects::names::{
     config_name, hostname, network_name, node_name, secret_name, service_name, task_name,
 };
+pub use objects::nodes::awaits_approval;
 pub use objects::references::{config_ids, is_final, observed_state, secret_ids};
 pub use objects::text::{counted, is_harmless};
 pub use objects::timestamps::{date_time, timestamp};
+pub use refusal::Refusal;
 pub use state::State;
 pub use state::certificates::{
     Record, Revoked, SUPERSEDED_GRACE_SECS, SerialKey, Standing, serial_of,
 };
-pub use state::change::{Applied, Change, Refusal};
+pub use state::change::{Applied, Change, ChangeRecord};
 pub use state::credentials::MAX_REGISTRY_AUTH_BYTES;
 pub use state::defaults::{NewCluster, default_cluster_spec, new_cluster};
 pub use state::feature_level::{
@@ -50,25 +52,24 @@ pub use state::format::codec::{
     decode_command, encode_batch, encode_command,
 };
 pub use state::format::snapshot::{FrozenState, Restorer, SNAPSHOT_FORMAT};
+pub use state::history::present_version;
 pub use state::lookup::Lookup;
 pub use state::meta::version_of;
-pub use state::record::ChangeRecord;
 pub use state::secrecy::vault::{PlainVault, Vault};
 pub use state::secrecy::wiped::Wiped;
-pub use state::versions::SentContent;
 pub use trust::external_ca::{signer_urls, url_without_credentials};
 pub use trust::join_tokens::{
     MAX_LIMITED_TOKENS, MAX_TOKEN_CIDRS, MAX_TOKEN_TTL_SECS, MAX_TOKEN_USES, RESERVATION_SECS,
     TokenRefusal, TokenStanding,
 };
 pub use trust::root::{
-    COMPROMISED_END, Renewed, RotationOptions, TokenSecrets, abort_rotation, change_issuer,
-    close_issuers, closing_time, finish_rotation, forget_ways, is_closed_issuer, issuer_rules,
-    leads_on, local_authority, signing_certificate, signing_issuer, signing_root,
+    COMPROMISED_END, MAX_PAST_ROOTS, Renewed, RotationOptions, TokenSecrets, abort_rotation,
+    change_issuer, close_issuers, closing_time, finish_rotation, forget_ways, is_closed_issuer,
+    issuer_rules, leads_on, local_authority, signing_certificate, signing_issuer, signing_root,
     signs_on_record_only, start_rotation,
 };
 pub use validate::{
     ImageReference, validate_annotations, validate_cluster_spec, validate_config_spec,
     validate_network_spec, validate_secret_spec, validate_service_spec,
 };
-pub use versions::{held_version, present_version, wanted_version};
+pub use versions::{SentContent, held_version, wanted_version};

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use prost_types::Timestamp;
 
 use crate::{
+    Refusal,
     objects::{
         Actor, Annotations, Bootstrap, Certificate, ChangeTasks, Command, Config, ConfigReference,
         ConfigSpec, ContainerSpec, CreateConfig, CreateNode, CreateSecret, CreateService,
@@ -15,7 +16,7 @@ use crate::{
     },
     state::{
         State,
-        change::{Applied, Refusal},
+        change::Applied,
         defaults::{NewCluster, default_cluster_spec, new_cluster},
         secrecy::vault::Vault,
     },

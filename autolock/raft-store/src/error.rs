@@ -146,3 +146,43 @@ impl StoreError {
         }
     }
 }
+
+/// Why the log does not accept a command now.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum LogFull {
+    /// No space for the next segment.
+    #[error("no space left on the disk of the log; free some space, reads still work")]
+    NoSpace,
+    /// The command is larger than the log accepts.
+    #[error(
+        "a command of {bytes} bytes is larger than the {limit} that the log takes; make it smaller"
+    )]
+    TooLarge {
+        /// Its bytes.
+        bytes: usize,
+        /// The limit.
+        limit: usize,
+    },
+    /// The next segment cannot be allocated, though the disk is not full.
+    #[error(
+        "no file can be created on the disk of the log ({reason}); check the disk, reads still work"
+    )]
+    Unwritable {
+        /// The operating system's message.
+        reason: String,
+    },
+    /// A file of the log was removed, moved or replaced during use.
+    #[error(
+        "{} was removed or replaced while this manager uses it, so nothing new would outlive a \
+         restart",
+        file.display()
+    )]
+    Removed {
+        /// Which.
+        file: PathBuf,
+    },
+    /// An earlier write failed, or the log is closed.
+    #[error("the log stopped after a failed write; check the disk, then restart the daemon")]
+    Stopped,
+}

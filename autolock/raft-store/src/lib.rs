@@ -23,7 +23,7 @@ mod wal;
 pub use atomic::{PRIVATE_DIR_MODE, PRIVATE_FILE_MODE, write_atomically};
 pub use disk::{Disk, DiskFile, FileIdentity, OpenMode, OsDisk};
 pub use durations::Durations;
-pub use error::StoreError;
+pub use error::{LogFull, StoreError};
 pub use options::{LogLimits, LogUsage, SnapshotPolicy, StoreOptions};
 pub use payload::{Member, Payload, PayloadError, StoreConfig};
 #[cfg(any(test, feature = "sim"))]
@@ -31,6 +31,4 @@ pub use sim::{DangerSimDisk, Fault};
 pub use snapshots::{
     Meta, SnapshotData, SnapshotDraft, SnapshotReader, SnapshotStore, StoredSnapshot,
 };
-pub use wal::{
-    LogFull, LogReader, LogStore, Opened, Recovery, TornTail, is_blank, open, remove_all,
-};
+pub use wal::{LogReader, LogStore, Opened, Recovery, TornTail, is_blank, open, remove_all};

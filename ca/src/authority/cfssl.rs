@@ -18,10 +18,9 @@ use crate::authority::{IssuedCertificate, authority_key_id, key_id, subject_key_
 use crate::node::chain::{IssuerInfo, issuer_info};
 use crate::node::identity::NodeIdentity;
 use crate::node::profile::{ExpectedLeaf, NodeProfile, Origin, ProfileViolation, dns_names};
-use crate::rotation::MIN_ROOT_LIFE;
 use crate::skew::time_text;
 use crate::x509::csr::Csr;
-use crate::x509::root::{TrustBundle, TrustError, may_sign_certificates};
+use crate::x509::root::{MIN_ROOT_LIFE, TrustBundle, TrustError, may_sign_certificates};
 use crate::x509::serial::Serial;
 use crate::x509::{pem, signature};
 

@@ -16,6 +16,7 @@ use crate::node::key::NodeKey;
 use crate::skew::time_text;
 use crate::x509::digest::PublicKeyDigest;
 use crate::x509::pem::{Limits, PemError, SurroundingText};
+pub use crate::x509::root::IssuerInfo;
 use crate::x509::root::{MAX_BUNDLE_BYTES, MAX_ROOTS, TrustBundle, may_sign_certificates};
 use crate::x509::signature::CHAIN_ALGORITHMS;
 use crate::x509::{pem, signature};
@@ -39,24 +40,7 @@ pub enum Purpose {
     Client,
 }
 
-/// Subject and key of a certificate's issuer, as shown in `TLSInfo`.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct IssuerInfo {
-    /// Subject of the issuer, a DER Name.
-    pub subject_der: Vec<u8>,
-    /// Public key of the issuer, a DER SubjectPublicKeyInfo.
-    pub public_key_der: Vec<u8>,
-}
-
 impl IssuerInfo {
-    /// Subject and key of a CA certificate.
-    pub(crate) fn of(certificate: &X509Certificate<'_>) -> IssuerInfo {
-        IssuerInfo {
-            subject_der: certificate.subject().as_raw().to_vec(),
-            public_key_der: certificate.public_key().raw.to_vec(),
-        }
-    }
-
     /// Subjects and keys of the CA certificates in a PEM text. Verifies nothing.
     ///
     /// # Errors
@@ -69,6 +53,15 @@ impl IssuerInfo {
         let blocks = pem::read(pem, limits, SurroundingText::Skip)
             .map_err(|problem| ChainError::Pem { problem })?;
         blocks.iter().map(|block| issuer_info(&block.der)).collect()
+    }
+}
+
+impl PublicKeyDigest {
+    /// The digest of the key in the first certificate of a PEM bundle, which may have text around
+    /// its blocks; `None` if it cannot be read. Verifies nothing.
+    pub fn of_certificate_pem(pem: &[u8]) -> Option<Self> {
+        let issuers = IssuerInfo::all_from_pem(pem).ok()?;
+        Some(Self::of_spki(&issuers.first()?.public_key_der))
     }
 }
 

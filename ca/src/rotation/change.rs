@@ -18,11 +18,8 @@ use crate::node::key::NodeKey;
 use crate::node::profile::{CertificateExpiry, NodeProfile};
 use crate::node::role::Role;
 use crate::x509::csr::Csr;
-use crate::x509::root::{TrustBundle, TrustError};
+use crate::x509::root::{MIN_ROOT_LIFE, TrustBundle, TrustError};
 use crate::x509::serial::Serial;
-
-/// Least remaining validity of a root that the cluster rotates to.
-pub(crate) const MIN_ROOT_LIFE: time::Duration = time::Duration::days(365);
 
 /// The cluster's CA before a change, as the cluster object has it.
 #[derive(Clone, Copy)]

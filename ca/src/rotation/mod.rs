@@ -18,7 +18,6 @@ use time::{Duration, OffsetDateTime};
 use crate::node::chain::IssuerInfo;
 use crate::node::role::Role;
 
-pub(crate) use change::MIN_ROOT_LIFE;
 pub use change::{
     Change, ChangeRefusal, CurrentCa, NewRoot, RequestedCa, UnsignedRoot, decide_change,
 };

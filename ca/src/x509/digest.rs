@@ -47,13 +47,6 @@ impl fmt::Debug for BundleDigest {
 pub struct PublicKeyDigest([u8; 32]);
 
 impl PublicKeyDigest {
-    /// The digest of the key in the first certificate of a PEM bundle, which may have text around
-    /// its blocks; `None` if it cannot be read. Verifies nothing.
-    pub fn of_certificate_pem(pem: &[u8]) -> Option<Self> {
-        let issuers = crate::node::chain::IssuerInfo::all_from_pem(pem).ok()?;
-        Some(Self::of_spki(&issuers.first()?.public_key_der))
-    }
-
     /// The digest of a SubjectPublicKeyInfo in DER.
     pub fn of_spki(spki_der: &[u8]) -> Self {
         Self(Sha256::digest(spki_der).into())

@@ -12,7 +12,6 @@ use x509_parser::oid_registry::{
 use x509_parser::prelude::FromDer;
 use x509_parser::public_key::PublicKey;
 
-use crate::node::chain::IssuerInfo;
 use crate::skew::time_text;
 use crate::x509::digest::BundleDigest;
 use crate::x509::pem::{Limits, PemError, SurroundingText};
@@ -23,6 +22,8 @@ use crate::x509::{pem, signature};
 pub const MAX_BUNDLE_BYTES: usize = 64 * 1024;
 /// Most roots in a bundle; a cluster has one, or a few if an operator configures them.
 pub const MAX_ROOTS: usize = 16;
+/// Least remaining validity of a root that the cluster rotates to.
+pub(crate) const MIN_ROOT_LIFE: time::Duration = time::Duration::days(365);
 /// The smallest RSA key whose signatures ring verifies.
 const MIN_RSA_BITS: usize = 2048;
 /// First byte of a point with both coordinates (SEC 1 section 2.3.3).
@@ -144,6 +145,25 @@ pub enum TrustError {
         /// The time it was judged at.
         now: OffsetDateTime,
     },
+}
+
+/// Subject and key of a certificate's issuer, as shown in `TLSInfo`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct IssuerInfo {
+    /// Subject of the issuer, a DER Name.
+    pub subject_der: Vec<u8>,
+    /// Public key of the issuer, a DER SubjectPublicKeyInfo.
+    pub public_key_der: Vec<u8>,
+}
+
+impl IssuerInfo {
+    /// Subject and key of a CA certificate.
+    pub(crate) fn of(certificate: &X509Certificate<'_>) -> IssuerInfo {
+        IssuerInfo {
+            subject_der: certificate.subject().as_raw().to_vec(),
+            public_key_der: certificate.public_key().raw.to_vec(),
+        }
+    }
 }
 
 impl TrustBundle {

@@ -4,20 +4,19 @@ use std::{net::IpAddr, sync::Arc};
 
 use prost::Message;
 
-use super::Effect;
+use super::effect::Effect;
 use crate::{
-    networks::{
-        attachment::{attached_container, has_address},
-        is_overlay,
-    },
+    Refusal,
+    networks::attachment::{attached_container, has_address},
     objects::{
         AttachContainer, ContainerAttachmentSpec, DetachContainer, Network, NetworkAddress,
-        NetworkAttachmentConfig, Node, Task, TaskSpec, TaskState, TaskStatus, names, references,
+        NetworkAttachmentConfig, Node, Task, TaskSpec, TaskState, TaskStatus, names,
+        networks::is_overlay, references,
     },
     state::{
         State,
         address_book::subnet::{subnets, without_prefix},
-        change::{Change, Refusal},
+        change::Change,
         feature_level::{ATTACHMENTS_LEVEL, check_feature},
         meta::Stamp,
     },

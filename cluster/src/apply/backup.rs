@@ -2,12 +2,12 @@
 
 use prost_types::Timestamp;
 
-use super::Effect;
+use super::effect::Effect;
 use crate::{
+    Refusal,
     objects::Cluster,
     state::{
         State,
-        change::Refusal,
         feature_level::{LAST_BACKUP_LEVEL, check_feature},
         meta::Stamp,
     },

@@ -1,20 +1,16 @@
 //! The cluster object: its first command, and changes of settings, keys and tokens.
 
-use super::{Effect, check_version_if_given};
+use super::effect::Effect;
 use crate::{
+    Refusal,
     objects::{Bootstrap, Cluster, NodeRole, UpdateCluster},
     state::{
         State,
-        change::Refusal,
         feature_level::{ENGINES_LEVEL, SPEC_CHANGES_LEVEL},
-        meta::Stamp,
+        meta::{Stamp, check_version_if_given},
     },
     trust::unlock_key,
 };
-
-/// Limit on the recorded past roots, and thus on the length of a chain from one to the present
-/// root.
-pub const MAX_PAST_ROOTS: usize = 16;
 
 impl State {
     /// The first command of a cluster, which creates it together with its first manager.
@@ -133,6 +129,7 @@ fn check_counters(old: &Cluster, new: &Cluster) -> Result<(), Refusal> {
 mod tests {
     use super::*;
     use crate::{
+        MAX_PAST_ROOTS,
         objects::{UnlockKeyRecord, command::Op},
         state::meta::version_of,
         testing::{bootstrapped, run},

@@ -4,16 +4,17 @@ use std::sync::Arc;
 
 use waxseal_secrets::{Kind, check_labels, check_update};
 
-use super::{Effect, check_version};
+use super::effect::Effect;
 use crate::{
+    Refusal,
     objects::{
         Config, CreateConfig, RemoveConfig, UpdateConfigObject, names, templates::is_template,
     },
     state::{
         State,
-        change::{Change, Refusal},
+        change::Change,
         feature_level::{TEMPLATES_LEVEL, check_feature},
-        meta::Stamp,
+        meta::{Stamp, check_version},
     },
     validate::{labels_of, validate_config_parts},
 };

@@ -2,15 +2,15 @@
 
 use std::sync::Arc;
 
-use super::Effect;
+use super::effect::Effect;
 use crate::{
+    Refusal,
     objects::{
         EngineMove, MoveEngine, NetworkAddress, Node, NodeRole, NodeState, OfferGate, TakeEngine,
         Task, names::node_name,
     },
     state::{
         State,
-        change::Refusal,
         feature_level::{ENGINES_LEVEL, check_feature, is_ours},
         meta::Stamp,
     },
@@ -163,8 +163,8 @@ fn with_engine(host: &Node, engine: &Node) -> Node {
         let plugins = of_engine.engine.iter().flat_map(|engine| &engine.plugins);
         own.plugins.extend(plugins.cloned());
         own.plugins.push(crate::objects::PluginDescription {
-            r#type: crate::plan::PLUGIN_TYPE.to_owned(),
-            name: crate::plan::PLUGIN_ENGINE.to_owned(),
+            r#type: crate::objects::nodes::PLUGIN_TYPE.to_owned(),
+            name: crate::objects::nodes::PLUGIN_ENGINE.to_owned(),
         });
     }
     new

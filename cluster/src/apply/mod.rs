@@ -9,6 +9,7 @@ mod attachment;
 mod backup;
 mod cluster;
 mod config;
+mod effect;
 mod engine;
 mod network;
 mod node;
@@ -21,44 +22,15 @@ mod task;
 mod trust;
 mod versions;
 
-pub use cluster::MAX_PAST_ROOTS;
-pub(crate) use restored::is_manager;
-pub use restored::{FirstManager, RestoredRoot, awaits_approval};
+pub use restored::{FirstManager, RestoredRoot};
 pub use task::bound_task_status;
 pub use trust::records::{MAX_LIVE_CERTIFICATES, UNASKED_RENEWAL_SECS};
 
 use crate::{
-    objects::{Actor, Command, Meta, command::Op},
-    state::{
-        State,
-        change::{Applied, Change, Refusal},
-        format::codec::COMMAND_FORMAT,
-        meta::{Stamp, version_of},
-    },
+    Refusal,
+    objects::{Actor, Command, command::Op},
+    state::{State, change::Applied, format::codec::COMMAND_FORMAT, meta::Stamp},
 };
-
-/// The result of a handler.
-#[derive(Default)]
-struct Effect {
-    changes: Vec<Change>,
-    skipped: usize,
-    content_versions: Vec<u64>,
-}
-
-impl From<Change> for Effect {
-    fn from(change: Change) -> Effect {
-        Effect::from(vec![change])
-    }
-}
-
-impl From<Vec<Change>> for Effect {
-    fn from(changes: Vec<Change>) -> Effect {
-        Effect {
-            changes,
-            ..Effect::default()
-        }
-    }
-}
 
 impl State {
     /// Applies a command completely or not at all.
@@ -172,27 +144,11 @@ impl State {
     }
 }
 
-/// Optimistic concurrency: the version must be exactly the one that the caller read.
-fn check_version(expected: u64, meta: Option<&Meta>) -> Result<(), Refusal> {
-    if expected == version_of(meta) {
-        Ok(())
-    } else {
-        Err(Refusal::Stale)
-    }
-}
-
-/// As [`check_version`], but 0 accepts any version.
-fn check_version_if_given(expected: u64, meta: Option<&Meta>) -> Result<(), Refusal> {
-    match expected {
-        0 => Ok(()),
-        _ => check_version(expected, meta),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;
 
+    use self::effect::Effect;
     use super::*;
     use crate::{
         objects::{RemoveSecret, StateSnapshot},

@@ -2,16 +2,17 @@
 
 use std::{ops::RangeInclusive, sync::Arc};
 
-use super::Effect;
+use super::effect::Effect;
 use crate::{
-    networks::{allocation::check_single_ingress, attachment::attached_container, is_ingress},
+    Refusal,
+    networks::{allocation::check_single_ingress, attachment::attached_container},
     objects::{
         Cluster, CreateNetwork, Network, RemoveNetwork, RotateNetworkKeys, SetNetworkMtu,
-        StartNetworks, Task, TaskState, names, references,
+        StartNetworks, Task, TaskState, names, networks::is_ingress, references,
     },
     state::{
         State,
-        change::{Change, Refusal},
+        change::Change,
         feature_level::{NETWORKS_LEVEL, RETIRED_KEYS_LEVEL, check_feature},
         meta::Stamp,
     },

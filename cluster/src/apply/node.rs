@@ -2,19 +2,21 @@
 
 use std::sync::Arc;
 
-use super::{Effect, check_version_if_given};
+use super::effect::Effect;
 use crate::{
+    Refusal,
     objects::{
         Ban, CertificateInUse, CreateNode, Node, NodeObservation, NodeRole, NodeState, NodeStatus,
-        ObserveNodes, Reachability, RemoveNode, TaskState, TaskStatus, UpdateNode, references,
+        ObserveNodes, Reachability, RemoveNode, TaskState, TaskStatus, UpdateNode,
+        nodes::{desired_role, has_quorum},
+        references,
         timestamps::later,
     },
-    plan::{desired_role, has_quorum},
     state::{
         State,
-        change::{Change, Refusal},
+        change::Change,
         feature_level::{ROTATION_LEVEL, described_level, is_ours, runs_containers},
-        meta::Stamp,
+        meta::{Stamp, check_version_if_given},
     },
 };
 

@@ -6,6 +6,7 @@ use proptest::{collection::vec, prelude::*};
 use prost::Message;
 
 use crate::{
+    Refusal,
     objects::{
         Certificate, Command, IssuanceState, IssuanceStatus, Meta, NodeObservation, NodeState,
         NodeStatus, ObserveNodes, RemoveConfig, RemoveNode, RemoveSecret, RemoveService,
@@ -14,7 +15,6 @@ use crate::{
     },
     state::{
         State,
-        change::Refusal,
         format::{
             codec::{decode_command, encode_command},
             snapshot::Restorer,

@@ -9,14 +9,14 @@ use std::{collections::BTreeSet, sync::Arc};
 use prost_types::Timestamp;
 use waxseal_ca::rotation::NewRoot;
 
-use super::Effect;
+use super::effect::Effect;
 use crate::{
+    Refusal,
     objects::{
         ApproveRestored, Availability, Cluster, JoinTokens, Node, NodeRole, NodeState, NodeStatus,
-        Restoration, RestoredNode, RootCa, UnlockKeyRecord, names::hostname,
+        Restoration, RestoredNode, RootCa, UnlockKeyRecord, names::hostname, nodes::is_uncertified,
     },
-    plan::is_uncertified,
-    state::{State, change::Refusal, meta::Stamp},
+    state::{State, meta::Stamp},
     trust::root::{RotationOptions, start_rotation},
 };
 
@@ -170,17 +170,6 @@ impl State {
     }
 }
 
-/// Returns true if a node's record is from a backup and nobody has let the node back in.
-pub fn awaits_approval(node: &Node) -> bool {
-    let restored = node.restored.as_ref();
-    restored.is_some_and(|restored| restored.approved_at.is_none())
-}
-
-/// Returns true for a current manager. A node that was demoted is an ordinary worker.
-pub(crate) fn is_manager(node: &Node) -> bool {
-    node.role() == NodeRole::Manager || node.manager_status.is_some()
-}
-
 fn restored_node(known: &Arc<Node>, waits: Option<RestoredNode>, stamp: &Stamp) -> Node {
     let mut node = Node::clone(known);
     let addr = node
@@ -252,7 +241,11 @@ fn replace_root(cluster: &mut Cluster, root: RootCa) {
 mod tests {
     use super::*;
     use crate::{
-        objects::{TaskState, command::Op},
+        objects::{
+            TaskState,
+            command::Op,
+            nodes::{awaits_approval, is_manager},
+        },
         observed_state,
         testing::{at, bootstrapped, create_worker, node, run, with_running_service},
     };

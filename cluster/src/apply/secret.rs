@@ -5,16 +5,16 @@ use std::sync::Arc;
 
 use waxseal_secrets::{Kind, check_labels, check_update};
 
-use super::{Effect, check_version};
+use super::effect::Effect;
 use crate::{
-    Wiped,
+    Refusal, Wiped,
     objects::{CreateSecret, RemoveSecret, Secret, UpdateSecret, names, templates::is_template},
     state::{
         State,
-        change::{Change, Refusal},
+        change::Change,
         feature_level::{TEMPLATES_LEVEL, check_feature},
         index::{User, Users},
-        meta::Stamp,
+        meta::{Stamp, check_version},
     },
     validate::{labels_of, validate_secret_parts},
 };

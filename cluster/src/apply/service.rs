@@ -2,17 +2,17 @@
 
 use std::{mem::discriminant, sync::Arc};
 
-use super::{Effect, check_version_if_given};
+use super::effect::Effect;
 use crate::{
+    Refusal,
     objects::{
         CreateService, Endpoint, JobStatus, RemoveService, Service, ServiceSpec, Task, TaskState,
         UpdateService, UpdateStatus, Version, names, service_spec::Mode, update_status,
     },
     state::{
         State,
-        change::Refusal,
         feature_level::{GENERIC_LEVEL, NETWORKS_LEVEL, SERVICES_LEVEL, check_feature},
-        meta::Stamp,
+        meta::{Stamp, check_version_if_given},
     },
 };
 

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::Effect;
+use super::effect::Effect;
 use crate::{
     objects::{
         ChangeTasks, GenericResource, ReportTasks, Task, TaskChange, TaskReport, TaskState,
@@ -281,14 +281,6 @@ fn cut(text: &mut String, max_bytes: usize) {
     if text.len() > max_bytes {
         text.truncate(text.floor_char_boundary(max_bytes));
         text.shrink_to_fit();
-    }
-}
-
-impl Effect {
-    /// Adds the changes of one part; without any it was skipped.
-    fn note(&mut self, changes: Vec<Change>) {
-        self.skipped += usize::from(changes.is_empty());
-        self.changes.extend(changes);
     }
 }
 

@@ -5,21 +5,22 @@ use std::{collections::BTreeSet, sync::Arc};
 use subtle::ConstantTimeEq;
 use waxseal_secrets::{KEPT_VERSIONS, Kind, MAX_VERSIONS, check_payload, surplus_versions};
 
-use super::Effect;
+use super::effect::Effect;
 use crate::{
-    Wiped,
+    Refusal, Wiped,
     objects::{
         Annotations, ChangeContents, Config, ContentChange, ContentHistory, ContentVersion,
         FollowContents, Secret, content_change::Change as Wanted, references, timestamps::later,
     },
     state::{
         State,
-        change::{Change, Refusal},
+        change::Change,
         feature_level::{VERSION_HISTORY_LEVEL, VERSIONS_LEVEL, check_feature},
+        history::{FIRST_VERSION, present_version},
         meta::Stamp,
         versions::SealedContent,
     },
-    versions::{FIRST_VERSION, StackFile, present_version, stack_of},
+    versions::{StackFile, stack_of},
 };
 
 /// The reason recorded for a version that an operator rolled back.

@@ -7,11 +7,11 @@
 use std::sync::Arc;
 
 use crate::{
-    FEATURE_LEVEL, State,
-    apply::is_manager,
-    node_name,
-    objects::{Availability, Cluster, Node, NodeRole, RootRotation, Service},
-    plan::{desired_role, is_uncertified},
+    FEATURE_LEVEL, State, node_name,
+    objects::{
+        Availability, Cluster, Node, NodeRole, RootRotation, Service,
+        nodes::{desired_role, is_manager, is_uncertified},
+    },
     service_name, url_without_credentials,
 };
 

@@ -16,10 +16,10 @@ use std::{
 use prost::Message;
 
 use crate::{
+    Refusal,
     objects::BackupHead,
     state::{
         State,
-        change::Refusal,
         format::snapshot::{FrozenState, Restorer},
         secrecy::{vault::Vault, wiped::Wiped},
     },

@@ -8,17 +8,23 @@ use std::{
 
 use ipnet::Ipv4Net;
 
-use super::{OVERLAY, driver_of, is_ingress};
 use crate::{
+    Refusal,
     objects::{
-        Driver, IpamConfig, IpamOptions, Network, NetworkCursors, Node, ipam_config::AddressFamily,
+        Driver, IpamConfig, IpamOptions, Network, NetworkCursors, Node,
+        ipam_config::AddressFamily,
         names,
+        networks::{OVERLAY, VXLAN_IDS, driver_of, is_ingress},
     },
-    state::{State, address_book::subnet::Subnet, change::Refusal},
+    state::{
+        State,
+        address_book::{
+            allocated::{Ranges, bounds, ids_of, nets},
+            subnet::Subnet,
+        },
+    },
 };
 
-/// The option with the VXLAN ids of an overlay network, one for each subnet.
-pub(crate) const VXLAN_IDS: &str = "com.docker.network.driver.overlay.vxlanid_list";
 /// The option with the MTU of the network between nodes.
 const MTU: &str = "com.docker.network.driver.mtu";
 /// The first VXLAN id that is given (the Docker Engine's).
@@ -30,40 +36,6 @@ const DEFAULT_POOL: &str = "10.0.0.0/8";
 const DEFAULT_SUBNET_SIZE: u8 = 24;
 /// Longest prefix of a subnet with room for a gateway and one task.
 pub(crate) const MAX_SUBNET_PREFIX: u8 = 30;
-
-/// Index of the subnets and VXLAN IDs in use, so that allocation doesn't read every network.
-///
-/// Removed networks are not included: a stack that is redeployed immediately requests the same
-/// subnets and IDs.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Allocated {
-    /// Subnets never overlap, so the first address identifies one.
-    subnets: Ranges,
-    /// Network names by the first address of each subnet.
-    names: BTreeMap<u32, String>,
-    vxlan_ids: BTreeSet<u32>,
-}
-
-impl Allocated {
-    pub(crate) fn insert(&mut self, network: &Network) {
-        for (first, last) in nets(network).map(bounds) {
-            self.subnets.insert(first, last);
-            let name = names::network_name(network).to_owned();
-            self.names.insert(first, name);
-        }
-        self.vxlan_ids.extend(ids_of(network));
-    }
-
-    pub(crate) fn remove(&mut self, network: &Network) {
-        for (first, _) in nets(network).map(bounds) {
-            self.subnets.remove(&first);
-            self.names.remove(&first);
-        }
-        for id in ids_of(network) {
-            self.vxlan_ids.remove(&id);
-        }
-    }
-}
 
 impl State {
     /// Allocates everything that the network's spec leaves open. Returns what was given last.
@@ -277,12 +249,6 @@ impl State {
     }
 }
 
-/// The subnets of a network.
-fn nets(network: &Network) -> impl Iterator<Item = Ipv4Net> {
-    let configs = network.ipam.iter().flat_map(|ipam| &ipam.configs);
-    configs.filter_map(|config| config.subnet.parse().ok())
-}
-
 /// Returns true if an engine cannot have both networks at a time.
 pub(super) fn exclude_each_other(one: &Network, other: &Network) -> bool {
     let overlap = |net: Ipv4Net| {
@@ -292,14 +258,6 @@ pub(super) fn exclude_each_other(one: &Network, other: &Network) -> bool {
     names::network_name(one) == names::network_name(other)
         || nets(one).any(overlap)
         || ids_of(other).any(|id| ids.contains(&id))
-}
-
-/// The last address of each range, by its first address.
-type Ranges = BTreeMap<u32, u32>;
-
-/// The first and last address of a subnet.
-fn bounds(net: Ipv4Net) -> (u32, u32) {
-    (net.network().to_bits(), net.broadcast().to_bits())
 }
 
 /// The highest range that overlaps the given one.
@@ -339,15 +297,6 @@ fn complete(asked: IpamConfig, net: Ipv4Net) -> IpamConfig {
         range: asked.range,
         reserved: asked.reserved,
     }
-}
-
-/// The VXLAN ids of a network.
-fn ids_of(network: &Network) -> impl Iterator<Item = u32> {
-    let options = network.driver_state.iter().map(|driver| &driver.options);
-    options
-        .filter_map(|options| options.get(VXLAN_IDS))
-        .flat_map(|list| list.split(','))
-        .filter_map(|id| id.parse().ok())
 }
 
 /// The address from which a node reaches the managers.

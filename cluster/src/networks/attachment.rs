@@ -6,11 +6,11 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use super::{allocation::exclude_each_other, is_overlay};
+use super::allocation::exclude_each_other;
 use crate::{
     objects::{
-        Network, NetworkAddress, Node, PortConfig, Task, TaskSpec, names, port_config::PublishMode,
-        references,
+        Network, NetworkAddress, Node, PortConfig, Task, TaskSpec, names, networks::is_overlay,
+        port_config::PublishMode, references,
     },
     state::{State, address_book::subnet::subnets, change::Change},
 };

@@ -1,16 +1,13 @@
 //! Published ports and virtual IPs of services.
 
 use crate::{
+    Refusal,
     objects::{
-        Endpoint, EndpointSpec, NetworkAddress, PortConfig, Service, ServiceSpec, Summary, Task,
+        Endpoint, EndpointSpec, PortConfig, Service, ServiceSpec, Summary, Task,
         endpoint::VirtualIp, endpoint_spec::ResolutionMode, names, port_config::PublishMode,
         references,
     },
-    state::{
-        State,
-        address_book::subnet,
-        change::{Change, Refusal},
-    },
+    state::{State, address_book::subnet, change::Change},
 };
 
 impl State {
@@ -190,19 +187,4 @@ pub(super) fn uses_vip(task: &Task, network_id: &str) -> bool {
             .addresses
             .iter()
             .any(|address| address.network_id == network_id)
-}
-
-/// The virtual IPs of a service as addresses.
-pub(crate) fn addresses_of(service: &Service) -> Vec<NetworkAddress> {
-    let ips = service
-        .endpoint
-        .iter()
-        .flat_map(|endpoint| &endpoint.virtual_ips);
-    ips.filter_map(|ip| {
-        Some(NetworkAddress {
-            network_id: ip.network_id.clone(),
-            address: subnet::without_prefix(&ip.addr)?,
-        })
-    })
-    .collect()
 }

@@ -6,8 +6,9 @@
 //! are kept, and a node that was away gets each missed step.
 
 use crate::{
+    Refusal,
     objects::{NetworkKey, NetworkKeys, RotateNetworkKeys},
-    state::{change::Refusal, meta::Stamp},
+    state::meta::Stamp,
 };
 
 /// Number of keys of each kind that engines hold.

@@ -1,14 +1,15 @@
 //! Networks in the form that engines expect them.
 
-use std::{collections::BTreeMap, net::IpAddr};
+use std::net::IpAddr;
 
 use ipnet::IpNet;
 
-use super::{endpoint::uses_vip, is_overlay};
+use super::endpoint::uses_vip;
 use crate::{
     objects::{
         Endpoint, Network, NetworkAddress, NetworkAttachment, NetworkAttachmentConfig, Node,
         Shared, Task, TaskSpec,
+        networks::{NetworkTable, is_overlay},
     },
     state::{State, address_book::subnet::with_prefix},
 };
@@ -65,9 +66,6 @@ impl State {
         attachments.collect()
     }
 }
-
-/// Networks by id.
-pub type NetworkTable = BTreeMap<String, Shared<Network>>;
 
 /// A task's networks: ingress first, then those of its spec in their order, each with the task's
 /// address.

@@ -1,12 +1,15 @@
 //! Checks the networks and published ports of a service against those of the cluster.
 
-use super::{is_ingress, is_overlay};
 use crate::{
-    objects::{PortConfig, ServiceSpec, names, port_config::PublishMode},
-    plan::is_host_image,
+    Refusal,
+    objects::{
+        PortConfig, ServiceSpec, names,
+        networks::{is_ingress, is_overlay},
+        port_config::PublishMode,
+        tasks::is_host_image,
+    },
     state::{
         State,
-        change::Refusal,
         feature_level::{NETWORKS_BESIDE_LEVEL, NETWORKS_LEVEL, check_feature},
     },
 };

@@ -114,7 +114,7 @@ fn subnet_of(state: &State, name: &str) -> String {
 fn vxlan_of(state: &State, name: &str) -> String {
     let network = state.network(&format!("id-{name}")).unwrap();
     let driver = network.driver_state.as_ref().unwrap();
-    driver.options[super::allocation::VXLAN_IDS].clone()
+    driver.options[crate::objects::networks::VXLAN_IDS].clone()
 }
 
 /// A service of containers on these networks.
@@ -229,7 +229,10 @@ fn requests_that_cannot_work_are_refused() {
         network
     };
     let vxlan = |id: &str| {
-        let options = BTreeMap::from([(super::allocation::VXLAN_IDS.to_owned(), id.to_owned())]);
+        let options = BTreeMap::from([(
+            crate::objects::networks::VXLAN_IDS.to_owned(),
+            id.to_owned(),
+        )]);
         let mut network = network("a", "");
         network.spec.as_mut().unwrap().driver_config = Some(Driver {
             name: "overlay".into(),

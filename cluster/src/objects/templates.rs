@@ -5,8 +5,8 @@ use std::fmt;
 use waxseal_secrets::{Kind, Place, TEMPLATE_DRIVER, Template, TemplateError, has_actions};
 
 use crate::{
-    objects::{ContainerSpec, Driver, Mount, Task, mount},
-    state::{State, change::Refusal},
+    Refusal,
+    objects::{ContainerSpec, Driver, Mount, mount},
 };
 
 /// A field that nodes expand. It is shown by its name only, because its text may be secret.
@@ -42,7 +42,9 @@ pub(crate) fn faulty_field(container: &ContainerSpec) -> Option<(String, Templat
 }
 
 /// The fields that contain template actions.
-fn fields(container: &ContainerSpec) -> impl Iterator<Item = (TemplatedField<'_>, &str)> {
+pub(crate) fn fields(
+    container: &ContainerSpec,
+) -> impl Iterator<Item = (TemplatedField<'_>, &str)> {
     let env = container
         .env
         .iter()
@@ -94,24 +96,4 @@ pub(crate) fn check_payload_template(
             "the {kind} is no template that can be expanded: {error}"
         ))),
     }
-}
-
-/// Returns true if a node has to expand templates before it can run the task.
-pub(crate) fn needs_expansion(state: &State, task: &Task) -> bool {
-    let Some(container) = task.spec.as_ref().and_then(|spec| spec.container.as_ref()) else {
-        return false;
-    };
-    let secrets = container.secrets.iter().any(|reference| {
-        let secret = state.secret(&reference.secret_id);
-        let spec = secret.and_then(|secret| secret.spec.as_ref());
-        is_template(spec.and_then(|spec| spec.templating.as_ref()))
-    });
-    let configs = || {
-        container.configs.iter().any(|reference| {
-            let config = state.config(&reference.config_id);
-            let spec = config.and_then(|config| config.spec.as_ref());
-            is_template(spec.and_then(|spec| spec.templating.as_ref()))
-        })
-    };
-    secrets || configs() || fields(container).next().is_some()
 }

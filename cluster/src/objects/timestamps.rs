@@ -29,3 +29,10 @@ pub(crate) fn instant(timestamp: &Timestamp) -> (i64, i32) {
 pub(crate) fn later(a: Timestamp, b: Timestamp) -> Timestamp {
     if instant(&a) >= instant(&b) { a } else { b }
 }
+
+/// A time in microseconds since 1970, which is the unit of order numbers.
+pub(crate) fn micros(time: &Timestamp) -> u64 {
+    let seconds = u64::try_from(time.seconds).unwrap_or(0);
+    let micros = u64::try_from(time.nanos / 1000).unwrap_or(0);
+    seconds.saturating_mul(1_000_000).saturating_add(micros)
+}

@@ -4,12 +4,18 @@ use std::collections::BTreeMap;
 
 use prost::Message;
 
-use super::{MAX_CHANGES, MAX_TASK_BYTES};
 use crate::{
     MAX_COMMAND_BYTES,
     objects::{GenericResource, Task, TaskChange, TaskState, TaskStatus, TaskUpdate, task_change},
     version_of,
 };
+
+/// Approximate limit on the task changes in one plan; the rest follows in the next run. A plan
+/// always fits into one command, and must be applied as one, so that related changes take effect
+/// together.
+pub const MAX_CHANGES: usize = 1_000;
+/// Limit for a task in bytes; validation refuses service specs that exceed it.
+pub const MAX_TASK_BYTES: usize = 1024 * 1024;
 
 /// Limit on the new tasks and assigned generic resources in a plan, in bytes. With the largest task
 /// on top the plan still fits into one command, and a node's resources are smaller than that.

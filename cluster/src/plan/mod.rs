@@ -32,28 +32,28 @@ mod testing;
 mod times;
 mod versions;
 
+pub use crate::objects::nodes::{
+    LABEL_NATIVE_TASKS, PLUGIN_CONTENTS, PLUGIN_ENGINE, PLUGIN_HOST, PLUGIN_LIMITS, PLUGIN_TYPE,
+    is_uncertified,
+};
+pub use crate::objects::tasks::{is_attachment, is_host_image, is_job, is_wanted};
+pub use crate::trust::reclaim::is_revoked;
+pub use changes::{MAX_CHANGES, MAX_TASK_BYTES};
 pub use networks::{
     is_key_rotation_due, key_rotation, new_ingress, nodes_without_ingress,
     nodes_without_newest_keys, offline_nodes_with_old_keys,
 };
 pub use nodes::{
     Heartbeat, MISSED_PERIODS, NodesPlan, PERIOD_SPREAD, check_nodes, heartbeat_period,
-    is_refused_join, is_revoked, is_uncertified,
+    is_refused_join,
 };
-pub use orchestrator::{
-    MAX_CHANGES, MAX_REPLICAS, MAX_TASK_BYTES, Planned, is_current, orchestrate,
-};
+pub use orchestrator::{MAX_REPLICAS, Planned, orchestrate};
 pub use outgoing::{OutgoingFault, check_outgoing_networks, check_outgoing_task};
 pub use roles::{MemberView, RoleStep, RolesPlan, joins, keeps_quorum, plan_roles};
-pub(crate) use roles::{desired_role, has_quorum};
 pub use rotation::rotation_view;
-pub use scheduler::{
-    LABEL_NATIVE_TASKS, PLUGIN_CONTENTS, PLUGIN_ENGINE, PLUGIN_HOST, PLUGIN_LIMITS, PLUGIN_TYPE,
-    constraint::{Constraint, ConstraintError, Operator, parse_constraints},
-    schedule, unplaceable,
-};
-pub use task::{Place, attachments, build_task, is_attachment, is_host_image, is_job, is_wanted};
-pub(crate) use versions::can_change;
+pub use scheduler::constraint::{Constraint, ConstraintError, Operator, parse_constraints};
+pub use scheduler::{schedule, unplaceable};
+pub use task::{Place, attachments, build_task, is_current};
 pub use versions::{
     ContentsPlan, Outlook, check_following, follow_contents, is_replaced, outlook,
     pending_rejection,

@@ -7,9 +7,8 @@ use crate::{
     networks::attachment::has_address,
     objects::{
         Annotations, Driver, IpamOptions, Network, NetworkSpec, Node, NodeState, RotateNetworkKeys,
-        command::Op, names::node_name,
+        command::Op, names::node_name, nodes::node_state,
     },
-    plan::task::node_state,
     runs_containers,
 };
 

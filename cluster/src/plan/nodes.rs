@@ -7,15 +7,14 @@ use time::{Duration, OffsetDateTime};
 use super::{
     changes::Changes,
     reaper::orphaned,
-    roles::desired_role,
-    task::node_state,
     times::{after, moment},
 };
 use crate::{
-    Record, Standing, State, awaits_approval, is_final,
+    State, awaits_approval, is_final,
     objects::{
         Cluster, IssuanceState, Node, NodeObservation, NodeRole, NodeState, NodeStatus, RemoveNode,
         TaskChange, TaskState, UpdateNode,
+        nodes::{desired_role, node_state},
     },
     observed_state, timestamp, version_of,
 };
@@ -201,17 +200,6 @@ fn expected_for(node: &Node, now: OffsetDateTime) -> Option<Duration> {
     Some(now - moment(approved_at)?)
 }
 
-/// Returns true if a node has no valid certificate because an operator revoked it.
-pub fn is_revoked(state: &State, node: &Node, now: OffsetDateTime) -> bool {
-    let newest = node.certificate.as_ref();
-    let newest = newest.and_then(|newest| state.certificate(&newest.serial));
-    let standing = |record: &Record| record.standing(now.unix_timestamp());
-    newest.is_some_and(|newest| standing(newest) == Standing::Revoked)
-        && !state
-            .certificates_of(&node.id)
-            .any(|record| standing(record) == Standing::Valid)
-}
-
 /// A node with a heartbeat within [`MISSED_PERIODS`] is READY. After an interruption of this
 /// manager, a node keeps its state for that long, and has as much time to come back as after a
 /// change of the leader.
@@ -304,18 +292,6 @@ fn orphan_tasks_of(
     }
 }
 
-/// Returns true if a node has had a session, or is in the Raft group.
-fn has_joined(node: &Node) -> bool {
-    node_state(node) == NodeState::Ready
-        || node.first_session_at.is_some()
-        || node.manager_status.is_some()
-}
-
-/// Returns true if a node has requested to join and never got a certificate.
-pub fn is_uncertified(node: &Node) -> bool {
-    node.certified_until.is_none() && !has_joined(node)
-}
-
 /// Returns true if a join ended without a certificate.
 pub fn is_refused_join(node: &Node) -> bool {
     let certificate = node.certificate.as_ref();
@@ -377,9 +353,11 @@ mod tests {
             Availability, Certificate, IssuanceStatus, ManagerStatus, ObserveNodes,
             RequestCertificate, RevokeCertificates, StoreCertificate, TaskChange, UpdateCluster,
             command::Op,
+            nodes::{has_joined, is_uncertified},
         },
         plan::testing::{World, native_node, replicated},
         testing::at,
+        trust::reclaim::is_revoked,
     };
 
     const PERIOD: Duration = Duration::seconds(5);

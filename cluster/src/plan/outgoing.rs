@@ -3,11 +3,11 @@
 
 use waxseal_secrets::TemplateError;
 
-use super::is_attachment;
 use crate::{
-    networks::{allocation::VXLAN_IDS, is_overlay},
     objects::{
         ContainerSpec, FileTarget, Network, NetworkAttachment, Shared, Task, config_reference,
+        networks::{VXLAN_IDS, is_overlay},
+        tasks::is_attachment,
         templates::faulty_field,
     },
     state::address_book::subnet,

@@ -6,12 +6,11 @@ use time::OffsetDateTime;
 
 use super::{
     changes::Changes,
-    is_wanted,
-    task::{created_at, node_state, status_time},
+    task::{created_at, status_time},
 };
 use crate::{
     State, is_final,
-    objects::{NodeState, Task, TaskState, TaskStatus},
+    objects::{NodeState, Task, TaskState, TaskStatus, nodes::node_state, tasks::is_wanted},
     observed_state, timestamp,
 };
 

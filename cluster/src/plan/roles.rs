@@ -18,7 +18,9 @@ use crate::{
     State,
     objects::{
         Cluster, ManagerStatus, Node, NodeObservation, NodeRole, ObserveNodes, Reachability,
-        UpdateCluster, UpdateNode, command::Op,
+        UpdateCluster, UpdateNode,
+        command::Op,
+        nodes::{desired_role, has_quorum},
     },
     state::feature_level::described_level,
 };
@@ -103,17 +105,6 @@ pub fn keeps_quorum(members: &[MemberView], raft_id: u64) -> bool {
     };
     let reachable = rest().filter(|member| member.reachable || member.leader);
     has_quorum(reachable.count(), rest().count())
-}
-
-/// Returns true if the reachable managers are a quorum of all; false without managers.
-pub(crate) fn has_quorum(reachable: usize, managers: usize) -> bool {
-    reachable > managers / 2
-}
-
-/// The role that the operator requested.
-pub(crate) fn desired_role(node: &Node) -> NodeRole {
-    let spec = node.spec.as_ref();
-    spec.map_or(NodeRole::Worker, |spec| spec.desired_role())
 }
 
 /// One command for all manager statuses that differ from the leader's view.

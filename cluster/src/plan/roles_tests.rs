@@ -300,7 +300,7 @@ fn node_of_level(name: &str, level: Option<u32>) -> Node {
     let mut node = native_node(name);
     if let Some(level) = level {
         engine(&mut node).plugins.push(PluginDescription {
-            r#type: crate::plan::PLUGIN_TYPE.into(),
+            r#type: crate::objects::nodes::PLUGIN_TYPE.into(),
             name: feature_level_plugin(level),
         });
     }

@@ -8,12 +8,11 @@ use waxseal_ca::{
     rotation::{CertificateState, Contact, Kind, Laggards, Member, Options, View},
 };
 
-use super::nodes::is_uncertified;
 use crate::{
     State, date_time,
     objects::{
         self, Cluster, IssuanceState, IssuanceStatus, Node, NodeRole, NodeState, NodeStatus,
-        RootRotation,
+        RootRotation, nodes::is_uncertified,
     },
     state::feature_level::is_ours,
 };

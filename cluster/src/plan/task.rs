@@ -4,28 +4,17 @@ use std::collections::BTreeMap;
 
 use time::OffsetDateTime;
 
-use super::times::moment;
+use super::{scheduler::constraint::satisfies_all, times::moment};
 use crate::{
     Refusal,
     objects::{
         Annotations, Cluster, Driver, Endpoint, IpamOptions, Network, NetworkAttachment,
         NetworkSpec, Node, NodeState, Service, Task, TaskSpec, TaskState, TaskStatus,
-        service_spec::Mode,
+        nodes::node_state, tasks::is_job,
     },
     observed_state, timestamp,
 };
 
-/// The reserved image name of native tasks.
-const HOST_IMAGE: &str = "host";
-/// Names for the same repository, by Docker's reference rules.
-const HOST_PREFIXES: [&str; 6] = [
-    "",
-    "library/",
-    "docker.io/",
-    "docker.io/library/",
-    "index.docker.io/",
-    "index.docker.io/library/",
-];
 /// Label by which an engine recognizes a predefined network of its own.
 const LABEL_PREDEFINED: &str = "com.docker.swarm.predefined";
 
@@ -36,24 +25,6 @@ pub enum Place {
     Slot(u64),
     /// A global service's node.
     Node(String),
-}
-
-/// Returns true if the task should run: its desired state is at most RUNNING, or COMPLETE for a
-/// job.
-pub fn is_wanted(task: &Task) -> bool {
-    task.desired_state <= TaskState::Complete as i32
-}
-
-/// Returns true for the place of a single container in a network, which belongs to no service.
-pub fn is_attachment(task: &Task) -> bool {
-    let spec = task.spec.as_ref();
-    spec.is_some_and(|spec| spec.attachment.is_some())
-}
-
-/// Returns true for a job, whose tasks run to completion.
-pub fn is_job(service: &Service) -> bool {
-    let mode = service.spec.as_ref().and_then(|spec| spec.mode.as_ref());
-    matches!(mode, Some(Mode::ReplicatedJob(_) | Mode::GlobalJob(_)))
 }
 
 /// Returns true if a node may be running the task, or is about to: the task was assigned, and no
@@ -98,26 +69,6 @@ pub(super) fn running_since(task: &Task) -> Option<OffsetDateTime> {
 /// Time of the task's last change.
 pub(super) fn updated_at(task: &Task) -> Option<OffsetDateTime> {
     moment(task.meta.as_ref().and_then(|meta| meta.updated_at.as_ref()))
-}
-
-/// The node's state; UNKNOWN if it has none.
-pub(super) fn node_state(node: &Node) -> NodeState {
-    node.status
-        .as_ref()
-        .and_then(|status| NodeState::try_from(status.state).ok())
-        .unwrap_or(NodeState::Unknown)
-}
-
-/// Returns true if an image name means a native task: `host`, `host:latest`,
-/// `docker.io/library/host`, each also with a digest.
-///
-/// With any other tag it is an ordinary image, as the host has no versions.
-pub fn is_host_image(image: &str) -> bool {
-    let name = image.split_once('@').map_or(image, |(name, _)| name);
-    let name = name.strip_suffix(":latest").unwrap_or(name);
-    HOST_PREFIXES
-        .iter()
-        .any(|prefix| name.strip_prefix(prefix) == Some(HOST_IMAGE))
 }
 
 /// Creates a task of a service: state NEW, desired RUNNING or, for a job, COMPLETE.
@@ -225,6 +176,61 @@ fn own_network(name: &str) -> NetworkAttachment {
     NetworkAttachment {
         network: Some(network.into()),
         ..NetworkAttachment::default()
+    }
+}
+
+/// Returns true if a task belongs to the job's present iteration.
+pub(super) fn is_of_iteration(service: &Service, task: &Task) -> bool {
+    let status = service.job_status.as_ref();
+    status.is_some_and(|status| status.job_iteration == task.job_iteration)
+}
+
+/// Returns true if a task matches the service's present spec. For a job, that means the present
+/// iteration. A task of another spec version also matches if no setting of tasks has changed, or
+/// only the placement has and its node, if any, satisfies the new constraints. Clients that wait
+/// for an update use this, too, so that they do not wait for tasks that the orchestrator keeps.
+pub fn is_current(service: &Service, task: &Task, node: Option<&Node>) -> bool {
+    if is_job(service) {
+        return is_of_iteration(service, task);
+    }
+    if task.spec_version.is_some() && task.spec_version == service.spec_version {
+        return true;
+    }
+    let (Some(service_spec), Some(spec)) = (service.spec.as_ref(), task.spec.as_ref()) else {
+        return false;
+    };
+    let endpoint = task.endpoint.as_ref();
+    if endpoint.is_some_and(|endpoint| endpoint.spec != service_spec.endpoint) {
+        return false;
+    }
+    let Some(wanted) = service_spec.task.as_ref() else {
+        return false;
+    };
+    if wanted == spec {
+        return true;
+    }
+    let Some(node) = node else {
+        return false;
+    };
+    let placement = wanted.placement.as_ref();
+    let constraints = placement.map_or(&[][..], |placement| &placement.constraints);
+    let mut placed_so = TaskSpec {
+        placement: wanted.placement.clone(),
+        ..TaskSpec::clone(spec)
+    };
+    // The Docker CLI sends several targets of one secret or config in random order.
+    if let (Some(own), Some(wanted)) = (&mut placed_so.container, &wanted.container) {
+        adopt_order(&mut own.secrets, &wanted.secrets);
+        adopt_order(&mut own.configs, &wanted.configs);
+    }
+    satisfies_all(constraints, node) && **wanted == placed_so
+}
+
+/// Puts `own` in the order of `wanted` if both have the same entries.
+fn adopt_order<T: Clone + PartialEq>(own: &mut Vec<T>, wanted: &[T]) {
+    let has_all = |one: &[T], other: &[T]| one.iter().all(|entry| other.contains(entry));
+    if own.len() == wanted.len() && own != wanted && has_all(own, wanted) && has_all(wanted, own) {
+        *own = wanted.to_vec();
     }
 }
 

@@ -276,7 +276,7 @@ impl World {
             .state
             .tasks_of_service(service)
             .map(|task| &**task)
-            .filter(|task| super::is_wanted(task))
+            .filter(|task| crate::objects::tasks::is_wanted(task))
             .collect();
         tasks.sort_by_key(|task| (task.slot, task.id.clone()));
         tasks
@@ -312,7 +312,7 @@ fn next_state(task: &Task) -> Option<TaskState> {
     let state = observed_state(task);
     let handed_over = (TaskState::Assigned..=TaskState::Running).contains(&state);
     // A task of a job runs until a test ends it.
-    let next = if super::is_wanted(task) {
+    let next = if crate::objects::tasks::is_wanted(task) {
         task.desired_state().min(TaskState::Running)
     } else {
         TaskState::Shutdown
@@ -437,7 +437,10 @@ pub(super) fn native_node(id: &str) -> Node {
     let mut node = engine_node(id);
     engine(&mut node).plugins = vec![
         plugin("Log", "json-file"),
-        plugin(super::PLUGIN_TYPE, super::PLUGIN_HOST),
+        plugin(
+            crate::objects::nodes::PLUGIN_TYPE,
+            crate::objects::nodes::PLUGIN_HOST,
+        ),
     ];
     node
 }
@@ -446,7 +449,10 @@ pub(super) fn native_node(id: &str) -> Node {
 pub(super) fn limiting_node(id: &str) -> Node {
     let mut node = native_node(id);
     let plugins = &mut engine(&mut node).plugins;
-    plugins.push(plugin(super::PLUGIN_TYPE, super::PLUGIN_LIMITS));
+    plugins.push(plugin(
+        crate::objects::nodes::PLUGIN_TYPE,
+        crate::objects::nodes::PLUGIN_LIMITS,
+    ));
     node
 }
 
@@ -455,6 +461,6 @@ pub(super) fn expanding_node(id: &str) -> Node {
     let mut node = native_node(id);
     let level = crate::feature_level_plugin(crate::TEMPLATES_LEVEL);
     let plugins = &mut engine(&mut node).plugins;
-    plugins.push(plugin(super::PLUGIN_TYPE, &level));
+    plugins.push(plugin(crate::objects::nodes::PLUGIN_TYPE, &level));
     node
 }

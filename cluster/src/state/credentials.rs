@@ -18,8 +18,8 @@ use crate::{
         ContainerSpec, Service, ServiceSpec, Shared, Task, TaskSpec, TaskState,
         container_spec::PullOptions,
         references::{is_final, observed_state},
+        tasks::{is_host_image, is_wanted},
     },
-    plan::{is_host_image, is_wanted},
     state::{
         State,
         feature_level::runs_containers,

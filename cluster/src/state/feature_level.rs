@@ -6,9 +6,14 @@
 use std::sync::Arc;
 
 use crate::{
-    objects::{Node, NodeRole, command::Op, names::hostname},
-    plan::{PLUGIN_ENGINE, PLUGIN_HOST, PLUGIN_TYPE},
-    state::{State, change::Refusal},
+    Refusal,
+    objects::{
+        Node, NodeRole,
+        command::Op,
+        names::hostname,
+        nodes::{PLUGIN_ENGINE, PLUGIN_HOST, PLUGIN_TYPE},
+    },
+    state::State,
 };
 
 /// The newest feature level of this binary.

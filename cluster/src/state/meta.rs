@@ -3,6 +3,7 @@
 use prost_types::Timestamp;
 
 use crate::{
+    Refusal,
     objects::{Meta, Version},
     state::{State, feature_level::SPEC_CHANGES_LEVEL},
 };
@@ -47,6 +48,23 @@ impl Stamp {
 pub fn version_of(meta: Option<&Meta>) -> u64 {
     meta.and_then(|meta| meta.version.as_ref())
         .map_or(0, |version| version.index)
+}
+
+/// Optimistic concurrency: the version must be exactly the one that the caller read.
+pub(crate) fn check_version(expected: u64, meta: Option<&Meta>) -> Result<(), Refusal> {
+    if expected == version_of(meta) {
+        Ok(())
+    } else {
+        Err(Refusal::Stale)
+    }
+}
+
+/// As [`check_version`], but 0 accepts any version.
+pub(crate) fn check_version_if_given(expected: u64, meta: Option<&Meta>) -> Result<(), Refusal> {
+    match expected {
+        0 => Ok(()),
+        _ => check_version(expected, meta),
+    }
 }
 
 /// Clients read an object, change its spec and send that back with the version that they read.

@@ -15,7 +15,6 @@ pub(crate) mod index;
 pub(crate) mod last_use;
 pub(crate) mod lookup;
 pub(crate) mod meta;
-pub(crate) mod record;
 pub(crate) mod removed_nodes;
 pub(crate) mod secrecy;
 pub(crate) mod store;
@@ -28,26 +27,26 @@ use std::{
 };
 
 use prost_types::Timestamp;
-use waxseal_secrets::{AssignmentSet, Kind, TaskNeeds};
+use waxseal_secrets::Kind;
 use zeroize::Zeroizing;
 
 use crate::{
-    networks::NetworkTable,
+    Refusal,
     objects::{
-        Ban, Cluster, Config, LimitedToken, Network, Node, Secret, Service, Task, names, references,
+        Ban, Cluster, Config, LimitedToken, Network, Node, Secret, Service, Task, names,
+        networks::NetworkTable,
     },
     state::{
-        change::Refusal,
+        address_book::{AddressBook, SubnetUsage},
+        certificates::{Certificates, Record, serial_of},
         credentials::Credentials,
         index::{Groups, Names, Users},
         last_use::LastUses,
+        removed_nodes::Bans,
+        secrecy::vault::Vault,
+        versions::EarlierContents,
     },
 };
-use address_book::{AddressBook, SubnetUsage};
-use certificates::{Certificates, Record, serial_of};
-use removed_nodes::Bans;
-use secrecy::vault::Vault;
-use versions::EarlierContents;
 
 /// The replicated state of a cluster.
 ///
@@ -327,21 +326,5 @@ impl State {
         self.tasks_by_service
             .of(service_id)
             .filter_map(|id| self.tasks.get(id))
-    }
-
-    /// The secrets and configs that a node needs, by the ids under which they are sent: those that
-    /// the non-final tasks assigned to it refer to.
-    pub fn assignment_set(&self, node_id: &str) -> AssignmentSet {
-        AssignmentSet::of_tasks(self.tasks_of_node(node_id).map(|task| {
-            let ids = |kind| {
-                self.contents_of_task(task, kind)
-                    .map(|content| content.sent_id)
-            };
-            TaskNeeds {
-                is_final: references::is_final(task),
-                secrets: ids(Kind::Secret),
-                configs: ids(Kind::Config),
-            }
-        }))
     }
 }

@@ -5,13 +5,13 @@ use std::{collections::BTreeSet, sync::Arc};
 use waxseal_secrets::Kind;
 
 use crate::{
-    networks::{endpoint, is_ingress},
     objects::{
         Cluster, Config, LimitedToken, Network, NetworkAddress, Node, PortConfig, Secret, Service,
-        Shared, Task, TaskSpec, TaskState, names, references,
+        Shared, Task, TaskSpec, TaskState, names, networks::is_ingress, references,
     },
     state::{
         State, StoredSecret,
+        address_book::subnet,
         change::Change,
         credentials::{handle_of, handles_of_service},
         index::User,
@@ -130,8 +130,7 @@ impl State {
         }
         let user = User::Service(id.to_owned());
         let (before, after) = (old.as_deref(), new.as_deref());
-        let addresses =
-            |service: Option<&Service>| service.map_or(Vec::new(), endpoint::addresses_of);
+        let addresses = |service: Option<&Service>| service.map_or(Vec::new(), addresses_of);
         self.address_book
             .shift(&addresses(before), &addresses(after));
         self.address_book
@@ -300,4 +299,19 @@ fn live_spec(task: Option<&Task>) -> Option<&TaskSpec> {
     task.filter(|task| !references::is_final(task) && task.desired_state() < TaskState::Remove)?
         .spec
         .as_deref()
+}
+
+/// The virtual IPs of a service as addresses.
+fn addresses_of(service: &Service) -> Vec<NetworkAddress> {
+    let ips = service
+        .endpoint
+        .iter()
+        .flat_map(|endpoint| &endpoint.virtual_ips);
+    ips.filter_map(|ip| {
+        Some(NetworkAddress {
+            network_id: ip.network_id.clone(),
+            address: subnet::without_prefix(&ip.addr)?,
+        })
+    })
+    .collect()
 }

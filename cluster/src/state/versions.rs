@@ -9,27 +9,17 @@ use waxseal_secrets::{Kind, check_payload};
 use zeroize::Zeroizing;
 
 use crate::{
+    Refusal,
     objects::{
         Annotations, ChangeContents, ContentHistory, Driver, EarlierContent, Meta, Task,
         content_change::Change,
-        references,
         templates::{check_payload_template, is_template},
     },
-    state::{State, change::Refusal, index::User, secrecy::vault::Vault},
-    versions::{DIGEST_SLOT, present_version, wanted_version},
+    state::{State, history::present_version, index::User, secrecy::vault::Vault},
 };
 
-/// A version of a secret or config as it is sent to a task's node.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SentContent<'a> {
-    /// The object's id.
-    pub object_id: &'a str,
-    /// The id there: that of the object, with the task's after a dot if it is for this task alone. Its
-    /// node prefers it.
-    pub sent_id: String,
-    /// The version.
-    pub version: u64,
-}
+/// The digest and its key are sealed and stored like the data of a version with this number.
+pub(crate) const DIGEST_SLOT: u64 = u64::MAX;
 
 /// The data of versions that are not present, by the object's id and the version. Those of configs are
 /// sealed too, as nothing reads them often.
@@ -137,35 +127,6 @@ impl State {
                 Some(Zeroizing::new(spec.data.clone()))
             }
         }
-    }
-
-    /// What a task's node is sent of its secrets or configs: the present versions, and others for this
-    /// task alone if it is to have them. Engines look for configs by the object's id only.
-    pub fn contents_of_task<'a>(
-        &'a self,
-        task: &'a Task,
-        kind: Kind,
-    ) -> impl Iterator<Item = SentContent<'a>> {
-        let ids: Vec<&str> = match (&task.spec, kind) {
-            (None, _) => Vec::new(),
-            (Some(spec), Kind::Secret) => references::secret_ids(spec).collect(),
-            (Some(spec), Kind::Config) => references::config_ids(spec).collect(),
-        };
-        ids.into_iter().flat_map(move |object_id| {
-            let present = present_version(self.history(kind, object_id));
-            let wanted = wanted_version(task, object_id);
-            let own = (wanted != present).then(|| SentContent {
-                object_id,
-                sent_id: format!("{object_id}.{}", task.id),
-                version: wanted,
-            });
-            let shared = SentContent {
-                object_id,
-                sent_id: object_id.to_owned(),
-                version: present,
-            };
-            own.into_iter().chain([shared])
-        })
     }
 
     /// Checks new data before it is proposed: its size, and whether nodes can expand it if the object is a

@@ -6,7 +6,10 @@
 
 use std::net::IpAddr;
 
-use crate::objects::{LimitedToken, cidr::Cidr};
+use crate::{
+    Refusal,
+    objects::{LimitedToken, cidr::Cidr},
+};
 
 /// Lifetime of a reservation for a node that has not opened a session yet.
 pub const RESERVATION_SECS: i64 = 10 * 60;
@@ -240,4 +243,14 @@ fn reserved_at(reservation: &crate::objects::Reservation) -> i64 {
 /// Returns true if a reservation was not spent in time.
 pub(crate) fn is_over(reservation: &crate::objects::Reservation, now: i64) -> bool {
     now.saturating_sub(reserved_at(reservation)) >= RESERVATION_SECS
+}
+
+impl From<TokenRefusal> for Refusal {
+    fn from(refusal: TokenRefusal) -> Refusal {
+        let reason = refusal.to_string();
+        match refusal {
+            TokenRefusal::Reserved { .. } => Refusal::Exhausted { reason },
+            _ => Refusal::Precondition { reason },
+        }
+    }
 }

@@ -17,9 +17,8 @@ use crate::{
         Cluster, MachineRecord, MachineUnlock, Membership, Node, NodeRole, NodeState,
         PeerUnlockPolicy, cidr::Cidr, timestamps::date_time,
     },
-    plan::is_revoked,
     state::{State, feature_level::UNLOCK_LEVEL},
-    trust::unlock_key,
+    trust::{reclaim::is_revoked, unlock_key},
 };
 
 /// A manager enrols its machine again at this interval while it runs.

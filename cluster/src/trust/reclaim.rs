@@ -5,8 +5,10 @@
 use std::time::Duration;
 
 use prost_types::Timestamp;
+use time::OffsetDateTime;
 
 use crate::{
+    Record, Standing,
     objects::{
         Cluster, Node, NodeState, PendingReturn, PossibleClone,
         timestamps::{date_time, instant},
@@ -163,6 +165,17 @@ fn invalidity_reason(node: &Node, cluster: &Cluster, now: &Timestamp) -> Option<
         && held.trust_root != root.ca_cert
         && root.root_rotation.is_none();
     missed.then(|| "it was away when the root was rotated".to_owned())
+}
+
+/// Returns true if a node has no valid certificate because an operator revoked it.
+pub fn is_revoked(state: &State, node: &Node, now: OffsetDateTime) -> bool {
+    let newest = node.certificate.as_ref();
+    let newest = newest.and_then(|newest| state.certificate(&newest.serial));
+    let standing = |record: &Record| record.standing(now.unix_timestamp());
+    newest.is_some_and(|newest| standing(newest) == Standing::Revoked)
+        && !state
+            .certificates_of(&node.id)
+            .any(|record| standing(record) == Standing::Valid)
 }
 
 #[cfg(test)]

@@ -8,7 +8,6 @@ use waxseal_ca::{
 };
 
 use crate::{
-    apply::MAX_PAST_ROOTS,
     objects::{
         Cluster, JoinTokens as TokenTexts, Laggards, PastIssuer, PastRoot, RootCa, RootRotation,
         timestamps::date_time,
@@ -17,6 +16,9 @@ use crate::{
     trust::reclaim::{DEFAULT_RETURN_WINDOW, return_window},
 };
 
+/// Limit on the recorded past roots, and thus on the length of a chain from one to the present
+/// root.
+pub const MAX_PAST_ROOTS: usize = 16;
 /// Most former issuers on record below one root. Certificates of an issuer that drops out are
 /// refused, because nodes accept only the issuers on record.
 const MAX_PAST_ISSUERS: usize = 16;

@@ -17,6 +17,7 @@ use super::{
     unlock_key::{self, Pending},
 };
 use crate::{
+    Refusal,
     objects::{
         Cluster, ConfirmMachine, ConfirmUnlockKey, EnrolMachine, MachineRecord, ManagerStatus,
         Membership, Node, NodeRole, NoteUnlockShares, PeerUnlockPolicy, SetPeerUnlock,
@@ -24,7 +25,6 @@ use crate::{
     },
     state::{
         State,
-        change::Refusal,
         feature_level::{UNLOCK_LEVEL, UNLOCK_ROTATION_LEVEL},
     },
     testing::{MANAGER, at, bootstrapped, command, node},

@@ -3,8 +3,8 @@
 use prost_types::Duration;
 
 use crate::{
+    Refusal,
     objects::{ClusterSpec, names::name_of},
-    state::change::Refusal,
     validate::labels_of,
 };
 

@@ -13,11 +13,11 @@ pub use network::validate_network_spec;
 pub use service::validate_service_spec;
 
 use crate::{
+    Refusal,
     objects::{
         Annotations, ConfigSpec, Driver, SecretSpec, names::name_of,
         templates::check_payload_template,
     },
-    state::change::Refusal,
 };
 
 /// Checks the name and labels of a secret or config.

@@ -7,9 +7,12 @@ use waxseal_secrets::check_labels;
 
 use super::{labels_of, service::check_name};
 use crate::{
-    networks::{OVERLAY, driver_of},
-    objects::{IpamConfig, NetworkSpec, names::name_of},
-    state::change::Refusal,
+    Refusal,
+    objects::{
+        IpamConfig, NetworkSpec,
+        names::name_of,
+        networks::{OVERLAY, driver_of},
+    },
 };
 
 /// Label of networks that exist without having been created.

@@ -4,6 +4,7 @@ use prost_types::Duration;
 use waxseal_secrets::{Kind, Reference, Target, TargetFiles, check_labels};
 
 use crate::{
+    Refusal,
     objects::{
         ConfigReference, ContainerSpec, EndpointSpec, FileTarget, GenericResource, HealthConfig,
         PortConfig, Resources, RestartPolicy, SecretReference, ServiceSpec, TaskSpec, UpdateConfig,
@@ -12,7 +13,6 @@ use crate::{
         templates::faulty_field,
     },
     plan,
-    state::change::Refusal,
     validate::{image::ImageReference, labels_of},
 };
 

@@ -6,9 +6,12 @@ use waxseal_secrets::Kind;
 use super::{UNKNOWN_VERSION, held_version, objects_of, order_number, report_of, wanted_version};
 use crate::{
     State, date_time, described_level, is_final,
-    objects::{Meta, NodeState, Task, TaskState, timestamps::later},
+    objects::{
+        Meta, NodeState, Task, TaskState,
+        nodes::{PLUGIN_CONTENTS, PLUGIN_TYPE, has_plugin},
+        timestamps::{later, micros},
+    },
     observed_state,
-    plan::can_change,
     state::feature_level::VERSION_HISTORY_LEVEL,
 };
 
@@ -22,13 +25,6 @@ pub enum Doubt {
     Unchecked,
     /// The file has data that the managers don't have, or its node is too old to compare it.
     Newer,
-}
-
-/// A time in microseconds since 1970, which is the unit of order numbers.
-pub(super) fn micros(time: &Timestamp) -> u64 {
-    let seconds = u64::try_from(time.seconds).unwrap_or(0);
-    let micros = u64::try_from(time.nanos / 1000).unwrap_or(0);
-    seconds.saturating_mul(1_000_000).saturating_add(micros)
 }
 
 /// The first version number after a gap: its UTC time as `YYMMDDhhmmss`, followed by `01`.
@@ -193,4 +189,10 @@ impl State {
                 .any(|(_, doubted, _)| *doubted == id)
         })
     }
+}
+
+/// Returns true if the task's node can change the files of running tasks.
+pub(crate) fn can_change(state: &State, task: &Task) -> bool {
+    let node = state.node(&task.node_id);
+    node.is_some_and(|node| has_plugin(node, PLUGIN_TYPE, PLUGIN_CONTENTS))
 }

@@ -32,13 +32,13 @@ mod stack_file;
 mod tests;
 
 pub use crate::state::history::present_version;
-pub(crate) use crate::state::history::{FIRST_VERSION, drops_versions};
 pub use gap::Doubt;
+pub(crate) use gap::can_change;
 pub use node::FileWork;
 pub(crate) use orders::order_number;
 pub use orders::{
-    UNKNOWN_VERSION, held_version, is_confirmed, objects_of, order_problem, report_of,
+    SentContent, UNKNOWN_VERSION, held_version, is_confirmed, objects_of, order_problem, report_of,
     wanted_version,
 };
 pub use stack_file::STACK_LABEL;
-pub(crate) use stack_file::{DIGEST_SLOT, StackFile, stack_of};
+pub(crate) use stack_file::{StackFile, stack_of};

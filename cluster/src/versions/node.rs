@@ -3,10 +3,7 @@
 use prost_types::Timestamp;
 
 use super::{order_number, orders::list_versions, wanted_version};
-use crate::{
-    objects::{ContentsReport, HeldVersions, Task},
-    plan::is_wanted,
-};
+use crate::objects::{ContentsReport, HeldVersions, Task, tasks::is_wanted};
 
 /// What a node has to do with a task's files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -2,20 +2,35 @@
 
 use std::collections::BTreeSet;
 
-use waxseal_secrets::Kind;
+use waxseal_secrets::{AssignmentSet, Kind, TaskNeeds};
 
-use super::{FIRST_VERSION, gap::micros, present_version};
 use crate::{
     State, config_ids, is_final,
     objects::{
         ContentsReport, ObjectVersion, ReceivedChange, Task, TaskContents, TaskState, TaskStatus,
+        timestamps::micros,
     },
     observed_state, secret_ids,
-    state::meta::Stamp,
+    state::{
+        history::{FIRST_VERSION, present_version},
+        meta::Stamp,
+    },
 };
 
 /// The version of data that a task holds and the managers don't have.
 pub const UNKNOWN_VERSION: u64 = 0;
+
+/// A version of a secret or config as it is sent to a task's node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SentContent<'a> {
+    /// The object's id.
+    pub object_id: &'a str,
+    /// The id there: that of the object, with the task's after a dot if it is for this task alone. Its
+    /// node prefers it.
+    pub sent_id: String,
+    /// The version.
+    pub version: u64,
+}
 
 /// The secrets and configs that a task uses. An object with several targets is repeated.
 pub fn objects_of(task: &Task) -> impl Iterator<Item = (Kind, &str)> {
@@ -98,6 +113,51 @@ impl State {
     /// The current version of a secret or config.
     pub fn current_version(&self, kind: Kind, id: &str) -> u64 {
         present_version(self.history(kind, id))
+    }
+
+    /// What a task's node is sent of its secrets or configs: the present versions, and others for this
+    /// task alone if it is to have them. Engines look for configs by the object's id only.
+    pub fn contents_of_task<'a>(
+        &'a self,
+        task: &'a Task,
+        kind: Kind,
+    ) -> impl Iterator<Item = SentContent<'a>> {
+        let ids: Vec<&str> = match (&task.spec, kind) {
+            (None, _) => Vec::new(),
+            (Some(spec), Kind::Secret) => references::secret_ids(spec).collect(),
+            (Some(spec), Kind::Config) => references::config_ids(spec).collect(),
+        };
+        ids.into_iter().flat_map(move |object_id| {
+            let present = present_version(self.history(kind, object_id));
+            let wanted = wanted_version(task, object_id);
+            let own = (wanted != present).then(|| SentContent {
+                object_id,
+                sent_id: format!("{object_id}.{}", task.id),
+                version: wanted,
+            });
+            let shared = SentContent {
+                object_id,
+                sent_id: object_id.to_owned(),
+                version: present,
+            };
+            own.into_iter().chain([shared])
+        })
+    }
+
+    /// The secrets and configs that a node needs, by the ids under which they are sent: those that
+    /// the non-final tasks assigned to it refer to.
+    pub fn assignment_set(&self, node_id: &str) -> AssignmentSet {
+        AssignmentSet::of_tasks(self.tasks_of_node(node_id).map(|task| {
+            let ids = |kind| {
+                self.contents_of_task(task, kind)
+                    .map(|content| content.sent_id)
+            };
+            TaskNeeds {
+                is_final: is_final(task),
+                secrets: ids(Kind::Secret),
+                configs: ids(Kind::Config),
+            }
+        }))
     }
 
     /// Returns true if a task holds the current versions of all its secrets and configs.

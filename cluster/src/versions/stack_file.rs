@@ -10,18 +10,18 @@ use subtle::ConstantTimeEq;
 use waxseal_secrets::Kind;
 use zeroize::{Zeroize, Zeroizing};
 
-use super::FIRST_VERSION;
 use crate::{
     Refusal, State,
     objects::{Annotations, UpdateConfigObject, UpdateSecret, command::Op, templates::is_template},
-    state::versions::SealedContent,
+    state::{
+        history::FIRST_VERSION,
+        versions::{DIGEST_SLOT, SealedContent},
+    },
 };
 
 /// The label that the Docker CLI puts on every object of a stack.
 pub const STACK_LABEL: &str = "com.docker.stack.namespace";
 
-/// The digest and its key are sealed and stored like the data of a version with this number.
-pub(crate) const DIGEST_SLOT: u64 = u64::MAX;
 /// Length of an HMAC-SHA-256 digest, which precedes its key in the slot.
 const DIGEST_BYTES: usize = 32;
 

@@ -14,7 +14,6 @@ use waxseal_autolock::{
 };
 use zeroize::Zeroizing;
 
-use super::LogFull;
 use super::index::{Cache, Index, Place, Point};
 use super::leaders::Leaders;
 use super::retired::Retired;
@@ -23,7 +22,7 @@ use super::spare::Spare;
 use super::writer::{Done, Op, Progress, Write};
 use crate::disk::NamedFile;
 use crate::keys::{Keys, random};
-use crate::{Disk, LogLimits, LogUsage, SnapshotPolicy, StoreError};
+use crate::{Disk, LogFull, LogLimits, LogUsage, SnapshotPolicy, StoreError};
 
 /// Bytes at the end of a segment that only openraft's own records may use when no other segment is
 /// ready.

@@ -18,12 +18,11 @@ use tokio::sync::oneshot;
 use waxseal_autolock::{Dek, DekId, RecordKind, scrub_registers};
 
 use super::core::{Core, NewRecord, Sealed};
-use super::open::LogFull;
 use super::writer::Done;
 use crate::options::{LogUsage, SnapshotPolicy};
-use crate::payload::{Payload, StoreConfig};
+use crate::payload::StoreConfig;
 use crate::records::{DiskMembership, RECORDS_FORMAT};
-use crate::{Durations, PayloadError, SnapshotStore, StoreError};
+use crate::{Durations, LogFull, PayloadError, SnapshotStore, StoreError};
 
 /// Interval between checks whether the next segment's file is allocated.
 const SPARE_POLL_INTERVAL: Duration = Duration::from_millis(10);

@@ -26,4 +26,5 @@ pub(crate) use retired::Retired;
 pub(crate) use salvage::set_aside;
 
 pub use log_store::{LogReader, LogStore};
-pub use open::{LogFull, Opened, Recovery, TornTail, is_blank, open, remove_all};
+pub use open::{Opened, is_blank, open, remove_all};
+pub use recovery::{Recovery, TornTail};

@@ -3,7 +3,7 @@
 use parking_lot::Mutex;
 use std::collections::VecDeque;
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::{Arc, mpsc};
 
 use openraft::LogId;
@@ -13,7 +13,7 @@ use super::core::{Core, State, new_segment};
 use super::index::{Cache, Place};
 use super::leaders::Leaders;
 use super::log_store::LogStore;
-use super::recovery::{self, Found};
+use super::recovery::{self, Found, Recovery};
 use super::retired::Retired;
 use super::salvage::{UNUSED_SUFFIX, read_intact_part};
 use super::segment_file::{parse_segment_name, segment_name};
@@ -41,76 +41,6 @@ pub struct Opened<C: StoreConfig> {
     pub snapshots: SnapshotStore,
     /// The state of the files.
     pub recovery: Recovery,
-}
-
-/// The state of the files at start, for the daemon's log and `status`.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
-#[non_exhaustive]
-pub struct Recovery {
-    /// Segments read.
-    pub segments: usize,
-    /// Entries that can be read.
-    pub entries: u64,
-    /// Bytes read.
-    pub bytes: u64,
-    /// The rest of an interrupted write at the end, which was never acknowledged.
-    pub torn_tail: Option<TornTail>,
-    /// The last intact entry, if later ones are missing: the directory is a copy that was made
-    /// during writes, or the operator requested recovery.
-    pub cut_after: Option<u64>,
-    /// This manager may have acknowledged entries that are missing: the directory is a copy, or was
-    /// truncated. It must not vote until it knows what they were, and then calls
-    /// [`LogStore::trust`].
-    pub doubted: bool,
-}
-
-/// The torn end of the last segment, which was dropped.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct TornTail {
-    /// The segment.
-    pub file: PathBuf,
-    /// Offset of the torn record.
-    pub offset: u64,
-}
-
-/// Why the log does not accept a command now.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
-pub enum LogFull {
-    /// No space for the next segment.
-    #[error("no space left on the disk of the log; free some space, reads still work")]
-    NoSpace,
-    /// The command is larger than the log accepts.
-    #[error(
-        "a command of {bytes} bytes is larger than the {limit} that the log takes; make it smaller"
-    )]
-    TooLarge {
-        /// Its bytes.
-        bytes: usize,
-        /// The limit.
-        limit: usize,
-    },
-    /// The next segment cannot be allocated, though the disk is not full.
-    #[error(
-        "no file can be created on the disk of the log ({reason}); check the disk, reads still work"
-    )]
-    Unwritable {
-        /// The operating system's message.
-        reason: String,
-    },
-    /// A file of the log was removed, moved or replaced during use.
-    #[error(
-        "{} was removed or replaced while this manager uses it, so nothing new would outlive a \
-         restart",
-        file.display()
-    )]
-    Removed {
-        /// Which.
-        file: PathBuf,
-    },
-    /// An earlier write failed, or the log is closed.
-    #[error("the log stopped after a failed write; check the disk, then restart the daemon")]
-    Stopped,
 }
 
 /// Opens log, vote and snapshots. Blocks; reads and checks every record.

@@ -1,7 +1,7 @@
 //! Reads and verifies the log at start, and distinguishes a torn tail from corruption.
 
 use std::collections::BTreeMap;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use openraft::{CommittedLeaderId, LogId};
@@ -13,11 +13,40 @@ use zeroize::Zeroizing;
 
 use super::index::{Index, Place};
 use super::segment_file::{Segment, parse_segment_name, segment_name};
-use super::{Recovery, TornTail};
 use crate::keys::Keys;
 use crate::options::StoreOptions;
 use crate::records::{DiskHead, DiskState};
 use crate::{DiskFile, OpenMode, StoreError};
+
+/// The state of the files at start, for the daemon's log and `status`.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[non_exhaustive]
+pub struct Recovery {
+    /// Segments read.
+    pub segments: usize,
+    /// Entries that can be read.
+    pub entries: u64,
+    /// Bytes read.
+    pub bytes: u64,
+    /// The rest of an interrupted write at the end, which was never acknowledged.
+    pub torn_tail: Option<TornTail>,
+    /// The last intact entry, if later ones are missing: the directory is a copy that was made
+    /// during writes, or the operator requested recovery.
+    pub cut_after: Option<u64>,
+    /// This manager may have acknowledged entries that are missing: the directory is a copy, or was
+    /// truncated. It must not vote until it knows what they were, and then calls
+    /// [`LogStore::trust`](crate::LogStore::trust).
+    pub doubted: bool,
+}
+
+/// The torn end of the last segment, which was dropped.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct TornTail {
+    /// The segment.
+    pub file: PathBuf,
+    /// Offset of the torn record.
+    pub offset: u64,
+}
 
 /// The log on disk.
 pub(crate) struct Found {

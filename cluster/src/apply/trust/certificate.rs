@@ -6,12 +6,13 @@
 use waxseal_ca::PublicKeyDigest;
 
 use crate::{
-    apply::Effect,
+    Refusal,
+    apply::effect::Effect,
     objects::{
         Actor, Certificate, CertificateOrigin, IssuanceState, Node, RequestCertificate,
         StoreCertificate, actor::Who, timestamps::later,
     },
-    state::{State, change::Refusal, meta::Stamp},
+    state::{State, meta::Stamp},
     trust::root::signing_certificate,
 };
 

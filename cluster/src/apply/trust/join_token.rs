@@ -5,7 +5,8 @@ use std::{net::IpAddr, sync::Arc};
 
 use super::records::name_of;
 use crate::{
-    apply::Effect,
+    Refusal,
+    apply::effect::Effect,
     objects::{
         Actor, Annotations, Certificate, CreateJoinToken, LimitedToken, Node, NodeRole,
         Reservation, RevokeJoinToken, cidr::Cidr,
@@ -13,7 +14,7 @@ use crate::{
     state::{
         State,
         certificates::Revoked,
-        change::{Change, Refusal},
+        change::Change,
         feature_level::{RECORDS_LEVEL, check_feature},
         meta::Stamp,
     },

@@ -6,18 +6,18 @@ use std::sync::Arc;
 use prost_types::Timestamp;
 
 use crate::{
-    apply::Effect,
+    Refusal,
+    apply::effect::Effect,
     objects::{
         Actor, Certificate, CertificateOrigin, IssuanceState, Node, NodeObservation, NodeRole,
-        Reachability, RevokeCertificates, actor::Who,
+        Reachability, RevokeCertificates, actor::Who, nodes::has_quorum,
     },
-    plan::has_quorum,
     state::{
         State,
         certificates::{
             self, Record, Revoked, SUPERSEDED_GRACE_SECS, SerialKey, Standing, serial_of,
         },
-        change::{Change, Refusal},
+        change::Change,
         feature_level::{RECORDS_LEVEL, check_feature},
         meta::Stamp,
     },

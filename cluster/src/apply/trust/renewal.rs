@@ -2,7 +2,7 @@
 
 use super::certificate::{mark_origin, marked};
 use crate::{
-    apply::Effect,
+    apply::effect::Effect,
     objects::{Actor, MarkForRenewal, Node, QuarantineNodes},
     state::{State, meta::Stamp},
 };

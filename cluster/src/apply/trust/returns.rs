@@ -1,12 +1,13 @@
 //! Nodes that reclaim their identity by proof of possession: grants, requests, approvals.
 
 use crate::{
-    apply::Effect,
+    Refusal,
+    apply::effect::Effect,
     objects::{
         ApproveReturn, Certificate, CertificateInUse, Cluster, GrantReturn, IssuanceState,
         IssuanceStatus, LastReturn, Node, NoteReturn, ReturnApproval, SetReturnWindow,
     },
-    state::{State, change::Refusal, meta::Stamp},
+    state::{State, meta::Stamp},
     trust::reclaim::{MAX_RETURN_WINDOW, PENDING_RETURNS, may_return_with, pending_return},
 };
 

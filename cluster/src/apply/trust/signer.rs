@@ -1,10 +1,6 @@
 //! Health of the external CA that signs for the cluster.
 
-use crate::{
-    apply::Effect,
-    objects::NoteSigner,
-    state::{State, change::Refusal},
-};
+use crate::{Refusal, apply::effect::Effect, objects::NoteSigner, state::State};
 
 /// Limit for a stored error text.
 const MAX_ERROR_BYTES: usize = 1024;

@@ -5,14 +5,15 @@ use std::{net::IpAddr, sync::Arc, time::Duration};
 use zeroize::Zeroize;
 
 use crate::{
-    apply::Effect,
+    Refusal,
+    apply::effect::Effect,
     objects::{
         Cluster, ConfirmMachine, ConfirmUnlockKey, EnrolMachine, MachineUnlock, Node, NodeRole,
         NoteUnlockShares, PeerUnlockPolicy, SetPeerUnlock, UnlockMachine, UnlockShares, cidr::Cidr,
     },
     state::{
         State,
-        change::{Change, Refusal},
+        change::Change,
         feature_level::{UNLOCK_LEVEL, UNLOCK_ROTATION_LEVEL, check_feature},
         meta::Stamp,
     },

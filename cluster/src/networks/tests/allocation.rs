@@ -3,10 +3,7 @@
 use ipnet::Ipv4Net;
 
 use super::*;
-use crate::{
-    networks::allocation::VXLAN_IDS,
-    objects::{Cluster, Node},
-};
+use crate::objects::{Cluster, Node, networks::VXLAN_IDS};
 
 /// Sixteen subnets, so that allocation wraps around and runs out.
 const POOL: &str = "10.0.0.0/20";

@@ -7,11 +7,13 @@ use super::{
     slot::{Slot, holds_tasks, settle, slots_of},
 };
 use crate::{
-    objects::{Availability, Membership, Node, NodeState, Service, TaskState},
+    objects::{
+        Availability, Membership, Node, NodeState, Service, TaskState, nodes::node_state,
+        tasks::is_wanted,
+    },
     plan::{
-        Place, is_wanted,
+        Place,
         scheduler::{constraint::satisfies_all, filter},
-        task::node_state,
     },
 };
 

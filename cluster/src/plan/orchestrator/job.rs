@@ -16,13 +16,13 @@ use super::{
     Draft, MAX_REPLICAS, View, add_task, clear,
     global::{is_eligible, stop_all, takes_new_tasks},
     restart::{self, Verdict},
-    slot::{Blocked, Slot, is_displaced, is_of_iteration, keep_best, slots_of},
+    slot::{Blocked, Slot, is_displaced, keep_best, slots_of},
 };
 use crate::{
     is_final,
-    objects::{Node, ReplicatedJob, Service, Task, TaskState},
+    objects::{Node, ReplicatedJob, Service, Task, TaskState, tasks::is_wanted},
     observed_state,
-    plan::{Place, changes::Changes, is_wanted, reaper, times::moment},
+    plan::{Place, changes::Changes, reaper, task::is_of_iteration, times::moment},
 };
 
 /// The state of a place of the job.

@@ -15,23 +15,19 @@ mod update;
 #[cfg(test)]
 mod tests;
 
-pub use self::slot::is_current;
 use time::OffsetDateTime;
 
 use self::slot::{Blocked, Slot, Standing};
-use super::{Place, build_task, changes::Changes, is_attachment, reaper, times::earlier, versions};
+use super::{
+    Place, build_task, changes::Changes, reaper, task::is_current, times::earlier, versions,
+};
 use crate::{
     State, is_final,
-    objects::{Node, Service, Task, TaskChange, TaskState, command::Op, service_spec::Mode},
+    objects::{
+        Node, Service, Task, TaskChange, TaskState, command::Op, service_spec::Mode,
+        tasks::is_attachment,
+    },
 };
-
-/// Approximate limit on the task changes in one plan; the rest follows in the next run. A plan
-/// always fits into one command, and must be applied as one, so that related changes take effect
-/// together.
-pub const MAX_CHANGES: usize = 1_000;
-
-/// Limit for a task in bytes; validation refuses service specs that exceed it.
-pub const MAX_TASK_BYTES: usize = 1024 * 1024;
 
 /// Limit on the slots of a replicated service; validation refuses more.
 pub const MAX_REPLICAS: u64 = 100_000;

@@ -10,14 +10,16 @@ use super::{
 };
 use crate::{
     is_final,
-    objects::{Availability, Node, NodeState, Service, Task, TaskSpec, TaskState},
+    objects::{
+        Availability, Node, NodeState, Service, Task, TaskSpec, TaskState, nodes::node_state,
+        tasks::is_wanted,
+    },
     observed_state,
     plan::{
         Place,
         changes::Changes,
-        is_job, is_wanted,
         scheduler::constraint::satisfies_all,
-        task::{created_at, ended_by_itself, node_state, occupies, status_time, updated_at},
+        task::{created_at, ended_by_itself, occupies, status_time, updated_at},
         times::{after, span},
     },
 };
@@ -240,59 +242,4 @@ pub(super) fn holds_tasks(node: &Node) -> bool {
     let spec = node.spec.as_ref();
     let drained = spec.is_some_and(|spec| spec.availability == Availability::Drain as i32);
     !drained && node_state(node) != NodeState::Down
-}
-
-/// Returns true if a task belongs to the job's present iteration.
-pub(super) fn is_of_iteration(service: &Service, task: &Task) -> bool {
-    let status = service.job_status.as_ref();
-    status.is_some_and(|status| status.job_iteration == task.job_iteration)
-}
-
-/// Returns true if a task matches the service's present spec. For a job, that means the present
-/// iteration. A task of another spec version also matches if no setting of tasks has changed, or
-/// only the placement has and its node, if any, satisfies the new constraints. Clients that wait
-/// for an update use this, too, so that they do not wait for tasks that the orchestrator keeps.
-pub fn is_current(service: &Service, task: &Task, node: Option<&Node>) -> bool {
-    if is_job(service) {
-        return is_of_iteration(service, task);
-    }
-    if task.spec_version.is_some() && task.spec_version == service.spec_version {
-        return true;
-    }
-    let (Some(service_spec), Some(spec)) = (service.spec.as_ref(), task.spec.as_ref()) else {
-        return false;
-    };
-    let endpoint = task.endpoint.as_ref();
-    if endpoint.is_some_and(|endpoint| endpoint.spec != service_spec.endpoint) {
-        return false;
-    }
-    let Some(wanted) = service_spec.task.as_ref() else {
-        return false;
-    };
-    if wanted == spec {
-        return true;
-    }
-    let Some(node) = node else {
-        return false;
-    };
-    let placement = wanted.placement.as_ref();
-    let constraints = placement.map_or(&[][..], |placement| &placement.constraints);
-    let mut placed_so = TaskSpec {
-        placement: wanted.placement.clone(),
-        ..TaskSpec::clone(spec)
-    };
-    // The Docker CLI sends several targets of one secret or config in random order.
-    if let (Some(own), Some(wanted)) = (&mut placed_so.container, &wanted.container) {
-        adopt_order(&mut own.secrets, &wanted.secrets);
-        adopt_order(&mut own.configs, &wanted.configs);
-    }
-    satisfies_all(constraints, node) && **wanted == placed_so
-}
-
-/// Puts `own` in the order of `wanted` if both have the same entries.
-fn adopt_order<T: Clone + PartialEq>(own: &mut Vec<T>, wanted: &[T]) {
-    let has_all = |one: &[T], other: &[T]| one.iter().all(|entry| other.contains(entry));
-    if own.len() == wanted.len() && own != wanted && has_all(own, wanted) && has_all(wanted, own) {
-        *own = wanted.to_vec();
-    }
 }

@@ -9,7 +9,7 @@ use time::{Duration, OffsetDateTime};
 use super::{
     Draft, Settled, View, add_task,
     restart::{self, Verdict},
-    slot::{Slot, Standing, is_current},
+    slot::{Slot, Standing},
 };
 use crate::{
     Refusal, is_final,
@@ -22,7 +22,7 @@ use crate::{
     observed_state,
     plan::{
         Place,
-        task::{created_at, ended_by_itself, running_since, status_time},
+        task::{created_at, ended_by_itself, is_current, running_since, status_time},
         times::{after, moment, span},
         versions,
     },

@@ -59,7 +59,7 @@ pub fn parse_constraints(constraints: &[String]) -> Result<Vec<Constraint>, Cons
 }
 
 /// Returns true if a node satisfies all constraints; a malformed one is never satisfied.
-pub(in crate::plan) fn satisfies_all(constraints: &[String], node: &Node) -> bool {
+pub(crate) fn satisfies_all(constraints: &[String], node: &Node) -> bool {
     constraints
         .iter()
         .all(|text| Constraint::parse(text).is_ok_and(|constraint| constraint.matches(node)))

@@ -3,7 +3,6 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use super::{
-    LABEL_NATIVE_TASKS, PLUGIN_ENGINE, PLUGIN_HOST, PLUGIN_LIMITS, PLUGIN_TYPE,
     constraint::{Constraint, parse_constraints},
     load::Load,
 };
@@ -11,13 +10,19 @@ use crate::{
     counted,
     objects::{
         Availability, Membership, Mount, Network, Node, NodeDescription, NodeRole, NodeState,
-        Platform, Resources, Task, TaskSpec, mount, templates::needs_expansion,
+        Platform, Resources, Task, TaskSpec, mount,
+        nodes::{
+            LABEL_NATIVE_TASKS, PLUGIN_ENGINE, PLUGIN_HOST, PLUGIN_LIMITS, PLUGIN_TYPE, has_plugin,
+            node_state, plugins,
+        },
+        tasks::is_host_image,
+        templates::fields,
     },
-    plan::task::{is_host_image, node_state},
     state::{
         State,
         feature_level::{TEMPLATES_LEVEL, described_level},
     },
+    versions::objects_of,
 };
 
 /// Reasons why a node cannot take a task, in the order of the checks.
@@ -221,7 +226,7 @@ pub(super) fn reservations(spec: &TaskSpec) -> Option<&Resources> {
 }
 
 /// Returns true if a node can run such tasks at all, by its kind, policy and platform.
-pub(in crate::plan) fn is_capable(spec: &TaskSpec, node: &Node) -> bool {
+pub(crate) fn is_capable(spec: &TaskSpec, node: &Node) -> bool {
     unfit_for_image(spec, node).is_none() && is_on_platform(spec, node)
 }
 
@@ -312,23 +317,16 @@ fn description(node: &Node) -> Option<&NodeDescription> {
     node.description.as_deref()
 }
 
-fn plugins(node: &Node) -> impl Iterator<Item = (&str, &str)> {
-    let engine = description(node).and_then(|description| description.engine.as_ref());
-    let plugins = engine.map_or(&[][..], |engine| &engine.plugins);
-    plugins
-        .iter()
-        .map(|plugin| (plugin.r#type.as_str(), plugin.name.as_str()))
-}
-
-pub(in crate::plan) fn has_plugin(node: &Node, kind: &str, name: &str) -> bool {
-    plugins(node).any(|(has_kind, has)| {
-        has_kind == kind && (has == name || has.strip_suffix(":latest") == Some(name))
-    })
-}
-
 fn volume_driver(mount: &Mount) -> Option<&str> {
     let options = mount.volume_options.as_ref()?;
     let driver = options.driver_config.as_ref()?;
     (mount.r#type == mount::Type::Volume as i32 && !driver.name.is_empty())
         .then_some(driver.name.as_str())
+}
+
+/// Returns true if a node has to expand templates before it can run the task.
+fn needs_expansion(state: &State, task: &Task) -> bool {
+    let container = task.spec.as_ref().and_then(|spec| spec.container.as_ref());
+    objects_of(task).any(|(kind, id)| state.is_template(kind, id))
+        || container.is_some_and(|container| fields(container).next().is_some())
 }

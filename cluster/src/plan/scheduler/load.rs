@@ -9,10 +9,10 @@ use crate::{
     State, is_final,
     objects::{
         GenericResource, Node, PortConfig, Resources, Task, TaskSpec, TaskState,
-        generic_resources::GenericStock, port_config::PublishMode,
+        generic_resources::GenericStock, port_config::PublishMode, tasks::is_wanted,
     },
     observed_state,
-    plan::{is_wanted, task::status_time},
+    plan::task::status_time,
 };
 
 /// Time for which a failure counts (swarmkit's value).

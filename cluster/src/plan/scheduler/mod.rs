@@ -26,27 +26,16 @@ use self::{
 use super::{
     build_task,
     changes::Changes,
-    check_outgoing_task, is_wanted,
+    check_outgoing_task,
     task::{Place, created_at},
 };
 use crate::{
     State,
-    objects::{Service, Task, TaskChange, TaskState, TaskStatus, service_spec::Mode},
+    objects::{
+        Service, Task, TaskChange, TaskState, TaskStatus, service_spec::Mode, tasks::is_wanted,
+    },
     observed_state, timestamp,
 };
-
-/// Type of the plugin entries with the capabilities of our nodes.
-pub const PLUGIN_TYPE: &str = "Waxseal";
-/// Plugin name: the node runs native tasks (image `host`).
-pub const PLUGIN_HOST: &str = "host";
-/// Plugin name: the node can enforce limits of native tasks (delegated cgroup v2).
-pub const PLUGIN_LIMITS: &str = "limits";
-/// Plugin name: the node runs images besides native tasks.
-pub const PLUGIN_ENGINE: &str = "engine";
-/// Plugin entry of a node that can change the secrets and configs of running tasks.
-pub const PLUGIN_CONTENTS: &str = "contents";
-/// Engine label with the native-task policy: `off`, `nonroot` or `any` (absent: `any`).
-pub const LABEL_NATIVE_TASKS: &str = "waxseal.native-tasks";
 
 /// Finds a node for every waiting task. It becomes ASSIGNED, or stays PENDING with the reasons. A
 /// task that must not be sent to any node is REJECTED.

@@ -99,7 +99,7 @@ fn limited(change: impl FnOnce(&mut Resources)) -> ServiceSpec {
 
 fn policy(name: &str) -> Node {
     let mut node = native_node("n1");
-    let label = super::LABEL_NATIVE_TASKS.to_owned();
+    let label = crate::objects::nodes::LABEL_NATIVE_TASKS.to_owned();
     engine(&mut node).labels.insert(label, name.to_owned());
     node
 }

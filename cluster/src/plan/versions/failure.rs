@@ -10,16 +10,19 @@ use crate::{
     State, held_version, is_final,
     objects::{
         ChangeContents, ContentChange, ContentHistory, ReceivedChange, Service, Task, TaskContents,
-        TaskState, command::Op, content_change::Change,
+        TaskState,
+        command::Op,
+        content_change::Change,
+        tasks::{is_job, is_wanted},
     },
     observed_state,
     plan::{
-        is_job, is_wanted,
         task::{ended_by_itself, running_since, status_time},
         times::{after, moment},
     },
+    state::history::FIRST_VERSION,
     task_name, version_of,
-    versions::{FIRST_VERSION, UNKNOWN_VERSION, is_confirmed, objects_of, report_of},
+    versions::{UNKNOWN_VERSION, is_confirmed, objects_of, report_of},
 };
 
 /// The start of every reason that a task failure gives for a rejection.
@@ -39,7 +42,7 @@ struct Blame<'a> {
 ///
 /// This is decided when the task is created, because its predecessor may be deleted, or still be
 /// stopping, when it fails.
-pub(in crate::plan) fn inherited(
+pub(crate) fn inherited(
     state: &State,
     service: &Service,
     slot: &[&Task],
@@ -80,7 +83,7 @@ pub(in crate::plan) fn inherited(
 
 /// Returns true if a task that has ended gets a successor with the current versions, although its
 /// restart policy allows none. That happens only after a failure that the new data may fix.
-pub(in crate::plan) fn is_retried(state: &State, service: &Service, last: &Task) -> bool {
+pub(crate) fn is_retried(state: &State, service: &Service, last: &Task) -> bool {
     let held_rejected = || {
         objects_of(last).any(|(kind, id)| {
             let (history, held) = (state.history(kind, id), held_version(last, id));
@@ -93,7 +96,7 @@ pub(in crate::plan) fn is_retried(state: &State, service: &Service, last: &Task)
 }
 
 /// Returns true if the update in which a task failed was started by secrets or configs alone.
-pub(in crate::plan) fn caused_update(state: &State, service: &Service, failed: &Task) -> bool {
+pub(crate) fn caused_update(state: &State, service: &Service, failed: &Task) -> bool {
     if state.records_version_history() {
         return service
             .update_status

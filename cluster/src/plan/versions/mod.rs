@@ -18,15 +18,16 @@ use waxseal_secrets::{Following, FollowingError, Kind};
 
 pub use self::failure::pending_rejection;
 pub(super) use self::failure::{caused_update, inherited, is_retried};
-pub(crate) use self::outlook::can_change;
 pub use self::outlook::{Outlook, is_replaced, outlook};
 use super::{
-    MAX_CHANGES, is_wanted,
+    MAX_CHANGES,
     times::{after, earlier, moment},
 };
 use crate::{
     Refusal, State, config_ids, is_final,
-    objects::{FollowContents, Service, ServiceSpec, Task, TaskState, command::Op},
+    objects::{
+        FollowContents, Service, ServiceSpec, Task, TaskState, command::Op, tasks::is_wanted,
+    },
     observed_state, secret_ids, version_of,
     versions::{is_confirmed, order_problem, report_of},
 };

@@ -6,13 +6,14 @@ use waxseal_secrets::{Kind, Mode, OnFailure};
 use super::{ServiceView, changed_after};
 use crate::{
     State, held_version,
-    objects::{NodeState, Service, Task, TaskState, update_status},
-    observed_state,
-    plan::{
-        PLUGIN_CONTENTS, PLUGIN_TYPE, is_current, is_job, is_wanted, scheduler::filter::has_plugin,
-        task::node_state,
+    objects::{
+        NodeState, Service, Task, TaskState,
+        nodes::node_state,
+        tasks::{is_job, is_wanted},
     },
-    versions::{Doubt, is_confirmed, objects_of, order_number, order_problem},
+    observed_state,
+    plan::is_current,
+    versions::{Doubt, can_change, is_confirmed, objects_of, order_number, order_problem},
     wanted_version,
 };
 
@@ -92,12 +93,6 @@ pub fn outlook(state: &State, task: &Task, kind: Kind, id: &str) -> Outlook {
 pub fn is_replaced(state: &State, service: &Service, task: &Task) -> bool {
     !state.holds_current_versions(task)
         && ServiceView::new(state, service).method(task) == Outlook::Replaced
-}
-
-/// Returns true if the task's node can change the files of running tasks.
-pub(crate) fn can_change(state: &State, task: &Task) -> bool {
-    let node = state.node(&task.node_id);
-    node.is_some_and(|node| has_plugin(node, PLUGIN_TYPE, PLUGIN_CONTENTS))
 }
 
 pub(super) fn is_reachable(state: &State, task: &Task) -> bool {

@@ -4,9 +4,8 @@ use super::*;
 use crate::{
     objects::{
         ChangeContents, ContentChange, ContentsReport, Node, NodeState, ReportTasks, TaskReport,
-        TaskStatus, UpdateService, content_change::Change, task_change,
+        TaskStatus, UpdateService, content_change::Change, nodes::PLUGIN_CONTENTS, task_change,
     },
-    plan::PLUGIN_CONTENTS,
     testing::{
         at, change_tasks, describe, node, report, run, service_spec, status, task_of,
         with_running_service,

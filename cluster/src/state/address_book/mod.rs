@@ -4,15 +4,16 @@
 //! state keep it, and it holds nothing that the objects do not say, but for what was given last.
 //! Addresses are given in turn, since engines keep entries for an old address for a while.
 
-pub(crate) mod address_set;
+mod address_set;
+pub(crate) mod allocated;
 pub(crate) mod ports;
 pub(crate) mod subnet;
 
 use std::collections::BTreeMap;
 
-use crate::networks::allocation::Allocated;
 use crate::objects::{Network, NetworkAddress, NetworkCursors};
 use address_set::AddressSet;
+use allocated::Allocated;
 use ports::PublishedPorts;
 use subnet::{Subnet, subnets};
 

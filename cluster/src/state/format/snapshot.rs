@@ -11,6 +11,7 @@ use prost_types::Timestamp;
 use waxseal_secrets::Kind;
 
 use crate::{
+    Refusal,
     objects::{
         Ban, Cluster, Config, LastUse, LimitedToken, Network, NetworkCursors, Node, Secret,
         Service, StateSnapshot, Task,
@@ -18,7 +19,6 @@ use crate::{
     state::{
         State, StoredSecret,
         certificates::Record,
-        change::Refusal,
         credentials::SealedCredentials,
         format::codec::CodecError,
         secrecy::{

@@ -128,11 +128,11 @@ impl fmt::Debug for objects::Command {
 #[cfg(test)]
 mod tests {
     use crate::{
+        Refusal,
         objects::{
             Cluster, Driver, RootCa, UnlockKeyRecord, UpdateCluster, UpdateSecret, command::Op,
             container_spec::PullOptions,
         },
-        state::change::Refusal,
         testing::{
             annotations, bootstrapped, command, create_config, create_secret, create_service, run,
             service_spec,

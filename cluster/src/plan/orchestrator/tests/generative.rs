@@ -16,11 +16,12 @@ use crate::{
         generic_resources::{GenericStock, discrete, named},
         restart_policy::Condition,
         service_spec::Mode,
+        tasks::is_wanted,
         update_config::Order,
     },
     observed_state,
     plan::{
-        is_current, is_wanted, schedule,
+        is_current, schedule,
         testing::{
             World, container, description, engine_node, global, global_job, native_node,
             replicated, replicated_job, task_spec,

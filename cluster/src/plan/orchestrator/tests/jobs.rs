@@ -6,13 +6,10 @@ use crate::{
     is_final,
     objects::{
         Availability, RestartPolicy, Task, TaskState, UpdateService, command::Op,
-        restart_policy::Condition, service_spec::Mode,
+        restart_policy::Condition, service_spec::Mode, tasks::is_wanted,
     },
     observed_state,
-    plan::{
-        is_wanted,
-        testing::{World, container, global_job, native_node, replicated_job, task_spec},
-    },
+    plan::testing::{World, container, global_job, native_node, replicated_job, task_spec},
 };
 
 /// Tasks that run, oldest first.

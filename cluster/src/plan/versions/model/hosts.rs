@@ -7,10 +7,8 @@ use time::{Duration, OffsetDateTime};
 
 use crate::{
     State,
-    objects::{ContentsReport, Task, TaskReport, TaskState, TaskStatus},
-    observed_state,
-    plan::is_wanted,
-    timestamp,
+    objects::{ContentsReport, Task, TaskReport, TaskState, TaskStatus, tasks::is_wanted},
+    observed_state, timestamp,
     versions::{FileWork, UNKNOWN_VERSION, objects_of, report_of},
     wanted_version,
 };

@@ -1,0 +1,72 @@
+//! The roles, states, and capabilities of nodes.
+
+use crate::objects::{Node, NodeRole, NodeState};
+
+/// Type of the plugin entries with the capabilities of our nodes.
+pub const PLUGIN_TYPE: &str = "Waxseal";
+/// Plugin name: the node runs native tasks (image `host`).
+pub const PLUGIN_HOST: &str = "host";
+/// Plugin name: the node can enforce limits of native tasks (delegated cgroup v2).
+pub const PLUGIN_LIMITS: &str = "limits";
+/// Plugin name: the node runs images besides native tasks.
+pub const PLUGIN_ENGINE: &str = "engine";
+/// Plugin entry of a node that can change the secrets and configs of running tasks.
+pub const PLUGIN_CONTENTS: &str = "contents";
+/// Engine label with the native-task policy: `off`, `nonroot` or `any` (absent: `any`).
+pub const LABEL_NATIVE_TASKS: &str = "waxseal.native-tasks";
+
+/// The node's state; UNKNOWN if it has none.
+pub(crate) fn node_state(node: &Node) -> NodeState {
+    node.status
+        .as_ref()
+        .and_then(|status| NodeState::try_from(status.state).ok())
+        .unwrap_or(NodeState::Unknown)
+}
+
+/// The role that the operator requested.
+pub(crate) fn desired_role(node: &Node) -> NodeRole {
+    let spec = node.spec.as_ref();
+    spec.map_or(NodeRole::Worker, |spec| spec.desired_role())
+}
+
+/// Returns true if the reachable managers are a quorum of all; false without managers.
+pub(crate) fn has_quorum(reachable: usize, managers: usize) -> bool {
+    reachable > managers / 2
+}
+
+/// Returns true for a current manager. A node that was demoted is an ordinary worker.
+pub(crate) fn is_manager(node: &Node) -> bool {
+    node.role() == NodeRole::Manager || node.manager_status.is_some()
+}
+
+/// Returns true if a node's record is from a backup and nobody has let the node back in.
+pub fn awaits_approval(node: &Node) -> bool {
+    let restored = node.restored.as_ref();
+    restored.is_some_and(|restored| restored.approved_at.is_none())
+}
+
+/// Returns true if a node has had a session, or is in the Raft group.
+pub(crate) fn has_joined(node: &Node) -> bool {
+    node_state(node) == NodeState::Ready
+        || node.first_session_at.is_some()
+        || node.manager_status.is_some()
+}
+
+/// Returns true if a node has requested to join and never got a certificate.
+pub fn is_uncertified(node: &Node) -> bool {
+    node.certified_until.is_none() && !has_joined(node)
+}
+
+pub(crate) fn plugins(node: &Node) -> impl Iterator<Item = (&str, &str)> {
+    let engine = node.description.as_ref().and_then(|it| it.engine.as_ref());
+    let plugins = engine.map_or(&[][..], |engine| &engine.plugins);
+    plugins
+        .iter()
+        .map(|plugin| (plugin.r#type.as_str(), plugin.name.as_str()))
+}
+
+pub(crate) fn has_plugin(node: &Node, kind: &str, name: &str) -> bool {
+    plugins(node).any(|(has_kind, has)| {
+        has_kind == kind && (has == name || has.strip_suffix(":latest") == Some(name))
+    })
+}

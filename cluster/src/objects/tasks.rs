@@ -1,0 +1,45 @@
+//! The kinds of tasks and services, and whether a task should run.
+
+use crate::objects::{Service, Task, TaskState, service_spec::Mode};
+
+/// The reserved image name of native tasks.
+const HOST_IMAGE: &str = "host";
+/// Names for the same repository, by Docker's reference rules.
+const HOST_PREFIXES: [&str; 6] = [
+    "",
+    "library/",
+    "docker.io/",
+    "docker.io/library/",
+    "index.docker.io/",
+    "index.docker.io/library/",
+];
+
+/// Returns true if the task should run: its desired state is at most RUNNING, or COMPLETE for a
+/// job.
+pub fn is_wanted(task: &Task) -> bool {
+    task.desired_state <= TaskState::Complete as i32
+}
+
+/// Returns true for the place of a single container in a network, which belongs to no service.
+pub fn is_attachment(task: &Task) -> bool {
+    let spec = task.spec.as_ref();
+    spec.is_some_and(|spec| spec.attachment.is_some())
+}
+
+/// Returns true for a job, whose tasks run to completion.
+pub fn is_job(service: &Service) -> bool {
+    let mode = service.spec.as_ref().and_then(|spec| spec.mode.as_ref());
+    matches!(mode, Some(Mode::ReplicatedJob(_) | Mode::GlobalJob(_)))
+}
+
+/// Returns true if an image name means a native task: `host`, `host:latest`,
+/// `docker.io/library/host`, each also with a digest.
+///
+/// With any other tag it is an ordinary image, as the host has no versions.
+pub fn is_host_image(image: &str) -> bool {
+    let name = image.split_once('@').map_or(image, |(name, _)| name);
+    let name = name.strip_suffix(":latest").unwrap_or(name);
+    HOST_PREFIXES
+        .iter()
+        .any(|prefix| name.strip_prefix(prefix) == Some(HOST_IMAGE))
+}
