@@ -3,18 +3,20 @@
 //! Events follow the replicated state, so every manager emits the same ones,
 //! with the time of the command that made the change.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::collections::BTreeMap;
 
 use time::OffsetDateTime;
 
 use crate::{
     objects::{
-        Availability, Config, Node, NodeRole, NodeState, Reachability, Secret, Service, names,
-        service_spec::Mode,
+        Availability, ContentHistory, Node, NodeRole, NodeState, Reachability, Service, names,
+        nodes::node_state, service_spec::Mode, update_status,
     },
     present_version,
     state::change::{Change, ChangeRecord},
 };
+
+type Attributes = BTreeMap<String, String>;
 
 /// One event of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -80,21 +82,15 @@ impl Event {
                 return None;
             }
             Change::Secret { old, new } => {
-                let history = |secret: &Arc<Secret>| present_version(secret.history.as_ref());
-                compare_versions(
-                    &mut attributes,
-                    old.as_ref().map(history),
-                    new.as_ref().map(history),
-                );
+                if let (Some(old), Some(new)) = (old, new) {
+                    compare_versions(&mut attributes, &old.history, &new.history);
+                }
                 names::secret_name(new.as_ref().or(old.as_ref())?)
             }
             Change::Config { old, new } => {
-                let history = |config: &Arc<Config>| present_version(config.history.as_ref());
-                compare_versions(
-                    &mut attributes,
-                    old.as_ref().map(history),
-                    new.as_ref().map(history),
-                );
+                if let (Some(old), Some(new)) = (old, new) {
+                    compare_versions(&mut attributes, &old.history, &new.history);
+                }
                 names::config_name(new.as_ref().or(old.as_ref())?)
             }
             Change::Service { old, new } => {
@@ -123,20 +119,18 @@ impl Event {
 }
 
 /// The versions of a secret or config before and after a change of its data.
-fn compare_versions(attributes: &mut BTreeMap<String, String>, old: Option<u64>, new: Option<u64>) {
-    if let (Some(old), Some(new)) = (old, new) {
-        add_if_changed(attributes, "version", &old.to_string(), &new.to_string());
-    }
+fn compare_versions(
+    attributes: &mut Attributes,
+    old: &Option<ContentHistory>,
+    new: &Option<ContentHistory>,
+) {
+    let [old, new] = [old, new].map(|history| present_version(history.as_ref()));
+    add_if_changed(attributes, "version", old, new);
 }
 
-fn compare_services(attributes: &mut BTreeMap<String, String>, old: &Service, new: &Service) {
+fn compare_services(attributes: &mut Attributes, old: &Service, new: &Service) {
     if let (Some(before), Some(after)) = (replicas(old), replicas(new)) {
-        add_if_changed(
-            attributes,
-            "replicas",
-            &before.to_string(),
-            &after.to_string(),
-        );
+        add_if_changed(attributes, "replicas", before, after);
     }
     add_if_changed(attributes, "image", image(old), image(new));
     let (before, after) = (update_state(old), update_state(new));
@@ -150,7 +144,7 @@ fn compare_services(attributes: &mut BTreeMap<String, String>, old: &Service, ne
     }
 }
 
-fn compare_nodes(attributes: &mut BTreeMap<String, String>, old: &Node, new: &Node) {
+fn compare_nodes(attributes: &mut Attributes, old: &Node, new: &Node) {
     add_if_changed(
         attributes,
         "availability",
@@ -162,13 +156,7 @@ fn compare_nodes(attributes: &mut BTreeMap<String, String>, old: &Node, new: &No
     let before = old.manager_status.as_ref();
     let after = new.manager_status.as_ref();
     if let (Some(before), Some(after)) = (before, after) {
-        let word = |leader: bool| if leader { "true" } else { "false" };
-        add_if_changed(
-            attributes,
-            "leader",
-            word(before.leader),
-            word(after.leader),
-        );
+        add_if_changed(attributes, "leader", before.leader, after.leader);
         add_if_changed(
             attributes,
             "reachability",
@@ -178,10 +166,15 @@ fn compare_nodes(attributes: &mut BTreeMap<String, String>, old: &Node, new: &No
     }
 }
 
-fn add_if_changed(attributes: &mut BTreeMap<String, String>, what: &str, old: &str, new: &str) {
+fn add_if_changed<T: PartialEq + ToString>(
+    attributes: &mut Attributes,
+    what: &str,
+    old: T,
+    new: T,
+) {
     if old != new {
-        attributes.insert(format!("{what}.old"), old.into());
-        attributes.insert(format!("{what}.new"), new.into());
+        attributes.insert(format!("{what}.old"), old.to_string());
+        attributes.insert(format!("{what}.new"), new.to_string());
     }
 }
 
@@ -230,11 +223,11 @@ fn role(node: &Node) -> &'static str {
 }
 
 fn state(node: &Node) -> &'static str {
-    match node.status.as_ref().map(|status| status.state()) {
-        Some(NodeState::Down) => "down",
-        Some(NodeState::Ready) => "ready",
-        Some(NodeState::Disconnected) => "disconnected",
-        Some(NodeState::Unknown) | None => "unknown",
+    match node_state(node) {
+        NodeState::Down => "down",
+        NodeState::Ready => "ready",
+        NodeState::Disconnected => "disconnected",
+        NodeState::Unknown => "unknown",
     }
 }
 

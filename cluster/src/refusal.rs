@@ -96,7 +96,7 @@ impl Refusal {
     }
 
     /// A command without a part that its kind must have.
-    pub(crate) fn missing(part: &'static str) -> Refusal {
+    pub(crate) fn missing(part: impl std::fmt::Display) -> Refusal {
         Refusal::Invalid {
             reason: format!("malformed command: {part} is missing"),
         }

@@ -6,8 +6,7 @@
 use zeroize::Zeroizing;
 
 use super::{Identity, ParseKeyError, Recipient};
-use crate::unlock::saved_text;
-use crate::{Entry, EntryKind, SavedText, SavedTextError};
+use crate::{Entry, EntryKind, SavedText, SavedTextError, saved_text};
 
 /// Length of an X25519 recipient. Other key types that start with `age1` are longer.
 const RECIPIENT_CHARS: usize = 62;

@@ -17,7 +17,7 @@ use crate::{
         State,
         address_book::subnet::{subnets, without_prefix},
         change::Change,
-        feature_level::{ATTACHMENTS_LEVEL, check_feature},
+        feature_level::ATTACHMENTS_LEVEL,
         meta::Stamp,
     },
 };
@@ -37,7 +37,7 @@ impl State {
     ) -> Result<Effect, Refusal> {
         let (network, node) = self.check_attachment(&op)?;
         let asked = op.network.unwrap_or_default();
-        let has_level = check_feature(self, ATTACHMENTS_LEVEL, "attachments").is_ok();
+        let has_level = self.feature_level() >= ATTACHMENTS_LEVEL;
         let is_replaced = |task: &&Arc<Task>| {
             has_level
                 && attached_container(task) == Some(op.container_id.as_str())
@@ -160,7 +160,7 @@ impl State {
     /// In a node-local network, the engine allocates addresses and checks fixed ones.
     fn check_node_local_attachment(&self, asked: &NetworkAttachmentConfig) -> Result<(), Refusal> {
         let what = "attaching a container to a network that isn't an overlay";
-        check_feature(self, ATTACHMENTS_LEVEL, what)?;
+        self.require_level(ATTACHMENTS_LEVEL, what)?;
         let mut addresses = asked.addresses.iter();
         match addresses.find(|text| !text.is_empty() && text.parse::<IpAddr>().is_err()) {
             Some(text) => Err(Refusal::invalid(format!("{text:?} is not an IP address"))),
@@ -190,7 +190,7 @@ impl State {
         })?;
         if !subnets(network).any(|subnet| subnet.offers(address)) {
             let what = "a fixed address outside the network's --ip-range";
-            check_feature(self, ATTACHMENTS_LEVEL, what)?;
+            self.require_level(ATTACHMENTS_LEVEL, what)?;
         }
         if held != Some(address) && self.address_book.is_taken(&network.id, address) {
             return Err(Refusal::precondition(format!(

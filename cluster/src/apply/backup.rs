@@ -6,11 +6,7 @@ use super::effect::Effect;
 use crate::{
     Refusal,
     objects::Cluster,
-    state::{
-        State,
-        feature_level::{LAST_BACKUP_LEVEL, check_feature},
-        meta::Stamp,
-    },
+    state::{State, feature_level::LAST_BACKUP_LEVEL, meta::Stamp},
 };
 
 impl State {
@@ -24,7 +20,7 @@ impl State {
     }
 
     pub(super) fn record_backup(&mut self, stamp: &Stamp) -> Result<Effect, Refusal> {
-        check_feature(self, LAST_BACKUP_LEVEL, "recording the time of a backup")?;
+        self.require_level(LAST_BACKUP_LEVEL, "recording the time of a backup")?;
         let mut new = Cluster::clone(self.cluster.as_deref().ok_or(Refusal::Stale)?);
         new.last_backup_at = Some(stamp.time);
         Ok(self.set_cluster(new).into())

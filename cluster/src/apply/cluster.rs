@@ -2,7 +2,7 @@
 
 use super::effect::Effect;
 use crate::{
-    Refusal,
+    MAX_PAST_ROOTS, Refusal,
     objects::{Bootstrap, Cluster, NodeRole, UpdateCluster},
     state::{
         State,
@@ -129,7 +129,6 @@ fn check_counters(old: &Cluster, new: &Cluster) -> Result<(), Refusal> {
 mod tests {
     use super::*;
     use crate::{
-        MAX_PAST_ROOTS,
         objects::{UnlockKeyRecord, command::Op},
         state::meta::version_of,
         testing::{bootstrapped, run},

@@ -11,7 +11,7 @@ use crate::{
     },
     state::{
         State,
-        feature_level::{ENGINES_LEVEL, check_feature, is_ours},
+        feature_level::{ENGINES_LEVEL, is_ours},
         meta::Stamp,
     },
 };
@@ -53,11 +53,7 @@ impl State {
     }
 
     pub(super) fn move_engine(&mut self, op: MoveEngine) -> Result<Effect, Refusal> {
-        check_feature(
-            self,
-            ENGINES_LEVEL,
-            "a Docker Engine behind its host's daemon",
-        )?;
+        self.require_level(ENGINES_LEVEL, "a Docker Engine behind its host's daemon")?;
         let engine = self.existing_node(&op.node_id)?;
         let host = self.host_of_engine(&engine)?;
         if host.id != op.host_node_id || engine.role() != NodeRole::Worker {

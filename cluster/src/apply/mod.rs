@@ -8,15 +8,14 @@
 mod attachment;
 mod backup;
 mod cluster;
-mod config;
 mod effect;
 mod engine;
 mod network;
 mod node;
+mod payload;
 #[cfg(test)]
 mod properties;
 mod restored;
-mod secret;
 mod service;
 mod task;
 mod trust;
@@ -26,8 +25,11 @@ pub use restored::{FirstManager, RestoredRoot};
 pub use task::bound_task_status;
 pub use trust::records::{MAX_LIVE_CERTIFICATES, UNASKED_RENEWAL_SECS};
 
+use waxseal_secrets::Kind;
+
 use crate::{
     Refusal,
+    apply::effect::Effect,
     objects::{Actor, Command, command::Op},
     state::{State, change::Applied, format::codec::COMMAND_FORMAT, meta::Stamp},
 };
@@ -98,11 +100,11 @@ impl State {
             Op::StoreCertificate(op) => self.store_certificate(op, stamp),
             Op::ObserveNodes(op) => Ok(self.observe_nodes(op, stamp)),
             Op::CreateSecret(op) => self.create_secret(op, stamp),
-            Op::UpdateSecret(op) => self.update_secret(op, stamp),
-            Op::RemoveSecret(op) => self.remove_secret(&op),
+            Op::UpdateSecret(op) => self.update_payload(op.into(), stamp),
+            Op::RemoveSecret(op) => self.remove_payload(Kind::Secret, &op.secret_id),
             Op::CreateConfig(op) => self.create_config(op, stamp),
-            Op::UpdateConfig(op) => self.update_config(op, stamp),
-            Op::RemoveConfig(op) => self.remove_config(&op),
+            Op::UpdateConfig(op) => self.update_payload(op.into(), stamp),
+            Op::RemoveConfig(op) => self.remove_payload(Kind::Config, &op.config_id),
             Op::CreateService(op) => self.create_service(op, stamp),
             Op::UpdateService(op) => self.update_service(op, stamp),
             Op::RemoveService(op) => self.remove_service(&op, stamp),
@@ -148,7 +150,6 @@ impl State {
 mod tests {
     use std::sync::Arc;
 
-    use self::effect::Effect;
     use super::*;
     use crate::{
         objects::{RemoveSecret, StateSnapshot},

@@ -13,7 +13,7 @@ use crate::{
     state::{
         State,
         change::Change,
-        feature_level::{NETWORKS_LEVEL, RETIRED_KEYS_LEVEL, check_feature},
+        feature_level::{NETWORKS_LEVEL, RETIRED_KEYS_LEVEL},
         meta::Stamp,
     },
     validate::validate_network_spec,
@@ -30,7 +30,7 @@ impl State {
         op: StartNetworks,
         stamp: &Stamp,
     ) -> Result<Effect, Refusal> {
-        check_feature(self, NETWORKS_LEVEL, "overlay networks")?;
+        self.require_level(NETWORKS_LEVEL, "overlay networks")?;
         let cluster = self.cluster.as_deref().ok_or(Refusal::Stale)?;
         if cluster.network_keys.is_some() {
             return Err(Refusal::Stale);
@@ -81,7 +81,7 @@ impl State {
     /// # Errors
     /// [`Refusal`] with the reason for the user.
     pub fn check_network(&self, network: &Network) -> Result<(), Refusal> {
-        check_feature(self, NETWORKS_LEVEL, "an overlay network")?;
+        self.require_level(NETWORKS_LEVEL, "an overlay network")?;
         let spec = network
             .spec
             .as_ref()
@@ -179,11 +179,11 @@ impl State {
 
     /// Returns true if all managers support `RetireNetworkKeys`.
     pub fn can_retire_network_keys(&self) -> bool {
-        check_feature(self, RETIRED_KEYS_LEVEL, "retiring network keys").is_ok()
+        self.feature_level() >= RETIRED_KEYS_LEVEL
     }
 
     pub(super) fn retire_network_keys(&mut self) -> Result<Effect, Refusal> {
-        check_feature(self, RETIRED_KEYS_LEVEL, "retiring network keys")?;
+        self.require_level(RETIRED_KEYS_LEVEL, "retiring network keys")?;
         let mut cluster = Cluster::clone(self.cluster.as_deref().ok_or(Refusal::Stale)?);
         let keys = cluster.network_keys.as_mut().ok_or_else(|| {
             Refusal::precondition("the cluster has no network keys yet; try again in a moment")

@@ -114,10 +114,7 @@ impl State {
             )));
         }
         let level = described_level(node).unwrap_or_default();
-        let needed = self
-            .cluster
-            .as_ref()
-            .map_or(0, |cluster| cluster.feature_level);
+        let needed = self.feature_level();
         if level < needed {
             return Err(Refusal::precondition(format!(
                 "node {id} has feature level {level} and the managers of this cluster have \
@@ -235,10 +232,7 @@ impl State {
     pub(super) fn observe_nodes(&mut self, op: ObserveNodes, stamp: &Stamp) -> Effect {
         let mut effect = Effect::default();
         // Managers below that level do not know the field.
-        let dated = self
-            .cluster
-            .as_ref()
-            .is_some_and(|cluster| cluster.feature_level >= ROTATION_LEVEL);
+        let dated = self.feature_level() >= ROTATION_LEVEL;
         for observation in op.nodes {
             if self.nodes.contains_key(&observation.node_id) {
                 effect

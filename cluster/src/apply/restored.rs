@@ -14,7 +14,9 @@ use crate::{
     Refusal,
     objects::{
         ApproveRestored, Availability, Cluster, JoinTokens, Node, NodeRole, NodeState, NodeStatus,
-        Restoration, RestoredNode, RootCa, UnlockKeyRecord, names::hostname, nodes::is_uncertified,
+        Restoration, RestoredNode, RootCa, UnlockKeyRecord,
+        names::hostname,
+        nodes::{awaits_approval, is_manager, is_uncertified},
     },
     state::{State, meta::Stamp},
     trust::root::{RotationOptions, start_rotation},
@@ -241,11 +243,7 @@ fn replace_root(cluster: &mut Cluster, root: RootCa) {
 mod tests {
     use super::*;
     use crate::{
-        objects::{
-            TaskState,
-            command::Op,
-            nodes::{awaits_approval, is_manager},
-        },
+        objects::{TaskState, command::Op},
         observed_state,
         testing::{at, bootstrapped, create_worker, node, run, with_running_service},
     };

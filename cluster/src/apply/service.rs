@@ -11,7 +11,7 @@ use crate::{
     },
     state::{
         State,
-        feature_level::{GENERIC_LEVEL, NETWORKS_LEVEL, SERVICES_LEVEL, check_feature},
+        feature_level::{GENERIC_LEVEL, NETWORKS_LEVEL, SERVICES_LEVEL},
         meta::{Stamp, check_version_if_given},
     },
 };
@@ -137,8 +137,7 @@ impl State {
         spec: &ServiceSpec,
         old: Option<&Endpoint>,
     ) -> Result<Option<Endpoint>, Refusal> {
-        let level = self.cluster().map_or(0, |cluster| cluster.feature_level);
-        if level < NETWORKS_LEVEL {
+        if self.feature_level() < NETWORKS_LEVEL {
             // As earlier managers do: all ports are the nodes' own.
             return Ok(spec.endpoint.as_ref().map(|endpoint| Endpoint {
                 spec: Some(endpoint.clone()),
@@ -155,11 +154,11 @@ impl State {
         let resources = spec.task.as_ref().and_then(|task| task.resources.as_ref());
         let reserved = resources.and_then(|resources| resources.reservations.as_ref());
         if reserved.is_some_and(|reserved| !reserved.generic.is_empty()) {
-            check_feature(self, GENERIC_LEVEL, "a reservation of generic resources")?;
+            self.require_level(GENERIC_LEVEL, "a reservation of generic resources")?;
         }
         match spec.mode {
             Some(Mode::ReplicatedJob(_) | Mode::GlobalJob(_)) => {
-                check_feature(self, SERVICES_LEVEL, "a job")
+                self.require_level(SERVICES_LEVEL, "a job")
             }
             Some(Mode::Replicated(_) | Mode::Global(_)) | None => Ok(()),
         }

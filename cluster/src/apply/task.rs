@@ -78,8 +78,7 @@ impl State {
         };
         let needs_exist = self.services.contains_key(&task.service_id)
             && (task.node_id.is_empty() || self.nodes.contains_key(&task.node_id))
-            && references::secret_ids(spec).all(|id| self.secrets.contains_key(id))
-            && references::config_ids(spec).all(|id| self.configs.contains_key(id));
+            && references::payloads_of(spec).all(|(kind, id)| self.payload(kind, id).is_some());
         let is_new = !task.id.is_empty() && !self.tasks.contains_key(&task.id);
         let states = [state, task.desired_state].map(TaskState::try_from);
         is_new && needs_exist && states.iter().all(Result::is_ok)
@@ -217,7 +216,7 @@ impl State {
             return None;
         }
         bound_task_status(&mut status);
-        let level = self.cluster().map_or(0, |cluster| cluster.feature_level);
+        let level = self.feature_level();
         if level < VERSIONS_LEVEL {
             status.contents = None;
         } else if status.contents.is_none() {

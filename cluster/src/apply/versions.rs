@@ -9,14 +9,14 @@ use super::effect::Effect;
 use crate::{
     Refusal, Wiped,
     objects::{
-        Annotations, ChangeContents, Config, ContentChange, ContentHistory, ContentVersion,
-        FollowContents, Secret, content_change::Change as Wanted, references, timestamps::later,
+        Annotations, ChangeContents, ContentChange, ContentHistory, ContentVersion, FollowContents,
+        content_change::Change as Wanted, references, timestamps::later,
     },
     state::{
         State,
         change::Change,
-        feature_level::{VERSION_HISTORY_LEVEL, VERSIONS_LEVEL, check_feature},
-        history::{FIRST_VERSION, present_version},
+        feature_level::{VERSION_HISTORY_LEVEL, VERSIONS_LEVEL},
+        history::FIRST_VERSION,
         meta::Stamp,
         versions::SealedContent,
     },
@@ -48,7 +48,7 @@ impl State {
         op: ChangeContents,
         stamp: &Stamp,
     ) -> Result<Effect, Refusal> {
-        check_feature(self, VERSIONS_LEVEL, "new data for a secret or config")?;
+        self.require_level(VERSIONS_LEVEL, "new data for a secret or config")?;
         let mut seen = BTreeSet::new();
         let mut steps = Vec::new();
         for change in op.changes {
@@ -145,11 +145,11 @@ impl State {
             }
             Wanted::Pause(_) => step.history.set_problem(present, &change.problem),
             Wanted::Reject(version) => {
-                check_feature(self, VERSION_HISTORY_LEVEL, "rejecting an earlier version")?;
+                self.require_level(VERSION_HISTORY_LEVEL, "rejecting an earlier version")?;
                 step.history.set_problem(version, &change.problem);
             }
             Wanted::Retry(version) => {
-                check_feature(self, VERSION_HISTORY_LEVEL, "retrying a deployed version")?;
+                self.require_level(VERSION_HISTORY_LEVEL, "retrying a deployed version")?;
                 step.history.version(version).ok_or(Refusal::Stale)?;
                 self.make_current(&mut step.history, version, stamp);
             }
@@ -159,7 +159,7 @@ impl State {
     }
 
     fn is_current_data(&self, kind: Kind, id: &str, data: &[u8]) -> bool {
-        let current = self.content(kind, id, present_version(self.history(kind, id)));
+        let current = self.content(kind, id, self.current_version(kind, id));
         current.is_some_and(|current| current.as_slice().ct_eq(data).into())
     }
 
@@ -272,7 +272,7 @@ impl State {
         if history.version(FIRST_VERSION).is_none() {
             self.remember_original_file(kind, &id, digest_key);
         }
-        let before = present_version(self.history(kind, &id));
+        let before = self.current_version(kind, &id);
         if history.present != before
             && let Some(data) = self.content(kind, &id, before)
         {
@@ -284,22 +284,9 @@ impl State {
         let data = data.as_deref().or(restored.as_deref());
         self.earlier_contents
             .retain(&id, &history.numbers().collect());
-        Some(match kind {
-            Kind::Secret => {
-                let mut secret = Secret::clone(self.secret(&id)?);
-                secret.meta = stamp.updated(secret.meta.as_ref());
-                secret.history = Some(history);
-                self.set_secret(secret, data.map(Vec::as_slice))
-            }
-            Kind::Config => {
-                let mut config = Config::clone(self.config(&id)?);
-                config.meta = stamp.updated(config.meta.as_ref());
-                config.history = Some(history);
-                if let (Some(spec), Some(data)) = (&mut config.spec, data) {
-                    spec.data.clone_from(data);
-                }
-                self.set_config(&id, Some(config))
-            }
+        let data = data.map(Vec::as_slice);
+        self.edit_payload((kind, &id), data, stamp, |_, stored| {
+            *stored = Some(history)
         })
     }
 

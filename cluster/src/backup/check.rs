@@ -1,5 +1,7 @@
 //! What is in a state, and whether all of it fits together.
 
+use std::collections::BTreeSet;
+
 use time::OffsetDateTime;
 use waxseal_ca::{RootAuthorityError, TrustBundle};
 
@@ -83,14 +85,10 @@ fn references_of(state: &State) -> Vec<String> {
     };
     for service in state.services() {
         let user = format!("service {}", service_name(service));
-        for id in references::secrets_of_service(service) {
-            if state.secret(id).is_none() {
-                missing(&user, "secret", id);
-            }
-        }
-        for id in references::configs_of_service(service) {
-            if state.config(id).is_none() {
-                missing(&user, "config", id);
+        let used = references::task_specs(service).flat_map(references::payloads_of);
+        for (kind, id) in used.collect::<BTreeSet<_>>() {
+            if state.payload(kind, id).is_none() {
+                missing(&user, kind.as_str(), id);
             }
         }
     }

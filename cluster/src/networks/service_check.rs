@@ -10,7 +10,7 @@ use crate::{
     },
     state::{
         State,
-        feature_level::{NETWORKS_BESIDE_LEVEL, NETWORKS_LEVEL, check_feature},
+        feature_level::{NETWORKS_BESIDE_LEVEL, NETWORKS_LEVEL},
     },
 };
 
@@ -23,12 +23,13 @@ impl State {
     /// # Errors
     /// [`Refusal::Precondition`] that names the managers which do not.
     pub fn check_networks_offered(&self) -> Result<(), Refusal> {
-        check_feature(self, NETWORKS_LEVEL, "an overlay network")
+        self.require_level(NETWORKS_LEVEL, "an overlay network")
     }
 
     /// Returns true if all managers keep [`ServiceSpec::networks_beside_task`].
     pub fn keeps_networks_beside_task(&self) -> bool {
-        check_feature(self, NETWORKS_BESIDE_LEVEL, "networks beside the task").is_ok()
+        self.require_level(NETWORKS_BESIDE_LEVEL, "networks beside the task")
+            .is_ok()
     }
 
     /// Checks that a service can have its networks and publish its ports. The managers check this
@@ -52,7 +53,7 @@ impl State {
                 .iter()
                 .any(|of| !PREDEFINED.contains(&of.target.as_str()))
         {
-            check_feature(self, NETWORKS_LEVEL, "a network or port of the cluster")?;
+            self.require_level(NETWORKS_LEVEL, "a network or port of the cluster")?;
         }
         for (index, asked) in networks.iter().enumerate() {
             let target = asked.target.as_str();

@@ -1,6 +1,6 @@
 //! References of services and tasks to secrets and configs, and final states of tasks.
 
-use std::collections::BTreeSet;
+use waxseal_secrets::Kind;
 
 use crate::objects::{Service, ServiceSpec, Task, TaskSpec, TaskState};
 
@@ -18,6 +18,12 @@ pub fn config_ids(spec: &TaskSpec) -> impl Iterator<Item = &str> {
     container
         .flat_map(|container| &container.configs)
         .map(|reference| reference.config_id.as_str())
+}
+
+/// The secrets and then the configs of a task spec. An object with several targets is repeated.
+pub(crate) fn payloads_of(spec: &TaskSpec) -> impl Iterator<Item = (Kind, &str)> {
+    let secrets = secret_ids(spec).map(|id| (Kind::Secret, id));
+    secrets.chain(config_ids(spec).map(|id| (Kind::Config, id)))
 }
 
 /// Ids of the networks of a task: those that it has an address in, and the others of its spec.
@@ -43,18 +49,9 @@ pub fn observed_state(task: &Task) -> TaskState {
         .map_or(TaskState::New, |status| status.state())
 }
 
-/// Ids of the secrets that cannot be removed because of a service: those in its spec and in the
-/// previous spec, which a rollback would restore.
-pub(crate) fn secrets_of_service(service: &Service) -> BTreeSet<&str> {
-    task_specs(service).flat_map(secret_ids).collect()
-}
-
-/// Like [`secrets_of_service`], for configs.
-pub(crate) fn configs_of_service(service: &Service) -> BTreeSet<&str> {
-    task_specs(service).flat_map(config_ids).collect()
-}
-
-fn task_specs(service: &Service) -> impl Iterator<Item = &TaskSpec> {
+/// The task specs of a service: the current one and the previous one, which a rollback would
+/// restore. Their secrets and configs can't be removed.
+pub(crate) fn task_specs(service: &Service) -> impl Iterator<Item = &TaskSpec> {
     let specs: [Option<&ServiceSpec>; 2] = [service.spec.as_ref(), service.previous_spec.as_ref()];
     specs
         .into_iter()

@@ -14,9 +14,11 @@ use crate::{
     objects::{
         Cluster, IssuanceState, Node, NodeObservation, NodeRole, NodeState, NodeStatus, RemoveNode,
         TaskChange, TaskState, UpdateNode,
-        nodes::{desired_role, node_state},
+        nodes::{desired_role, has_joined, is_uncertified, node_state},
     },
-    observed_state, timestamp, version_of,
+    observed_state, timestamp,
+    trust::reclaim::is_revoked,
+    version_of,
 };
 
 /// Missed heartbeats after which a node is DOWN (swarmkit's value).
@@ -353,11 +355,9 @@ mod tests {
             Availability, Certificate, IssuanceStatus, ManagerStatus, ObserveNodes,
             RequestCertificate, RevokeCertificates, StoreCertificate, TaskChange, UpdateCluster,
             command::Op,
-            nodes::{has_joined, is_uncertified},
         },
         plan::testing::{World, native_node, replicated},
         testing::at,
-        trust::reclaim::is_revoked,
     };
 
     const PERIOD: Duration = Duration::seconds(5);

@@ -147,37 +147,28 @@ fn check_overlay(network: &Shared<Network>, addresses: &[String]) -> Result<(), 
 }
 
 fn check_files(container: &ContainerSpec) -> Result<(), OutgoingFault> {
-    for secret in &container.secrets {
-        let fault = if secret.secret_id.is_empty() {
+    let check = |kind, id: &str, name: &str, fault: Option<&'static str>| {
+        let fault = if id.is_empty() {
             Some("has no id")
         } else {
-            secret.file.as_ref().map_or(Some(NO_TARGET), file_fault)
+            fault
         };
-        if let Some(fault) = fault {
-            return Err(OutgoingFault::File {
-                kind: "secret",
-                name: secret.secret_name.clone(),
-                fault,
-            });
-        }
+        fault.map_or(Ok(()), |fault| {
+            let name = name.to_owned();
+            Err(OutgoingFault::File { kind, name, fault })
+        })
+    };
+    for secret in &container.secrets {
+        let fault = secret.file.as_ref().map_or(Some(NO_TARGET), file_fault);
+        check("secret", &secret.secret_id, &secret.secret_name, fault)?;
     }
     for config in &container.configs {
-        let fault = if config.config_id.is_empty() {
-            Some("has no id")
-        } else {
-            match &config.target {
-                None => Some(NO_TARGET),
-                Some(config_reference::Target::Runtime(_)) => None,
-                Some(config_reference::Target::File(file)) => file_fault(file),
-            }
+        let fault = match &config.target {
+            None => Some(NO_TARGET),
+            Some(config_reference::Target::Runtime(_)) => None,
+            Some(config_reference::Target::File(file)) => file_fault(file),
         };
-        if let Some(fault) = fault {
-            return Err(OutgoingFault::File {
-                kind: "config",
-                name: config.config_name.clone(),
-                fault,
-            });
-        }
+        check("config", &config.config_id, &config.config_name, fault)?;
     }
     Ok(())
 }

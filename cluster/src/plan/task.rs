@@ -240,7 +240,11 @@ mod tests {
     use crate::objects::{
         Meta, NetworkAttachmentConfig, PortConfig, ServiceSpec, TaskDefaults, Version,
     };
-    use crate::{is_final, task_name};
+    use crate::{
+        is_final,
+        plan::{is_host_image, is_wanted},
+        task_name,
+    };
 
     fn with_networks(targets: &[&str]) -> TaskSpec {
         let networks = targets.iter().map(|target| NetworkAttachmentConfig {

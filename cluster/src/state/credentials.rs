@@ -17,7 +17,7 @@ use crate::{
     objects::{
         ContainerSpec, Service, ServiceSpec, Shared, Task, TaskSpec, TaskState,
         container_spec::PullOptions,
-        references::{is_final, observed_state},
+        references::{is_final, observed_state, task_specs},
         tasks::{is_host_image, is_wanted},
     },
     state::{
@@ -208,10 +208,10 @@ pub(crate) fn handle_of(spec: Option<&TaskSpec>) -> Option<&str> {
 }
 
 /// The handles in the service's spec and in the previous one, which a rollback would restore.
-pub(crate) fn handles_of_service(service: &Service) -> BTreeSet<&str> {
-    let specs: [Option<&ServiceSpec>; 2] = [service.spec.as_ref(), service.previous_spec.as_ref()];
-    let tasks = specs.into_iter().flatten().map(|spec| spec.task.as_deref());
-    tasks.filter_map(handle_of).collect()
+fn handles_of_service(service: &Service) -> BTreeSet<&str> {
+    task_specs(service)
+        .filter_map(|spec| handle_of(Some(spec)))
+        .collect()
 }
 
 /// The container of a spec, if it has credentials. Others are not touched, so that they stay shared.

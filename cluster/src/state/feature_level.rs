@@ -11,7 +11,7 @@ use crate::{
         Node, NodeRole,
         command::Op,
         names::hostname,
-        nodes::{PLUGIN_ENGINE, PLUGIN_HOST, PLUGIN_TYPE},
+        nodes::{PLUGIN_ENGINE, PLUGIN_HOST, PLUGIN_TYPE, plugins},
     },
     state::State,
 };
@@ -120,17 +120,6 @@ pub fn runs_containers(node: &Node) -> bool {
     !is_ours(node) || own_plugins(node).any(|name| name == PLUGIN_ENGINE)
 }
 
-impl State {
-    /// As [`runs_containers`], for decisions that all managers must make alike.
-    pub(crate) fn connects_to_overlays(&self, node: &Node) -> bool {
-        let level = self
-            .cluster
-            .as_ref()
-            .map_or(0, |cluster| cluster.feature_level);
-        !is_ours(node) || (level >= ENGINES_LEVEL && runs_containers(node))
-    }
-}
-
 /// The feature level that a Waxseal node reports; `None` for a Docker Engine and for a node that
 /// has not described itself yet.
 pub fn described_level(node: &Node) -> Option<u32> {
@@ -174,40 +163,42 @@ impl Op {
 }
 
 impl State {
+    /// The cluster's feature level; 0 before the first command.
+    pub(crate) fn feature_level(&self) -> u32 {
+        self.cluster().map_or(0, |cluster| cluster.feature_level)
+    }
+
+    /// As [`runs_containers`], for decisions that all managers must make alike.
+    pub(crate) fn connects_to_overlays(&self, node: &Node) -> bool {
+        !is_ours(node) || (self.feature_level() >= ENGINES_LEVEL && runs_containers(node))
+    }
+
     /// Checks that the cluster has reached a feature level that `what` requires.
     ///
     /// # Errors
     /// [`Refusal::Precondition`], which names the managers to upgrade.
     pub fn require_level(&self, level: u32, what: &str) -> Result<(), Refusal> {
-        check_feature(self, level, what)
-    }
-}
-
-/// Checks that all managers can read what the feature `what` puts into the state.
-///
-/// # Errors
-/// [`Refusal::Precondition`] that names the managers which cannot.
-pub(crate) fn check_feature(state: &State, level: u32, what: &str) -> Result<(), Refusal> {
-    let reached = state.cluster().map_or(0, |cluster| cluster.feature_level);
-    if reached >= level {
-        return Ok(());
-    }
-    let is_behind = |node: &&Arc<Node>| {
-        node.role() == NodeRole::Manager && described_level(node).unwrap_or_default() < level
-    };
-    let behind = state
-        .nodes()
-        .filter(is_behind)
-        .map(|node| node_name_or_id(node));
-    let behind: Vec<_> = behind.collect();
-    Err(Refusal::precondition(format!(
-        "{what} needs feature level {level} and the managers of this cluster have {reached}; update \
-         waxseal on {}",
-        match behind.is_empty() {
-            true => "all managers and wait until they have reported it".to_owned(),
-            false => behind.join(", "),
+        let reached = self.feature_level();
+        if reached >= level {
+            return Ok(());
         }
-    )))
+        let is_behind = |node: &&Arc<Node>| {
+            node.role() == NodeRole::Manager && described_level(node).unwrap_or_default() < level
+        };
+        let behind = self
+            .nodes()
+            .filter(is_behind)
+            .map(|node| node_name_or_id(node));
+        let behind: Vec<_> = behind.collect();
+        Err(Refusal::precondition(format!(
+            "{what} needs feature level {level} and the managers of this cluster have {reached}; update \
+         waxseal on {}",
+            match behind.is_empty() {
+                true => "all managers and wait until they have reported it".to_owned(),
+                false => behind.join(", "),
+            }
+        )))
+    }
 }
 
 fn node_name_or_id(node: &Node) -> &str {
@@ -218,13 +209,7 @@ fn node_name_or_id(node: &Node) -> &str {
 }
 
 fn own_plugins(node: &Node) -> impl Iterator<Item = &str> {
-    let description = node.description.as_ref();
-    let engine = description.and_then(|description| description.engine.as_ref());
-    engine
-        .into_iter()
-        .flat_map(|engine| &engine.plugins)
-        .filter(|plugin| plugin.r#type == PLUGIN_TYPE)
-        .map(|plugin| plugin.name.as_str())
+    plugins(node).filter_map(|(kind, name)| (kind == PLUGIN_TYPE).then_some(name))
 }
 
 #[cfg(test)]

@@ -142,7 +142,6 @@ impl State {
     /// Returns true if all managers record the fields that feature level 10 added. Below that
     /// level, commands must be applied exactly as earlier releases apply them.
     pub(crate) fn records_version_history(&self) -> bool {
-        let cluster = self.cluster();
-        cluster.is_some_and(|cluster| cluster.feature_level >= VERSION_HISTORY_LEVEL)
+        self.feature_level() >= VERSION_HISTORY_LEVEL
     }
 }

@@ -1,6 +1,9 @@
 //! Indices over the state, so that no command has to scan it.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 /// Unique names, compared without regard to case, and the ids of their objects.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -12,12 +15,20 @@ impl Names {
         self.0.get(&name.to_ascii_lowercase()).map(String::as_str)
     }
 
-    pub(crate) fn insert(&mut self, name: &str, id: &str) {
-        self.0.insert(name.to_ascii_lowercase(), id.to_owned());
-    }
-
-    pub(crate) fn remove(&mut self, name: &str) {
-        self.0.remove(&name.to_ascii_lowercase());
+    /// Replaces the name of the `old` object with the name of the `new` one.
+    pub(crate) fn shift<T>(
+        &mut self,
+        id: &str,
+        old: &Option<Arc<T>>,
+        new: &Option<Arc<T>>,
+        name: fn(&T) -> &str,
+    ) {
+        if let Some(old) = old {
+            self.0.remove(&name(old).to_ascii_lowercase());
+        }
+        if let Some(new) = new {
+            self.0.insert(name(new).to_ascii_lowercase(), id.to_owned());
+        }
     }
 }
 

@@ -7,7 +7,7 @@ use waxseal_secrets::Kind;
 
 use crate::{
     objects::{LastUse, Service, Task, names, references},
-    state::{State, change::Change, feature_level::VERSIONS_LEVEL, index::Users},
+    state::{State, change::Change, feature_level::VERSIONS_LEVEL},
 };
 
 /// The records, by the kind and id of their objects.
@@ -21,35 +21,24 @@ impl State {
 
     /// Returns true if a service or a task that has not ended refers to a secret or config.
     pub fn is_in_use(&self, kind: Kind, id: &str) -> bool {
-        self.users(kind).of(id).next().is_some()
+        self.users_of(kind, id).next().is_some()
     }
 
     /// Since when nobody uses a secret or config; one that was never in use counts from its creation.
     /// `None` while somebody does, or if there is no such object.
     pub fn unused_since(&self, kind: Kind, id: &str) -> Option<Timestamp> {
-        let meta = match kind {
-            Kind::Secret => &self.secret(id)?.meta,
-            Kind::Config => &self.config(id)?.meta,
-        };
+        let meta = self.payload(kind, id)?.meta;
         if self.is_in_use(kind, id) {
             return None;
         }
         let last = self.last_use(kind, id).and_then(|last| last.at);
-        let created = meta.as_ref().and_then(|meta| meta.created_at);
+        let created = meta.and_then(|meta| meta.created_at);
         Some(last.or(created).unwrap_or_default())
-    }
-
-    fn users(&self, kind: Kind) -> &Users {
-        match kind {
-            Kind::Secret => &self.secret_users,
-            Kind::Config => &self.config_users,
-        }
     }
 
     /// Records which secrets and configs have lost their last user by these changes.
     pub(crate) fn note_last_uses(&mut self, changes: &[Change], at: Timestamp) {
-        let level = self.cluster().map_or(0, |cluster| cluster.feature_level);
-        if level < VERSIONS_LEVEL {
+        if self.feature_level() < VERSIONS_LEVEL {
             return;
         }
         for change in changes {
@@ -63,11 +52,7 @@ impl State {
 
     fn note_user(&mut self, user: &FormerUser<'_>, at: Timestamp) {
         for &(kind, id) in &user.objects {
-            let exists = match kind {
-                Kind::Secret => self.secret(id).is_some(),
-                Kind::Config => self.config(id).is_some(),
-            };
-            if !exists || self.is_in_use(kind, id) {
+            if self.payload(kind, id).is_none() || self.is_in_use(kind, id) {
                 continue;
             }
             let last = LastUse {
@@ -90,29 +75,21 @@ struct FormerUser<'a> {
 }
 
 fn of_task(task: &Task) -> FormerUser<'_> {
-    let spec = || task.spec.as_deref().into_iter();
-    let secrets = spec().flat_map(references::secret_ids);
-    let configs = spec().flat_map(references::config_ids);
     // A task that had ended before was no user.
-    let was_live = !references::is_final(task);
-    let secrets = secrets.map(|id| (Kind::Secret, id));
-    let objects = secrets.chain(configs.map(|id| (Kind::Config, id)));
+    let spec = task.spec.as_deref().filter(|_| !references::is_final(task));
     FormerUser {
         service: names::name_of(task.service_annotations.as_ref()),
         task_id: &task.id,
-        objects: objects.filter(|_| was_live).collect(),
+        objects: spec.into_iter().flat_map(references::payloads_of).collect(),
     }
 }
 
 fn of_service(service: &Service) -> FormerUser<'_> {
-    let secrets = references::secrets_of_service(service).into_iter();
-    let configs = references::configs_of_service(service).into_iter();
-    let secrets = secrets.map(|id| (Kind::Secret, id));
     FormerUser {
         service: names::service_name(service),
         task_id: "",
-        objects: secrets
-            .chain(configs.map(|id| (Kind::Config, id)))
+        objects: references::task_specs(service)
+            .flat_map(references::payloads_of)
             .collect(),
     }
 }

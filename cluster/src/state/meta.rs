@@ -102,11 +102,7 @@ impl State {
 
     /// What `spec_changed` becomes with a new spec. Managers of earlier releases do not record it.
     pub(crate) fn version_of_spec(&self, stamp: &Stamp) -> u64 {
-        let level = self
-            .cluster
-            .as_ref()
-            .map_or(0, |cluster| cluster.feature_level);
-        match level >= SPEC_CHANGES_LEVEL {
+        match self.feature_level() >= SPEC_CHANGES_LEVEL {
             true => stamp.version,
             false => 0,
         }

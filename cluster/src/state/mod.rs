@@ -15,6 +15,7 @@ pub(crate) mod index;
 pub(crate) mod last_use;
 pub(crate) mod lookup;
 pub(crate) mod meta;
+pub(crate) mod payload;
 pub(crate) mod removed_nodes;
 pub(crate) mod secrecy;
 pub(crate) mod store;
@@ -44,7 +45,7 @@ use crate::{
         last_use::LastUses,
         removed_nodes::Bans,
         secrecy::vault::Vault,
-        versions::EarlierContents,
+        versions::{EarlierContents, SealedContent},
     },
 };
 
@@ -95,8 +96,7 @@ pub struct State {
 #[derive(Clone)]
 pub(crate) struct StoredSecret {
     pub(crate) object: Arc<Secret>,
-    pub(crate) sealed: Arc<[u8]>,
-    pub(crate) payload_bytes: usize,
+    pub(crate) data: SealedContent,
 }
 
 impl State {
@@ -243,12 +243,12 @@ impl State {
     /// A secret's payload, opened for sending.
     pub fn secret_payload(&self, id: &str) -> Option<Zeroizing<Vec<u8>>> {
         let stored = self.secrets.get(id)?;
-        Some(self.vault.open(&stored.sealed))
+        Some(self.vault.open(&stored.data.sealed))
     }
 
     /// The size of a secret's payload in bytes, known without opening it.
     pub fn secret_payload_bytes(&self, id: &str) -> Option<usize> {
-        self.secrets.get(id).map(|stored| stored.payload_bytes)
+        self.secrets.get(id).map(|stored| stored.data.bytes)
     }
 
     /// A weakness of the vault that the operator should know about.
@@ -258,7 +258,7 @@ impl State {
 
     /// Total size in bytes of the sealed payloads, those of earlier versions included, and credentials.
     pub fn sealed_bytes(&self) -> usize {
-        let secrets = self.secrets.values().map(|stored| stored.sealed.len());
+        let secrets = self.secrets.values().map(|stored| stored.data.sealed.len());
         secrets.sum::<usize>()
             + self.earlier_contents.sealed_bytes()
             + self.credentials.sealed.bytes()

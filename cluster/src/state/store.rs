@@ -1,20 +1,21 @@
 //! Setters for the objects of the state. Only these touch maps and indices, so that the two agree.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use waxseal_secrets::Kind;
 
 use crate::{
     objects::{
-        Cluster, Config, LimitedToken, Network, NetworkAddress, Node, PortConfig, Secret, Service,
-        Shared, Task, TaskSpec, TaskState, names, networks::is_ingress, references,
+        Cluster, Config, ContentHistory, LimitedToken, Network, NetworkAddress, Node, PortConfig,
+        Secret, Service, Shared, Task, TaskSpec, TaskState, names, networks::is_ingress,
+        references,
     },
     state::{
-        State, StoredSecret,
-        address_book::subnet,
-        change::Change,
-        credentials::{handle_of, handles_of_service},
-        index::User,
+        State, StoredSecret, address_book::subnet, change::Change, credentials::handle_of,
+        index::User, versions::SealedContent,
     },
 };
 
@@ -28,11 +29,7 @@ impl State {
     }
 
     pub(crate) fn set_node(&mut self, id: &str, new: Option<Node>) -> Change {
-        let new = new.map(Arc::new);
-        let old = match &new {
-            Some(node) => self.nodes.insert(id.to_owned(), Arc::clone(node)),
-            None => self.nodes.remove(id),
-        };
+        let (old, new) = replace(&mut self.nodes, id, new);
         let hostname = |node: &Option<Arc<Node>>| {
             node.as_deref()
                 .map_or(String::new(), |node| names::hostname(node).to_owned())
@@ -57,78 +54,51 @@ impl State {
     /// Adds a secret, or replaces its object; without `payload` the old payload stays.
     pub(crate) fn set_secret(&mut self, new: Secret, payload: Option<&[u8]>) -> Change {
         let id = new.id.clone();
-        let new = Arc::new(new);
         let old = self.secrets.remove(&id);
-        let (sealed, payload_bytes) = match (payload, &old) {
-            (Some(plain), _) => (Arc::from(self.vault.seal(plain)), plain.len()),
-            (None, Some(old)) => (Arc::clone(&old.sealed), old.payload_bytes),
-            (None, None) => (Arc::from(self.vault.seal(&[])), 0),
+        let data = match (payload, &old) {
+            (None, Some(old)) => old.data.clone(),
+            _ => SealedContent::new(&*self.vault, payload.unwrap_or_default()),
         };
-        let old = old.map(|stored| stored.object);
-        if let Some(old) = &old {
-            self.secret_names.remove(names::secret_name(old));
-        }
-        self.secret_names.insert(names::secret_name(&new), &id);
-        self.index_history(Kind::Secret, &id, new.history.is_some());
-        self.secrets.insert(
-            id,
-            StoredSecret {
-                object: Arc::clone(&new),
-                sealed,
-                payload_bytes,
-            },
-        );
-        Change::Secret {
-            old,
-            new: Some(new),
-        }
+        let (old, object) = (old.map(|stored| stored.object), Arc::new(new));
+        let new = Some(Arc::clone(&object));
+        self.secret_names.shift(&id, &old, &new, names::secret_name);
+        self.index_payload(Kind::Secret, &id, Some(&object.history));
+        self.secrets.insert(id, StoredSecret { object, data });
+        Change::Secret { old, new }
     }
 
     pub(crate) fn remove_secret_object(&mut self, id: &str) -> Change {
         let old = self.secrets.remove(id).map(|stored| stored.object);
-        if let Some(old) = &old {
-            self.secret_names.remove(names::secret_name(old));
-        }
-        self.earlier_contents.forget(id);
-        self.index_history(Kind::Secret, id, false);
-        self.last_uses.remove(&(Kind::Secret, id.to_owned()));
+        self.secret_names.shift(id, &old, &None, names::secret_name);
+        self.index_payload(Kind::Secret, id, None);
         Change::Secret { old, new: None }
     }
 
     pub(crate) fn set_config(&mut self, id: &str, new: Option<Config>) -> Change {
-        let new = new.map(Arc::new);
-        let old = match &new {
-            Some(config) => self.configs.insert(id.to_owned(), Arc::clone(config)),
-            None => {
-                self.earlier_contents.forget(id);
-                self.last_uses.remove(&(Kind::Config, id.to_owned()));
-                self.configs.remove(id)
-            }
-        };
-        let is_versioned = new.as_ref().is_some_and(|config| config.history.is_some());
-        self.index_history(Kind::Config, id, is_versioned);
-        if let Some(old) = &old {
-            self.config_names.remove(names::config_name(old));
-        }
-        if let Some(new) = &new {
-            self.config_names.insert(names::config_name(new), id);
-        }
+        let (old, new) = replace(&mut self.configs, id, new);
+        self.config_names.shift(id, &old, &new, names::config_name);
+        self.index_payload(Kind::Config, id, new.as_ref().map(|config| &config.history));
         Change::Config { old, new }
     }
 
+    /// Records whether a secret or config has a history. `None` means that the object was removed.
+    fn index_payload(&mut self, kind: Kind, id: &str, history: Option<&Option<ContentHistory>>) {
+        let key = (kind, id.to_owned());
+        if history.is_none() {
+            self.earlier_contents.forget(id);
+            self.last_uses.remove(&key);
+        }
+        if history.is_some_and(Option::is_some) {
+            self.versioned.insert(key);
+        } else {
+            self.versioned.remove(&key);
+        }
+    }
+
     pub(crate) fn set_service(&mut self, id: &str, new: Option<Service>) -> Change {
-        let new = new.map(Arc::new);
-        let old = match &new {
-            Some(service) => self.services.insert(id.to_owned(), Arc::clone(service)),
-            None => self.services.remove(id),
-        };
-        if let Some(old) = &old {
-            self.service_names.remove(names::service_name(old));
-        }
-        if let Some(new) = &new {
-            self.service_names.insert(names::service_name(new), id);
-        }
-        let user = User::Service(id.to_owned());
+        let (old, new) = replace(&mut self.services, id, new);
+        self.service_names
+            .shift(id, &old, &new, names::service_name);
         let (before, after) = (old.as_deref(), new.as_deref());
         let addresses = |service: Option<&Service>| service.map_or(Vec::new(), addresses_of);
         self.address_book
@@ -136,21 +106,9 @@ impl State {
         self.address_book
             .ports
             .shift(id, ports_of(before), ports_of(after));
-        self.secret_users.shift(
-            &user,
-            &before.map_or_else(BTreeSet::new, references::secrets_of_service),
-            &after.map_or_else(BTreeSet::new, references::secrets_of_service),
-        );
-        self.config_users.shift(
-            &user,
-            &before.map_or_else(BTreeSet::new, references::configs_of_service),
-            &after.map_or_else(BTreeSet::new, references::configs_of_service),
-        );
-        self.credentials.shift(
-            &user,
-            &before.map_or_else(BTreeSet::new, handles_of_service),
-            &after.map_or_else(BTreeSet::new, handles_of_service),
-        );
+        let specs = |service| Option::into_iter(service).flat_map(references::task_specs);
+        let (from, to): (Vec<_>, Vec<_>) = (specs(before).collect(), specs(after).collect());
+        self.shift_users(&User::Service(id.to_owned()), &from, &to);
         Change::Service { old, new }
     }
 
@@ -169,11 +127,7 @@ impl State {
     }
 
     pub(crate) fn set_task(&mut self, id: &str, new: Option<Task>) -> Change {
-        let new = new.map(Arc::new);
-        let old = match &new {
-            Some(task) => self.tasks.insert(id.to_owned(), Arc::clone(task)),
-            None => self.tasks.remove(id),
-        };
+        let (old, new) = replace(&mut self.tasks, id, new);
         let (before, after) = (old.as_deref(), new.as_deref());
         let node = |task: Option<&Task>| task.map_or(String::new(), |task| task.node_id.clone());
         let service =
@@ -193,11 +147,7 @@ impl State {
     /// Adds, replaces or removes a network. One that is marked as removed is only there for tasks
     /// that are stopping: to everybody else the mark is its end.
     pub(crate) fn set_network(&mut self, id: &str, new: Option<Network>) -> Option<Change> {
-        let new = new.map(Arc::new);
-        let old = match &new {
-            Some(network) => self.networks.insert(id.to_owned(), Arc::clone(network)),
-            None => self.networks.remove(id),
-        };
+        let (old, new) = replace(&mut self.networks, id, new);
         match &new {
             Some(network) => {
                 let outgoing = Shared::encoded(Network::clone(network));
@@ -220,13 +170,13 @@ impl State {
         }
         let shown = |network: Option<Arc<Network>>| network.filter(|network| !network.is_removed);
         let (old, new) = (shown(old), shown(new));
+        self.network_names
+            .shift(id, &old, &new, names::network_name);
         if let Some(old) = &old {
-            self.network_names.remove(names::network_name(old));
             self.address_book.allocated.remove(old);
             self.address_book.ingress.take_if(|ingress| ingress == id);
         }
         if let Some(new) = &new {
-            self.network_names.insert(names::network_name(new), id);
             self.address_book.allocated.insert(new);
             if is_ingress(new) {
                 self.address_book.ingress = Some(id.to_owned());
@@ -265,31 +215,52 @@ impl State {
     /// A task uses the objects that it refers to until it is final. Its spec never changes.
     fn shift_task_users(&mut self, id: &str, before: Option<&Task>, after: Option<&Task>) {
         let (before, after) = (live_spec(before), live_spec(after));
-        if before.is_some() == after.is_some() {
-            return;
+        if before.is_some() != after.is_some() {
+            self.shift_users(
+                &User::Task(id.to_owned()),
+                before.as_slice(),
+                after.as_slice(),
+            );
         }
-        let user = User::Task(id.to_owned());
-        self.secret_users
-            .shift(&user, &secrets_of(before), &secrets_of(after));
-        self.config_users
-            .shift(&user, &configs_of(before), &configs_of(after));
-        let handles = |spec| handle_of(spec).into_iter().collect();
-        self.credentials
-            .shift(&user, &handles(before), &handles(after));
     }
+
+    /// Replaces the specs whose secrets, configs, and credentials a service or task uses.
+    fn shift_users(&mut self, user: &User, from: &[&TaskSpec], to: &[&TaskSpec]) {
+        let (secrets, configs) = (references::secret_ids, references::config_ids);
+        self.secret_users
+            .shift(user, &ids(from, secrets), &ids(to, secrets));
+        self.config_users
+            .shift(user, &ids(from, configs), &ids(to, configs));
+        let handles = |spec| handle_of(Some(spec));
+        self.credentials
+            .shift(user, &ids(from, handles), &ids(to, handles));
+    }
+}
+
+/// Replaces or removes an object. Returns the old one and the new one.
+fn replace<T>(
+    objects: &mut BTreeMap<String, Arc<T>>,
+    id: &str,
+    new: Option<T>,
+) -> (Option<Arc<T>>, Option<Arc<T>>) {
+    let new = new.map(Arc::new);
+    let old = match &new {
+        Some(object) => objects.insert(id.to_owned(), Arc::clone(object)),
+        None => objects.remove(id),
+    };
+    (old, new)
+}
+
+fn ids<'a, I: IntoIterator<Item = &'a str>>(
+    specs: &[&'a TaskSpec],
+    ids_of: impl Fn(&'a TaskSpec) -> I,
+) -> BTreeSet<&'a str> {
+    specs.iter().copied().flat_map(ids_of).collect()
 }
 
 fn ports_of(service: Option<&Service>) -> &[PortConfig] {
     let endpoint = service.and_then(|service| service.endpoint.as_ref());
     endpoint.map_or(&[], |endpoint| &endpoint.ports)
-}
-
-fn secrets_of(spec: Option<&TaskSpec>) -> BTreeSet<&str> {
-    spec.into_iter().flat_map(references::secret_ids).collect()
-}
-
-fn configs_of(spec: Option<&TaskSpec>) -> BTreeSet<&str> {
-    spec.into_iter().flat_map(references::config_ids).collect()
 }
 
 /// The spec of a task that still uses the objects that it refers to. A task that is to be removed
@@ -302,7 +273,7 @@ fn live_spec(task: Option<&Task>) -> Option<&TaskSpec> {
 }
 
 /// The virtual IPs of a service as addresses.
-fn addresses_of(service: &Service) -> Vec<NetworkAddress> {
+pub(crate) fn addresses_of(service: &Service) -> Vec<NetworkAddress> {
     let ips = service
         .endpoint
         .iter()

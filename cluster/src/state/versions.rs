@@ -11,9 +11,8 @@ use zeroize::Zeroizing;
 use crate::{
     Refusal,
     objects::{
-        Annotations, ChangeContents, ContentHistory, Driver, EarlierContent, Meta, Task,
-        content_change::Change,
-        templates::{check_payload_template, is_template},
+        ChangeContents, EarlierContent, Task, content_change::Change,
+        templates::check_payload_template,
     },
     state::{State, history::present_version, index::User, secrecy::vault::Vault},
 };
@@ -106,17 +105,14 @@ impl EarlierContents {
 }
 
 impl State {
-    /// The versions of a secret or config; `None` if there is only the first one.
-    pub fn history(&self, kind: Kind, id: &str) -> Option<&ContentHistory> {
-        match kind {
-            Kind::Secret => self.secret(id)?.history.as_ref(),
-            Kind::Config => self.config(id)?.history.as_ref(),
-        }
+    /// The current version of a secret or config.
+    pub fn current_version(&self, kind: Kind, id: &str) -> u64 {
+        present_version(self.history(kind, id))
     }
 
     /// The data of a version of a secret or config; `None` if it is not kept.
     pub fn content(&self, kind: Kind, id: &str, version: u64) -> Option<Zeroizing<Vec<u8>>> {
-        if version != present_version(self.history(kind, id)) {
+        if version != self.current_version(kind, id) {
             let earlier = self.earlier_contents.get(id, version)?;
             return Some(self.vault.open(&earlier.sealed));
         }
@@ -150,40 +146,15 @@ impl State {
     /// [`Refusal::Invalid`], without the data.
     pub fn check_new_data(&self, kind: Kind, id: &str, data: &[u8]) -> Result<(), Refusal> {
         check_payload(kind, data.len())?;
-        check_payload_template(kind, self.templating(kind, id), data)
-    }
-
-    /// Returns true if nodes expand the object's data as a template.
-    pub(crate) fn is_template(&self, kind: Kind, id: &str) -> bool {
-        is_template(self.templating(kind, id))
-    }
-
-    fn templating(&self, kind: Kind, id: &str) -> Option<&Driver> {
-        match kind {
-            Kind::Secret => self.secret(id)?.spec.as_ref()?.templating.as_ref(),
-            Kind::Config => self.config(id)?.spec.as_ref()?.templating.as_ref(),
-        }
-    }
-
-    /// The name and labels of a secret or config.
-    pub fn content_annotations(&self, kind: Kind, id: &str) -> Option<&Annotations> {
-        match kind {
-            Kind::Secret => self.secret(id)?.spec.as_ref()?.annotations.as_ref(),
-            Kind::Config => self.config(id)?.spec.as_ref()?.annotations.as_ref(),
-        }
-    }
-
-    /// The version and times of a secret or config.
-    pub fn content_meta(&self, kind: Kind, id: &str) -> Option<&Meta> {
-        match kind {
-            Kind::Secret => self.secret(id)?.meta.as_ref(),
-            Kind::Config => self.config(id)?.meta.as_ref(),
-        }
+        let templating = self
+            .payload(kind, id)
+            .and_then(|payload| payload.templating);
+        check_payload_template(kind, templating, data)
     }
 
     /// The size of a version's data in bytes, known without opening it; `None` if it is not kept.
     pub fn content_bytes(&self, kind: Kind, id: &str, version: u64) -> Option<usize> {
-        if version != present_version(self.history(kind, id)) {
+        if version != self.current_version(kind, id) {
             return Some(self.earlier_contents.get(id, version)?.bytes);
         }
         match kind {
@@ -208,24 +179,8 @@ impl State {
         })
     }
 
-    fn users_of(&self, kind: Kind, id: &str) -> impl Iterator<Item = &User> {
-        match kind {
-            Kind::Secret => self.secret_users.of(id),
-            Kind::Config => self.config_users.of(id),
-        }
-    }
-
     /// The secrets and configs that have more than their first version.
     pub(crate) fn versioned(&self) -> impl Iterator<Item = (Kind, &str)> {
         self.versioned.iter().map(|(kind, id)| (*kind, id.as_str()))
-    }
-
-    /// Keeps the index of these up to date.
-    pub(crate) fn index_history(&mut self, kind: Kind, id: &str, is_versioned: bool) {
-        let key = (kind, id.to_owned());
-        match is_versioned {
-            true => drop(self.versioned.insert(key)),
-            false => drop(self.versioned.remove(&key)),
-        }
     }
 }

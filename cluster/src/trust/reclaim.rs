@@ -43,8 +43,7 @@ const DAY_SECS: u64 = 24 * 60 * 60;
 
 /// Returns true if all managers can store records about nodes that rejoin.
 pub fn are_on_record(state: &State) -> bool {
-    let level = |cluster: &std::sync::Arc<Cluster>| cluster.feature_level;
-    state.cluster().map_or(0, level) >= RETURNS_LEVEL
+    state.feature_level() >= RETURNS_LEVEL
 }
 
 /// Time after its certificate became invalid during which a node can rejoin without an operator;

@@ -35,8 +35,10 @@ pub fn validate_annotations(annotations: Option<&Annotations>) -> Result<(), Ref
 /// # Errors
 /// [`Refusal::Invalid`].
 pub fn validate_secret_spec(spec: &SecretSpec) -> Result<(), Refusal> {
-    validate_secret_parts(spec, spec.data.len())?;
-    check_payload_template(Kind::Secret, spec.templating.as_ref(), &spec.data)
+    let (annotations, templating) = (spec.annotations.as_ref(), spec.templating.as_ref());
+    let driver = spec.driver.as_ref();
+    validate_payload(Kind::Secret, annotations, driver, templating, &spec.data)?;
+    check_payload_template(Kind::Secret, templating, &spec.data)
 }
 
 /// Checks the spec of a new config.
@@ -44,26 +46,23 @@ pub fn validate_secret_spec(spec: &SecretSpec) -> Result<(), Refusal> {
 /// # Errors
 /// [`Refusal::Invalid`].
 pub fn validate_config_spec(spec: &ConfigSpec) -> Result<(), Refusal> {
-    validate_config_parts(spec)?;
-    check_payload_template(Kind::Config, spec.templating.as_ref(), &spec.data)
+    let (annotations, templating) = (spec.annotations.as_ref(), spec.templating.as_ref());
+    validate_payload(Kind::Config, annotations, None, templating, &spec.data)?;
+    check_payload_template(Kind::Config, templating, &spec.data)
 }
 
-/// Like [`validate_config_spec`], without the check of templates: newer versions support more of
-/// these, and all managers must apply a command alike.
-pub(crate) fn validate_config_parts(spec: &ConfigSpec) -> Result<(), Refusal> {
-    validate_annotations(spec.annotations.as_ref())?;
-    check_driver(Kind::Config, None, driver_name(spec.templating.as_ref()))?;
-    check_payload(Kind::Config, spec.data.len())?;
-    Ok(())
-}
-
-/// Like [`validate_config_parts`], for secrets whose data is already taken out of the spec.
-pub(crate) fn validate_secret_parts(spec: &SecretSpec, data_bytes: usize) -> Result<(), Refusal> {
-    validate_annotations(spec.annotations.as_ref())?;
-    let (driver, templating) = (spec.driver.as_ref(), spec.templating.as_ref());
-    check_driver(Kind::Secret, driver_name(driver), driver_name(templating))?;
-    check_payload(Kind::Secret, data_bytes)?;
-    Ok(())
+/// Checks a new secret or config, but not its template: newer versions support more template
+/// features, and all managers must apply a command alike.
+pub(crate) fn validate_payload(
+    kind: Kind,
+    annotations: Option<&Annotations>,
+    driver: Option<&Driver>,
+    templating: Option<&Driver>,
+    data: &[u8],
+) -> Result<(), Refusal> {
+    validate_annotations(annotations)?;
+    check_driver(kind, driver_name(driver), driver_name(templating))?;
+    Ok(check_payload(kind, data.len())?)
 }
 
 pub(crate) fn labels_of(annotations: Option<&Annotations>) -> impl Iterator<Item = (&str, &str)> {
@@ -127,7 +126,9 @@ mod tests {
         assert!(text.contains("line 1: no such function"), "{text}");
         assert!(!text.contains("hunter2"), "{text}");
         // Newer versions may support more, so an accepted template is always applied.
-        assert_eq!(validate_secret_parts(&secret, 5), Ok(()));
+        let (name, templating) = (secret.annotations.as_ref(), secret.templating.as_ref());
+        let applied = validate_payload(Kind::Secret, name, None, templating, &secret.data);
+        assert_eq!(applied, Ok(()));
         // Braces in data without a template driver are just data.
         secret.templating = None;
         assert_eq!(validate_secret_spec(&secret), Ok(()));

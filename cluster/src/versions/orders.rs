@@ -5,16 +5,13 @@ use std::collections::BTreeSet;
 use waxseal_secrets::{AssignmentSet, Kind, TaskNeeds};
 
 use crate::{
-    State, config_ids, is_final,
+    State, is_final,
     objects::{
         ContentsReport, ObjectVersion, ReceivedChange, Task, TaskContents, TaskState, TaskStatus,
-        timestamps::micros,
+        references::payloads_of, timestamps::micros,
     },
-    observed_state, secret_ids,
-    state::{
-        history::{FIRST_VERSION, present_version},
-        meta::Stamp,
-    },
+    observed_state,
+    state::{history::FIRST_VERSION, meta::Stamp},
 };
 
 /// The version of data that a task holds and the managers don't have.
@@ -34,9 +31,7 @@ pub struct SentContent<'a> {
 
 /// The secrets and configs that a task uses. An object with several targets is repeated.
 pub fn objects_of(task: &Task) -> impl Iterator<Item = (Kind, &str)> {
-    let spec = || task.spec.as_deref().into_iter();
-    let secrets = spec().flat_map(secret_ids).map(|id| (Kind::Secret, id));
-    secrets.chain(spec().flat_map(config_ids).map(|id| (Kind::Config, id)))
+    task.spec.as_deref().into_iter().flat_map(payloads_of)
 }
 
 /// The version of a secret or config that a task was ordered to have.
@@ -110,11 +105,6 @@ pub(super) fn list_versions(
 }
 
 impl State {
-    /// The current version of a secret or config.
-    pub fn current_version(&self, kind: Kind, id: &str) -> u64 {
-        present_version(self.history(kind, id))
-    }
-
     /// What a task's node is sent of its secrets or configs: the present versions, and others for this
     /// task alone if it is to have them. Engines look for configs by the object's id only.
     pub fn contents_of_task<'a>(
@@ -122,13 +112,9 @@ impl State {
         task: &'a Task,
         kind: Kind,
     ) -> impl Iterator<Item = SentContent<'a>> {
-        let ids: Vec<&str> = match (&task.spec, kind) {
-            (None, _) => Vec::new(),
-            (Some(spec), Kind::Secret) => references::secret_ids(spec).collect(),
-            (Some(spec), Kind::Config) => references::config_ids(spec).collect(),
-        };
-        ids.into_iter().flat_map(move |object_id| {
-            let present = present_version(self.history(kind, object_id));
+        let objects = objects_of(task).filter(move |object| object.0 == kind);
+        objects.flat_map(move |(_, object_id)| {
+            let present = self.current_version(kind, object_id);
             let wanted = wanted_version(task, object_id);
             let own = (wanted != present).then(|| SentContent {
                 object_id,

@@ -12,7 +12,7 @@ use zeroize::{Zeroize, Zeroizing};
 
 use crate::{
     Refusal, State,
-    objects::{Annotations, UpdateConfigObject, UpdateSecret, command::Op, templates::is_template},
+    objects::{Annotations, command::Op, templates::is_template},
     state::{
         history::FIRST_VERSION,
         versions::{DIGEST_SLOT, SealedContent},
@@ -53,34 +53,21 @@ impl State {
     /// # Errors
     /// [`Refusal::Invalid`] if the file can't become a version.
     pub fn prepare_deployment(&self, op: &mut Op) -> Result<(), Refusal> {
-        let (kind, id, key, annotations, templating, data) = match op {
-            Op::UpdateSecret(UpdateSecret {
-                secret_id: id,
-                digest_key: key,
-                spec: Some(spec),
-                ..
-            }) => (
-                Kind::Secret,
-                id,
-                key,
-                &mut spec.annotations,
-                &spec.templating,
-                &mut spec.data,
-            ),
-            Op::UpdateConfig(UpdateConfigObject {
-                config_id: id,
-                digest_key: key,
-                spec: Some(spec),
-                ..
-            }) => (
-                Kind::Config,
-                id,
-                key,
-                &mut spec.annotations,
-                &spec.templating,
-                &mut spec.data,
-            ),
+        let (kind, id, key, spec) = match op {
+            Op::UpdateSecret(op) => {
+                let spec = op.spec.as_mut();
+                let spec = spec.map(|it| (&mut it.annotations, &it.templating, &mut it.data));
+                (Kind::Secret, &op.secret_id, &mut op.digest_key, spec)
+            }
+            Op::UpdateConfig(op) => {
+                let spec = op.spec.as_mut();
+                let spec = spec.map(|it| (&mut it.annotations, &it.templating, &mut it.data));
+                (Kind::Config, &op.config_id, &mut op.digest_key, spec)
+            }
             _ => return Ok(()),
+        };
+        let Some((annotations, templating, data)) = spec else {
+            return Ok(());
         };
         if key.is_empty() || data.is_empty() {
             return Ok(());

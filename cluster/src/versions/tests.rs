@@ -11,7 +11,10 @@ use crate::{
         NodeRole, ReportTasks, SecretSpec, TaskReport, TaskState, TaskStatus, UpdateCluster,
         UpdateSecret, command::Op, content_change::Change,
     },
-    state::feature_level::{VERSION_HISTORY_LEVEL, VERSIONS_LEVEL},
+    state::{
+        feature_level::{VERSION_HISTORY_LEVEL, VERSIONS_LEVEL},
+        versions::DIGEST_SLOT,
+    },
     testing::{annotations, at, command, node, report, run, status, with_running_service},
     version_of,
 };

@@ -20,7 +20,7 @@ use waxseal_autolock::{Dek, DekId, RecordKind, scrub_registers};
 use super::core::{Core, NewRecord, Sealed};
 use super::writer::Done;
 use crate::options::{LogUsage, SnapshotPolicy};
-use crate::payload::StoreConfig;
+use crate::payload::{Payload, StoreConfig};
 use crate::records::{DiskMembership, RECORDS_FORMAT};
 use crate::{Durations, LogFull, PayloadError, SnapshotStore, StoreError};
 

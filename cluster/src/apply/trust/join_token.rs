@@ -12,11 +12,7 @@ use crate::{
         Reservation, RevokeJoinToken, cidr::Cidr,
     },
     state::{
-        State,
-        certificates::Revoked,
-        change::Change,
-        feature_level::{RECORDS_LEVEL, check_feature},
-        meta::Stamp,
+        State, certificates::Revoked, change::Change, feature_level::RECORDS_LEVEL, meta::Stamp,
     },
     trust::join_tokens::{
         Admission, DEAD_TOKEN_SECS, MAX_LIMITED_TOKENS, MAX_TOKEN_CIDRS, MAX_TOKEN_TTL_SECS,
@@ -38,7 +34,7 @@ impl State {
         actor: &Actor,
         stamp: &Stamp,
     ) -> Result<Effect, Refusal> {
-        check_feature(self, RECORDS_LEVEL, "a join token with limits")?;
+        self.require_level(RECORDS_LEVEL, "a join token with limits")?;
         let mut token = op.token.ok_or(Refusal::missing("join token"))?;
         let now = stamp.time.seconds;
         check_token(&mut token, now)?;

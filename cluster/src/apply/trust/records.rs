@@ -18,7 +18,7 @@ use crate::{
             self, Record, Revoked, SUPERSEDED_GRACE_SECS, SerialKey, Standing, serial_of,
         },
         change::Change,
-        feature_level::{RECORDS_LEVEL, check_feature},
+        feature_level::RECORDS_LEVEL,
         meta::Stamp,
     },
 };
@@ -34,8 +34,7 @@ const MAX_REASON_BYTES: usize = 256;
 impl State {
     /// Returns true if certificates are recorded, which requires that all managers read records.
     pub(crate) fn keeps_records(&self) -> bool {
-        let level = self.cluster.as_ref().map(|cluster| cluster.feature_level);
-        level.is_some_and(|level| level >= RECORDS_LEVEL)
+        self.feature_level() >= RECORDS_LEVEL
     }
 
     /// Checks that a node may have a certificate now. Returns the origin of its request.
@@ -393,7 +392,7 @@ impl State {
         actor: &Actor,
         stamp: &Stamp,
     ) -> Result<Effect, Refusal> {
-        check_feature(self, RECORDS_LEVEL, "revoking a certificate")?;
+        self.require_level(RECORDS_LEVEL, "revoking a certificate")?;
         if op.reason.len() > MAX_REASON_BYTES || op.reason.chars().any(char::is_control) {
             return Err(Refusal::invalid(format!(
                 "the reason has at most {MAX_REASON_BYTES} bytes, on one line"

@@ -14,7 +14,7 @@ use crate::{
     state::{
         State,
         change::Change,
-        feature_level::{UNLOCK_LEVEL, UNLOCK_ROTATION_LEVEL, check_feature},
+        feature_level::{UNLOCK_LEVEL, UNLOCK_ROTATION_LEVEL},
         meta::Stamp,
     },
     trust::{
@@ -39,7 +39,7 @@ impl State {
         op: &NoteUnlockShares,
         stamp: &Stamp,
     ) -> Result<Effect, Refusal> {
-        check_feature(self, UNLOCK_LEVEL, "the record of shares")?;
+        self.require_level(UNLOCK_LEVEL, "the record of shares")?;
         let old = self.cluster.as_deref().ok_or(Refusal::Stale)?;
         let key = old.unlock_key.as_ref();
         if key.is_none_or(|key| key.key.is_empty() || key.epoch != op.epoch) {
@@ -65,7 +65,7 @@ impl State {
         op: SetPeerUnlock,
         stamp: &Stamp,
     ) -> Result<Effect, Refusal> {
-        check_feature(self, UNLOCK_LEVEL, "the unlock by other managers")?;
+        self.require_level(UNLOCK_LEVEL, "the unlock by other managers")?;
         let old = self.cluster.as_deref().ok_or(Refusal::Stale)?;
         op.policy.as_ref().map_or(Ok(()), check_policy)?;
         let is_off = op.policy.is_none();
@@ -114,7 +114,7 @@ impl State {
     /// # Errors
     /// [`Refusal::Stale`] if the key changed or the node was demoted in the meantime.
     pub(crate) fn confirm_unlock_key(&mut self, op: &ConfirmUnlockKey) -> Result<Effect, Refusal> {
-        check_feature(self, UNLOCK_ROTATION_LEVEL, "confirming the unlock key")?;
+        self.require_level(UNLOCK_ROTATION_LEVEL, "confirming the unlock key")?;
         let node = self.existing_node(&op.node_id)?;
         let epoch = self.cluster.as_deref().map(unlock_key::epoch);
         if epoch != Some(op.epoch) || node.role() != NodeRole::Manager {
@@ -134,11 +134,7 @@ impl State {
         op: &ConfirmMachine,
         stamp: &Stamp,
     ) -> Result<Effect, Refusal> {
-        check_feature(
-            self,
-            UNLOCK_ROTATION_LEVEL,
-            "confirming a manager's presence",
-        )?;
+        self.require_level(UNLOCK_ROTATION_LEVEL, "confirming a manager's presence")?;
         let node = self.existing_node(&op.node_id)?;
         peer_unlock::enrollment(&node).ok_or(Refusal::Stale)?;
         let mut new = Node::clone(&node);

@@ -24,11 +24,12 @@ use super::{
     times::{after, earlier, moment},
 };
 use crate::{
-    Refusal, State, config_ids, is_final,
+    Refusal, State, is_final,
     objects::{
-        FollowContents, Service, ServiceSpec, Task, TaskState, command::Op, tasks::is_wanted,
+        FollowContents, Service, ServiceSpec, Task, TaskState, command::Op,
+        references::payloads_of, tasks::is_wanted,
     },
-    observed_state, secret_ids, version_of,
+    observed_state, version_of,
     versions::{is_confirmed, order_problem, report_of},
 };
 
@@ -114,9 +115,8 @@ pub(super) fn deploy_settles_at(
 }
 
 fn objects_of_service(service: &Service) -> impl Iterator<Item = (Kind, &str)> {
-    let spec = || service.spec.iter().filter_map(|spec| spec.task.as_deref());
-    let secrets = spec().flat_map(secret_ids).map(|id| (Kind::Secret, id));
-    secrets.chain(spec().flat_map(config_ids).map(|id| (Kind::Config, id)))
+    let spec = service.spec.iter().filter_map(|spec| spec.task.as_deref());
+    spec.flat_map(payloads_of)
 }
 
 fn parse_labels(spec: &ServiceSpec) -> Result<Following, FollowingError> {

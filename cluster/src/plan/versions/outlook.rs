@@ -10,6 +10,7 @@ use crate::{
         NodeState, Service, Task, TaskState,
         nodes::node_state,
         tasks::{is_job, is_wanted},
+        update_status,
     },
     observed_state,
     plan::is_current,

@@ -62,74 +62,37 @@ impl FrozenState {
     /// The encoded state in pieces, which joined are the encoding of [`State::snapshot`]. Payloads
     /// of only one piece are open at a time.
     pub fn pieces(&self) -> impl Iterator<Item = Wiped> {
-        let one = |fill: &dyn Fn(&mut StateSnapshot)| {
-            let mut piece = StateSnapshot::default();
-            fill(&mut piece);
-            encode(&piece)
-        };
-        let objects = iter::empty()
-            .chain(iter::once_with(|| encode(&self.head())))
-            .chain(
-                self.nodes
-                    .iter()
-                    .map(move |node| one(&|p| p.nodes.push((**node).clone()))),
-            )
-            .chain(
-                self.secrets
-                    .iter()
-                    .map(move |stored| one(&|p| p.secrets.push(self.opened(stored)))),
-            )
-            .chain(
-                self.configs
-                    .iter()
-                    .map(move |config| one(&|p| p.configs.push((**config).clone()))),
-            )
-            .chain(
-                self.services
-                    .iter()
-                    .map(move |service| one(&|p| p.services.push(self.opened_service(service)))),
-            )
-            .chain(
-                self.tasks
-                    .iter()
-                    .map(move |task| one(&|p| p.tasks.push(self.opened_task(task)))),
-            )
-            .chain(
-                self.bans
-                    .iter()
-                    .map(move |ban| one(&|p| p.bans.push(ban.clone()))),
-            )
-            .chain(iter::once_with(move || {
-                one(&|p| p.last_time = self.last_time)
+        let objects = iter::once_with(|| encode(&self.head()))
+            .chain(parts(&self.nodes, |p, node| {
+                p.nodes.push(Node::clone(node))
             }))
-            .chain(
-                self.certificates
-                    .iter()
-                    .map(move |record| one(&|p| p.certificates.push(record.to_object()))),
-            )
-            .chain(
-                self.join_tokens
-                    .iter()
-                    .map(move |token| one(&|p| p.join_tokens.push((**token).clone()))),
-            )
-            .chain(
-                self.networks
-                    .iter()
-                    .map(move |network| one(&|p| p.networks.push(network.clone()))),
-            )
-            .chain(iter::once_with(move || {
-                one(&|p| p.network_cursors = self.cursors())
+            .chain(parts(&self.secrets, |p, it| {
+                p.secrets.push(self.opened(it))
             }))
-            .chain(self.earlier_contents.opened(&*self.vault).map(|content| {
-                let mut piece = StateSnapshot::default();
-                piece.earlier_contents.push(content);
-                encode(&piece)
+            .chain(parts(&self.configs, |p, it| {
+                p.configs.push(Config::clone(it))
             }))
-            .chain(
-                self.last_uses
-                    .iter()
-                    .map(move |last| one(&|p| p.last_uses.push(last.clone()))),
-            );
+            .chain(parts(&self.services, |p, it| {
+                p.services.push(self.opened_service(it))
+            }))
+            .chain(parts(&self.tasks, |p, it| {
+                p.tasks.push(self.opened_task(it))
+            }))
+            .chain(parts(&self.bans, |p, ban| p.bans.push(ban.clone())))
+            .chain(parts(self.last_time, |p, time| p.last_time = Some(time)))
+            .chain(parts(&self.certificates, |p, it| {
+                p.certificates.push(it.to_object())
+            }))
+            .chain(parts(&self.join_tokens, |p, it| {
+                p.join_tokens.push(LimitedToken::clone(it))
+            }))
+            .chain(parts(&self.networks, |p, it| p.networks.push(it.clone())))
+            .chain(parts(self.cursors(), |p, it| p.network_cursors = Some(it)))
+            .chain(parts(
+                self.earlier_contents.opened(&*self.vault),
+                |p, it| p.earlier_contents.push(it),
+            ))
+            .chain(parts(&self.last_uses, |p, it| p.last_uses.push(it.clone())));
         gather(objects)
     }
 
@@ -193,7 +156,7 @@ impl FrozenState {
     /// A secret with its payload.
     fn opened(&self, stored: &StoredSecret) -> Secret {
         let mut secret = (*stored.object).clone();
-        let mut payload = self.vault.open(&stored.sealed);
+        let mut payload = self.vault.open(&stored.data.sealed);
         if let Some(spec) = &mut secret.spec {
             spec.data = std::mem::take(&mut *payload);
         }
@@ -363,11 +326,8 @@ impl Restorer {
         let spec = secret.spec.as_mut().ok_or(malformed("secret"))?;
         let payload = Wiped::new(std::mem::take(&mut spec.data));
         let name = crate::objects::names::secret_name(&secret);
-        let taken = self.state.secrets.contains_key(&secret.id)
-            || self.state.secret_names.id_of(name).is_some();
-        if secret.id.is_empty() || taken {
-            return Err(malformed("secret"));
-        }
+        let taken = self.state.is_payload_taken(Kind::Secret, &secret.id, name);
+        checked_id(&secret.id, taken, "secret")?;
         self.state.set_secret(secret, Some(&payload));
         Ok(())
     }
@@ -380,8 +340,7 @@ impl Restorer {
         }
         for config in std::mem::take(&mut piece.configs) {
             let name = crate::objects::names::config_name(&config);
-            let taken =
-                state.configs.contains_key(&config.id) || state.config_names.id_of(name).is_some();
+            let taken = state.is_payload_taken(Kind::Config, &config.id, name);
             let id = checked_id(&config.id, taken, "config")?;
             state.set_config(&id, Some(config));
         }
@@ -413,6 +372,18 @@ fn checked_id(id: &str, taken: bool, kind: &'static str) -> Result<String, Refus
 
 fn malformed(part: &'static str) -> Refusal {
     Refusal::invalid(format!("malformed snapshot: {part}"))
+}
+
+/// Lazily encodes each object as a snapshot of its own, which `add` puts it into.
+fn parts<T>(
+    objects: impl IntoIterator<Item = T>,
+    add: impl Fn(&mut StateSnapshot, T),
+) -> impl Iterator<Item = Wiped> {
+    objects.into_iter().map(move |object| {
+        let mut part = StateSnapshot::default();
+        add(&mut part, object);
+        encode(&part)
+    })
 }
 
 /// Encodes into a buffer of the final size: a growing buffer would leave copies of payloads behind.
@@ -508,7 +479,7 @@ mod tests {
     fn restored_payloads_are_sealed() {
         let state = restore(|_| {}).unwrap();
         assert_eq!(state.secret_payload("s1").unwrap().as_slice(), b"payload");
-        assert_ne!(&*state.secrets["s1"].sealed, b"payload");
+        assert_ne!(&*state.secrets["s1"].data.sealed, b"payload");
         assert_eq!(state.secret_payload_bytes("s1"), Some(7));
         assert!(
             state

@@ -1,0 +1,222 @@
+//! Secrets are sealed when they are created, and can be removed only when nothing uses them. An
+//! update changes only the labels, unless it carries a changed file of the secret's stack.
+//!
+//! Configs: like secrets, but their data is not sealed and can be read.
+
+#[cfg(test)]
+mod config_tests;
+#[cfg(test)]
+mod secret_tests;
+
+use std::mem::take;
+
+use waxseal_secrets::{Kind, check_labels, check_update};
+
+use super::effect::Effect;
+use crate::{
+    Change, Refusal, State, TEMPLATES_LEVEL, Wiped,
+    objects::{
+        Annotations, Config, ContentHistory, CreateConfig, CreateSecret, Driver, Secret,
+        UpdateConfigObject, UpdateSecret, names, templates::is_template,
+    },
+    state::{
+        index::User,
+        meta::{Stamp, check_version},
+    },
+    validate::{labels_of, validate_payload},
+};
+
+/// An update of a secret or config.
+pub(super) struct Update {
+    kind: Kind,
+    id: String,
+    /// As in swarmkit, driver and templating of the request are ignored.
+    spec: Option<(Option<Annotations>, Wiped)>,
+    digest_key: Vec<u8>,
+    expected_version: u64,
+}
+
+impl From<UpdateSecret> for Update {
+    fn from(op: UpdateSecret) -> Update {
+        Update {
+            kind: Kind::Secret,
+            id: op.secret_id,
+            spec: op
+                .spec
+                .map(|spec| (spec.annotations, Wiped::new(spec.data))),
+            digest_key: op.digest_key,
+            expected_version: op.expected_version,
+        }
+    }
+}
+
+impl From<UpdateConfigObject> for Update {
+    fn from(op: UpdateConfigObject) -> Update {
+        Update {
+            kind: Kind::Config,
+            id: op.config_id,
+            spec: op
+                .spec
+                .map(|spec| (spec.annotations, Wiped::new(spec.data))),
+            digest_key: op.digest_key,
+            expected_version: op.expected_version,
+        }
+    }
+}
+
+impl State {
+    pub(super) fn create_secret(
+        &mut self,
+        op: CreateSecret,
+        stamp: &Stamp,
+    ) -> Result<Effect, Refusal> {
+        let mut secret = op.secret.ok_or(Refusal::missing("secret"))?;
+        let spec = secret
+            .spec
+            .as_mut()
+            .ok_or(Refusal::missing("secret spec"))?;
+        // Wiped when this function returns, in either case.
+        let data = Wiped::new(take(&mut spec.data));
+        let (annotations, templating) = (spec.annotations.as_ref(), spec.templating.as_ref());
+        let driver = spec.driver.as_ref();
+        validate_payload(Kind::Secret, annotations, driver, templating, &data)?;
+        self.check_creation((Kind::Secret, &secret.id), annotations, templating)?;
+        secret.meta = stamp.created();
+        Ok(self.set_secret(secret, Some(&data)).into())
+    }
+
+    pub(super) fn create_config(
+        &mut self,
+        op: CreateConfig,
+        stamp: &Stamp,
+    ) -> Result<Effect, Refusal> {
+        let mut config = op.config.ok_or(Refusal::missing("config"))?;
+        let spec = config
+            .spec
+            .as_ref()
+            .ok_or(Refusal::missing("config spec"))?;
+        let (annotations, templating) = (spec.annotations.as_ref(), spec.templating.as_ref());
+        validate_payload(Kind::Config, annotations, None, templating, &spec.data)?;
+        self.check_creation((Kind::Config, &config.id), annotations, templating)?;
+        config.meta = stamp.created();
+        Ok(self.set_config(&config.id.clone(), Some(config)).into())
+    }
+
+    fn check_creation(
+        &self,
+        (kind, id): (Kind, &str),
+        annotations: Option<&Annotations>,
+        templating: Option<&Driver>,
+    ) -> Result<(), Refusal> {
+        if is_template(templating) {
+            self.require_level(TEMPLATES_LEVEL, &format!("a {kind} that is a template"))?;
+        }
+        if id.is_empty() {
+            return Err(Refusal::missing(format!("{kind} id")));
+        }
+        let name = names::name_of(annotations);
+        if self.is_payload_taken(kind, id, name) {
+            return Err(Refusal::NameTaken {
+                kind: kind.as_str(),
+                name: name.to_owned(),
+            });
+        }
+        Ok(())
+    }
+
+    pub(super) fn update_payload(&mut self, op: Update, stamp: &Stamp) -> Result<Effect, Refusal> {
+        let (kind, id, key) = (op.kind, op.id.as_str(), &op.digest_key);
+        let (annotations, data) = op.spec.ok_or(Refusal::missing(format!("{kind} spec")))?;
+        let old = self.payload(kind, id);
+        let old = old.ok_or_else(|| Refusal::not_found(kind.as_str(), id))?;
+        let deployment =
+            self.check_deployment((kind, id), annotations.as_ref(), &data, key, stamp)?;
+        let current = self.current_version(kind, id);
+        check_update(
+            names::name_of(old.annotations),
+            names::name_of(annotations.as_ref()),
+            if deployment.is_some() { &[] } else { &data },
+            || self.content(kind, id, current).unwrap_or_default(),
+        )?;
+        check_labels(labels_of(annotations.as_ref()))?;
+        check_version(op.expected_version, old.meta)?;
+        let labeled = self.edit_payload((kind, id), None, stamp, |stored, _| *stored = annotations);
+        let deployed = self.deploy(deployment, (kind, id), &data, key, stamp);
+        Ok(Change::merged(labeled.into_iter().chain(deployed).collect()).into())
+    }
+
+    /// Changes the annotations or the history of a secret or config, and its data if that is given.
+    pub(super) fn edit_payload(
+        &mut self,
+        (kind, id): (Kind, &str),
+        data: Option<&[u8]>,
+        stamp: &Stamp,
+        edit: impl FnOnce(&mut Option<Annotations>, &mut Option<ContentHistory>),
+    ) -> Option<Change> {
+        Some(match kind {
+            Kind::Secret => {
+                let mut secret = Secret::clone(self.secret(id)?);
+                secret.meta = stamp.updated(secret.meta.as_ref());
+                edit(&mut secret.spec.as_mut()?.annotations, &mut secret.history);
+                self.set_secret(secret, data)
+            }
+            Kind::Config => {
+                let mut config = Config::clone(self.config(id)?);
+                config.meta = stamp.updated(config.meta.as_ref());
+                let spec = config.spec.as_mut()?;
+                edit(&mut spec.annotations, &mut config.history);
+                if let Some(data) = data {
+                    data.clone_into(&mut spec.data);
+                }
+                self.set_config(id, Some(config))
+            }
+        })
+    }
+
+    pub(super) fn remove_payload(&mut self, kind: Kind, id: &str) -> Result<Effect, Refusal> {
+        let payload = self.payload(kind, id);
+        let payload = payload.ok_or_else(|| Refusal::not_found(kind.as_str(), id))?;
+        let services = self.user_names(kind, id);
+        if !services.is_empty() {
+            return Err(Refusal::InUse {
+                kind: kind.as_str(),
+                name: names::name_of(payload.annotations).to_owned(),
+                services,
+            });
+        }
+        Ok(match kind {
+            Kind::Secret => self.remove_secret_object(id).into(),
+            Kind::Config => self.set_config(id, None).into(),
+        })
+    }
+
+    /// Names of the services that use a secret or config, sorted: by their spec, the previous spec,
+    /// or a task that has not ended.
+    fn user_names(&self, kind: Kind, id: &str) -> Vec<String> {
+        let name_of_user = |user: &User| match user {
+            User::Service(id) => self.service_label(id, ""),
+            User::Task(id) => match self.task(id) {
+                Some(task) => self.service_label(
+                    &task.service_id,
+                    names::name_of(task.service_annotations.as_ref()),
+                ),
+                None => id.clone(),
+            },
+        };
+        let mut names: Vec<_> = self.users_of(kind, id).map(name_of_user).collect();
+        names.sort();
+        names.dedup();
+        names
+    }
+
+    /// A service's name. For a removed service it is the name in its task, or the id.
+    fn service_label(&self, service_id: &str, gone: &str) -> String {
+        let name = self
+            .service(service_id)
+            .map_or(gone, |service| names::service_name(service));
+        match name {
+            "" => service_id.to_owned(),
+            name => name.to_owned(),
+        }
+    }
+}

@@ -1,0 +1,86 @@
+//! Secrets and configs, which the state treats alike except for where it keeps their data.
+
+use waxseal_secrets::Kind;
+
+use crate::{
+    State,
+    objects::{Annotations, ContentHistory, Driver, Meta, templates::is_template},
+    state::index::User,
+};
+
+/// The fields that a secret and a config have in common.
+pub(crate) struct Payload<'a> {
+    pub(crate) meta: Option<&'a Meta>,
+    pub(crate) annotations: Option<&'a Annotations>,
+    pub(crate) templating: Option<&'a Driver>,
+    pub(crate) history: Option<&'a ContentHistory>,
+}
+
+impl State {
+    pub(crate) fn payload(&self, kind: Kind, id: &str) -> Option<Payload<'_>> {
+        let (meta, history, spec) = match kind {
+            Kind::Secret => {
+                let secret = self.secret(id)?;
+                let spec = secret
+                    .spec
+                    .as_ref()
+                    .map(|it| (&it.annotations, &it.templating));
+                (&secret.meta, &secret.history, spec)
+            }
+            Kind::Config => {
+                let config = self.config(id)?;
+                let spec = config
+                    .spec
+                    .as_ref()
+                    .map(|it| (&it.annotations, &it.templating));
+                (&config.meta, &config.history, spec)
+            }
+        };
+        Some(Payload {
+            meta: meta.as_ref(),
+            annotations: spec.and_then(|(annotations, _)| annotations.as_ref()),
+            templating: spec.and_then(|(_, templating)| templating.as_ref()),
+            history: history.as_ref(),
+        })
+    }
+
+    /// The versions of a secret or config; `None` if there is only the first one.
+    pub fn history(&self, kind: Kind, id: &str) -> Option<&ContentHistory> {
+        self.payload(kind, id)?.history
+    }
+
+    /// The name and labels of a secret or config.
+    pub fn content_annotations(&self, kind: Kind, id: &str) -> Option<&Annotations> {
+        self.payload(kind, id)?.annotations
+    }
+
+    /// The version and times of a secret or config.
+    pub(crate) fn content_meta(&self, kind: Kind, id: &str) -> Option<&Meta> {
+        self.payload(kind, id)?.meta
+    }
+
+    /// Returns true if nodes expand the object's data as a template.
+    pub(crate) fn is_template(&self, kind: Kind, id: &str) -> bool {
+        is_template(
+            self.payload(kind, id)
+                .and_then(|payload| payload.templating),
+        )
+    }
+
+    /// The services and tasks that use a secret or config.
+    pub(crate) fn users_of(&self, kind: Kind, id: &str) -> impl Iterator<Item = &User> {
+        match kind {
+            Kind::Secret => self.secret_users.of(id),
+            Kind::Config => self.config_users.of(id),
+        }
+    }
+
+    /// Returns true if an object of this kind already has the ID or the name.
+    pub(crate) fn is_payload_taken(&self, kind: Kind, id: &str, name: &str) -> bool {
+        let names = match kind {
+            Kind::Secret => &self.secret_names,
+            Kind::Config => &self.config_names,
+        };
+        self.payload(kind, id).is_some() || names.id_of(name).is_some()
+    }
+}
