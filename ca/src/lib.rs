@@ -28,7 +28,6 @@ pub mod authority;
 pub mod clock;
 pub mod import;
 mod node;
-pub mod rotation;
 pub mod skew;
 #[cfg(test)]
 mod test_roots;

@@ -5,6 +5,7 @@ pub mod cfssl;
 pub(crate) mod compatibility;
 pub mod cross;
 mod permanent;
+pub mod rotation;
 pub(crate) mod signing_key;
 
 use std::fmt;
