@@ -10,6 +10,7 @@
 mod aead;
 pub mod backup;
 mod codec;
+mod compat;
 mod key_file;
 mod keys;
 mod local_node_state;
@@ -21,6 +22,8 @@ mod unlock;
 
 pub use aead::{NONCE_LEN, Sealer, TAG_LEN, Tag, Unauthentic};
 pub use codec::FormatError;
+#[doc(hidden)]
+pub use compat::*;
 pub use key_file::{
     KEY_FILE_FORMAT, KeyFile, KeyFileHeader, MAX_KEY_FILE_BYTES, MAX_RETIRED_DEKS, OpenError,
     RaftKeys, Sealing, TooManyRetiredDeks,
@@ -47,19 +50,3 @@ pub use unlock::shares::{
     ShareProgress, SplitError, split,
 };
 pub use unlock::unlock_key::{ParseUnlockKeyError, UNLOCK_KEY_LEN, UNLOCK_KEY_PREFIX, UnlockKey};
-
-/// The name of [`LocalNodeState`] in 0.1.
-#[deprecated(
-    since = "0.2.0",
-    note = "renamed to `LocalNodeState`, as in Docker's API"
-)]
-pub type LockState = LocalNodeState;
-/// The name of [`LocalNodeEvent`] in 0.1.
-#[deprecated(since = "0.2.0", note = "renamed to `LocalNodeEvent`")]
-pub type LockEvent = LocalNodeEvent;
-/// The name in 0.1 of an [`UnlockState`] that the cluster has.
-#[deprecated(since = "0.2.0", note = "renamed to `UnlockState`")]
-pub type ClusterKey<'a> = UnlockState<&'a UnlockKey>;
-/// The name in 0.1 of an [`UnlockState`] that seals a key file.
-#[deprecated(since = "0.2.0", note = "renamed to `UnlockState`")]
-pub type HeldKey<'a> = UnlockState<&'a UnlockKey>;

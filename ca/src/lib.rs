@@ -12,44 +12,33 @@
 //! | [`authority`] | the signing CA, which issues node certificates |
 //! | [`profile`] | what a node certificate must look like |
 //! | [`csr`], [`key`] | certificate requests and node keys |
-//! | [`cfssl`] | signing by an external CA: requests, and checks of its responses |
+//! | [`authority::cfssl`] | signing by an external CA: requests, and checks of its responses |
 //! | [`chain`] | verification of a chain outside TLS, a node's credentials |
 //! | [`token`], [`limited`] | join tokens, and the digests stored of limited ones |
-//! | [`issuance`] | the decision whether a caller gets a certificate, and its role |
+//! | [`node::issuance`] | the decision whether a caller gets a certificate, and its role |
 //! | [`renewal`] | when a certificate is renewed |
 //! | [`import`] | keys and certificates in operators' files |
-//! | [`foreign_certificate`] | certificates of CAs other than the cluster's |
-//! | [`cross`], [`rotation`] | cross-signed roots, and the rotation of the root |
-//! | [`root_path`], [`reclaim`] | how a node reclaims its identity when its root or certificate is out of date |
+//! | [`x509::foreign_certificate`] | certificates of CAs other than the cluster's |
+//! | [`cross`], [`authority::rotation`] | cross-signed roots, and the rotation of the root |
+//! | [`root_path`], [`node::reclaim`] | how a node reclaims its identity when its root or certificate is out of date |
 //! | [`machine`] | how a locked manager proves its machine to the others |
 //! | [`tls`] | rustls configurations whose certificate and trust can change |
 
 pub mod authority;
 pub mod clock;
+mod compat;
 pub mod import;
-mod node;
+pub mod node;
 pub mod skew;
 #[cfg(test)]
 mod test_roots;
 pub mod test_util;
 pub mod tls;
-mod x509;
+pub mod x509;
 
-/// The name of [`foreign_certificate`] in 0.1.
-#[deprecated(since = "0.2.0", note = "renamed to `foreign_certificate`")]
-pub mod outside {
-    pub use crate::x509::foreign_certificate::*;
-}
+#[doc(hidden)]
+pub use compat::*;
 
-pub use authority::{cfssl, cross};
-pub use node::{
-    chain, identity, issuance, key, limited, machine, profile, reclaim, renewal, role, root_path,
-    token,
-};
-pub use x509::{csr, digest, foreign_certificate, root, serial};
-
-#[expect(deprecated, reason = "names of 0.1")]
-pub use authority::cfssl::ForeignCertificateError;
 pub use authority::cfssl::{CfsslError, ExternalCertificateError, ExternalIssuer};
 pub use authority::cross::CrossSignError;
 pub use authority::signing_key::SigningKeyError;
@@ -60,8 +49,6 @@ pub use node::chain::{
     Purpose, VerifiedChain, chain_from_pem, chain_to_pem, verify_chain,
 };
 pub use node::identity::{IdentityError, NodeIdentity, peer_identity};
-#[expect(deprecated, reason = "names of 0.1")]
-pub use node::issuance::IDEMPOTENT_JOIN;
 pub use node::issuance::{
     IssuanceDecision, IssuanceRefusal, IssuanceView, IssuedNode, JOIN_RETRY_WINDOW, JoinRequest,
     NodeRecord, NodeTable, WaitReason, decide_issuance,

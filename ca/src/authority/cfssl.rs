@@ -153,10 +153,6 @@ pub enum ExternalCertificateError {
     SameName,
 }
 
-/// The name of [`ExternalCertificateError`] in 0.1.
-#[deprecated(since = "0.2.0", note = "renamed to `ExternalCertificateError`")]
-pub type ForeignCertificateError = ExternalCertificateError;
-
 #[derive(Serialize)]
 struct Request<'a> {
     hosts: Option<Vec<&'a str>>,

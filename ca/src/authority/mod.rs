@@ -345,12 +345,6 @@ impl RootAuthority {
         &self.issuer_chain_pem
     }
 
-    /// The name of [`RootAuthority::issuer_chain_pem`] in 0.1.
-    #[deprecated(since = "0.2.0", note = "renamed to `issuer_chain_pem`")]
-    pub fn way_pem(&self) -> &str {
-        self.issuer_chain_pem()
-    }
-
     /// Signs a node certificate for the key of `csr`.
     ///
     /// `profile` comes from the manager's own record, never from the request; `serial` is

@@ -506,20 +506,6 @@ impl NodeCredentials {
         Self::new(chain_pem, key, trust, valid_at)
     }
 
-    /// The name of [`NodeCredentials::new_or_expired`] in 0.1.
-    ///
-    /// # Errors
-    /// See [`CredentialsError`].
-    #[deprecated(since = "0.2.0", note = "renamed to `new_or_expired`")]
-    pub fn lapsed(
-        chain_pem: &[u8],
-        key: NodeKey,
-        trust: &TrustBundle,
-        now: OffsetDateTime,
-    ) -> Result<Arc<Self>, CredentialsError> {
-        Self::new_or_expired(chain_pem, key, trust, now)
-    }
-
     /// Cluster, role and id of this node.
     pub fn identity(&self) -> &NodeIdentity {
         &self.verified.identity

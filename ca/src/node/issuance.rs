@@ -18,10 +18,6 @@ use crate::x509::digest::PublicKeyDigest;
 /// request whose response was lost.
 pub const JOIN_RETRY_WINDOW: Duration = Duration::from_secs(10 * 60);
 
-/// The name of [`JOIN_RETRY_WINDOW`] in 0.1.
-#[deprecated(since = "0.2.0", note = "renamed to `JOIN_RETRY_WINDOW`")]
-pub const IDEMPOTENT_JOIN: Duration = JOIN_RETRY_WINDOW;
-
 /// An unverified request for a certificate.
 #[derive(Clone, Copy)]
 pub struct JoinRequest<'a> {

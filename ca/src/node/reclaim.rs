@@ -217,18 +217,6 @@ pub trait ReclaimTable {
     fn managed_since(&self) -> Option<OffsetDateTime>;
 }
 
-/// The name of [`LastReclaim`] in 0.1.
-#[deprecated(since = "0.2.0", note = "renamed to `LastReclaim`")]
-pub type FormerReturn = LastReclaim;
-/// The name of [`ReclaimRecord`] in 0.1.
-#[deprecated(since = "0.2.0", note = "renamed to `ReclaimRecord`")]
-pub type ReturnRecord = ReclaimRecord;
-/// The name of [`ReclaimWait`] in 0.1.
-#[deprecated(since = "0.2.0", note = "renamed to `ReclaimWait`")]
-pub type ReturnWait = ReclaimWait;
-/// The name of [`ReclaimTable`] in 0.1.
-pub use ReclaimTable as ReturnTable;
-
 /// The state that the decision depends on.
 #[derive(Clone, Copy)]
 pub struct ReclaimView<'a> {

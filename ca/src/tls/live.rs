@@ -80,12 +80,6 @@ impl LiveTls {
         self.issuers.store(Arc::new(rules));
     }
 
-    /// The name of [`LiveTls::set_issuer_rules`] in 0.1.
-    #[deprecated(since = "0.2.0", note = "renamed to `set_issuer_rules`")]
-    pub fn rule_issuers(&self, rules: IssuerRules) {
-        self.set_issuer_rules(rules);
-    }
-
     /// The current rules for issuers.
     pub fn issuer_rules(&self) -> Arc<IssuerRules> {
         self.issuers.load_full()

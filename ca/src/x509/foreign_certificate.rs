@@ -40,10 +40,6 @@ impl ForeignCertificate {
     }
 }
 
-/// The name of [`ForeignCertificate`] in 0.1.
-#[deprecated(since = "0.2.0", note = "renamed to `ForeignCertificate`")]
-pub type OutsideCertificate = ForeignCertificate;
-
 /// The key of a version 1 certificate, `None` for other versions. Version 1 has no extensions;
 /// `openssl x509 -req` writes it without `-extfile`, and rustls cannot read it.
 pub fn version1_key(der: &[u8]) -> Option<SubjectPublicKeyInfoDer<'static>> {

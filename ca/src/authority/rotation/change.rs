@@ -98,13 +98,6 @@ impl RequestedCa {
     }
 }
 
-/// The name of [`CurrentCa`] in 0.1.
-#[deprecated(since = "0.2.0", note = "renamed to `CurrentCa`")]
-pub type Present<'a> = CurrentCa<'a>;
-/// The name of [`RequestedCa`] in 0.1.
-#[deprecated(since = "0.2.0", note = "renamed to `RequestedCa`")]
-pub type Wanted = RequestedCa;
-
 /// The change to the root.
 pub enum Change {
     /// Nothing changes.

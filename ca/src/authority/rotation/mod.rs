@@ -23,11 +23,6 @@ pub use change::{
 };
 pub use pace::{MAX_WINDOW, Pace};
 pub use plan::plan;
-#[expect(deprecated, reason = "names of 0.1")]
-pub use {
-    change::{Present, Wanted},
-    pace::MOST_AT_ONCE,
-};
 
 /// Time after which a member that does not react to a request to renew is skipped, so that others
 /// can renew in its place.
@@ -97,10 +92,6 @@ pub enum CertificateState {
     /// Could not be signed.
     Failed,
 }
-
-/// The name of [`CertificateState`] in 0.1.
-#[deprecated(since = "0.2.0", note = "renamed to `CertificateState`")]
-pub type OnRecord = CertificateState;
 
 /// The record of a member.
 #[derive(Debug, Clone)]

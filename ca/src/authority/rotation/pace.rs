@@ -10,9 +10,6 @@ const MIN_WINDOW: usize = 16;
 /// Largest window: for each member the leader holds a connection, a request and a session in
 /// memory.
 pub const MAX_WINDOW: usize = 4096;
-/// The name of [`MAX_WINDOW`] in 0.1.
-#[deprecated(since = "0.2.0", note = "renamed to `MAX_WINDOW`")]
-pub const MOST_AT_ONCE: usize = MAX_WINDOW;
 /// The window shrinks if a renewal takes longer than this …
 const SLOW_RENEWAL: Duration = Duration::from_secs(4);
 /// … and grows if it takes less than this.
