@@ -9,8 +9,8 @@ use std::sync::{Arc, mpsc};
 use openraft::LogId;
 use waxseal_autolock::{SEGMENT_HEADER_LEN, record_disk_len};
 
-use super::core::{Core, State, new_segment};
-use super::index::{Cache, Place};
+use super::core::{Core, State, Tail, new_segment};
+use super::index::{Cache, Index, Place};
 use super::leaders::Leaders;
 use super::log_store::LogStore;
 use super::recovery::{self, Found, Recovery};
@@ -359,12 +359,7 @@ fn start(
     if let Some((blank_sequence, file)) = blank.filter(|(number, _)| *number == sequence) {
         spare.offer(blank_sequence, file);
     }
-    // The vote file has the leaders of purged entries, the log those of the others.
-    let purged = index.purged();
-    let known = state.leaders.iter().map(|first| LogId::from(*first));
-    let known = known.filter(|first| purged.is_some_and(|purged| first.index <= purged.index));
-    let here = index.range(0..u64::MAX).map(Place::log_id);
-    let leaders = Leaders::of(known.chain(purged).chain(here));
+    let leaders = known_leaders(&state, &index);
     state.leaders = leaders.iter().map(Into::into).collect();
     let mut writer = Writer {
         disk: disk.clone(),
@@ -376,19 +371,7 @@ fn start(
         committed: VecDeque::new(),
         copy_time: limits.copy_time,
     };
-    let file = match spare.take(sequence) {
-        // A small segment is enough to read and to elect a leader; commands wait for space.
-        Err(err) if err.is_full() => spare.take_small(sequence),
-        file => file.map(|file| (file, capacity)),
-    };
-    let begun = file.and_then(|(file, bytes)| {
-        tail.capacity = bytes;
-        writer.begin_in(file, &tail.segment, &header)
-    });
-    if let Err(err) = begun {
-        spare.stop();
-        return Err(err);
-    }
+    begin_tail(&mut writer, &mut tail, &header).inspect_err(|_| spare.stop())?;
     segments.push(tail.segment.clone());
     let (queue, receiver) = mpsc::channel();
     let thread = std::thread::Builder::new()
@@ -422,4 +405,29 @@ fn start(
         queue: Some(queue),
         writer: Some(thread),
     })
+}
+
+/// The vote file has the leaders of purged entries, the log those of the others.
+fn known_leaders(state: &DiskState, index: &Index) -> Leaders {
+    let purged = index.purged();
+    let known = state.leaders.iter().map(|first| LogId::from(*first));
+    let known = known.filter(|first| purged.is_some_and(|purged| first.index <= purged.index));
+    let here = index.range(0..u64::MAX).map(Place::log_id);
+    Leaders::of(known.chain(purged).chain(here))
+}
+
+/// Allocates the file of the new segment and writes its header.
+fn begin_tail(
+    writer: &mut Writer,
+    tail: &mut Tail,
+    header: &[u8; SEGMENT_HEADER_LEN],
+) -> Result<(), StoreError> {
+    let sequence = tail.segment.sequence;
+    let (file, bytes) = match writer.spare.take(sequence) {
+        // A small segment is enough to read and to elect a leader; commands wait for space.
+        Err(err) if err.is_full() => writer.spare.take_small(sequence)?,
+        file => (file?, tail.capacity),
+    };
+    tail.capacity = bytes;
+    writer.begin_in(file, &tail.segment, header)
 }
