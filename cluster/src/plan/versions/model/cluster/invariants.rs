@@ -1,0 +1,251 @@
+//! Checks the invariants that the model lists by number.
+
+use super::*;
+
+impl Simulation {
+    pub(super) fn check_rejection(&mut self, change: &ContentChange) {
+        let id = &change.object_id;
+        let record = self.records.get_mut(id.as_str()).unwrap();
+        let version = match change.change {
+            Some(Change::Retry(version)) => {
+                assert_eq!(
+                    record.kept[&version], record.deployed,
+                    "10: only the stack's file is retried"
+                );
+                let is_decided = record.is_decided;
+                record.choose(version, false);
+                record.is_decided = is_decided;
+                return;
+            }
+            Some(Change::Reject(version)) => version,
+            _ => record.current(),
+        };
+        let mut tasks = self.world.state.tasks();
+        let task = tasks
+            .find(|task| change.problem.contains(&task.id))
+            .unwrap();
+        let data = &record.kept[&version];
+        // A task that a node has lost fails without ever having had files there.
+        let seen = self.truth.seen.get(&task.id);
+        assert!(
+            seen.is_none_or(|seen| seen.contains(data)),
+            "1: {} never had {data}",
+            task.id
+        );
+        let earlier = self.truth.slots.get(&(slot_of(task), id.clone()));
+        assert!(
+            earlier.is_some_and(|earlier| earlier.iter().any(|other| other != data)),
+            "1: {data} was not a change for {}",
+            task.id
+        );
+        assert!(
+            !record.accepted.contains(&version),
+            "1: an overruled failure rejects {version}"
+        );
+        record.rejected.insert(version);
+        if let Some(Change::Rollback(target)) = change.change {
+            assert_eq!(Some(target), record.rollback_target(), "1");
+            record.timeline.push(target);
+        }
+    }
+
+    /// Checks that the state's history matches the record.
+    pub(super) fn check_history(&mut self) {
+        for (kind, id) in OBJECTS {
+            let (history, record) = (
+                self.world.state.full_history(kind, id).unwrap(),
+                &self.records[id],
+            );
+            assert_eq!(history.present, record.current(), "1, 10");
+            assert!(history.numbers().eq(record.kept.keys().copied()), "7");
+            for (version, data) in &record.kept {
+                assert_eq!(
+                    history.is_rejected(*version),
+                    record.rejected.contains(version),
+                    "1"
+                );
+                assert_eq!(
+                    *self.world.state.content(kind, id, *version).unwrap(),
+                    data.as_bytes(),
+                    "2"
+                );
+                let first = self
+                    .truth
+                    .versions
+                    .entry((id, *version))
+                    .or_insert_with(|| data.clone());
+                assert_eq!(
+                    first, data,
+                    "2: version {version} of {id} has had two values"
+                );
+            }
+        }
+        for task in self.world.state.tasks().filter(|task| !is_final(task)) {
+            for (_, id) in objects_of(task) {
+                let data = self.records[id]
+                    .kept
+                    .get(&wanted_version(task, id))
+                    .cloned();
+                self.truth
+                    .slots
+                    .entry((slot_of(task), id.to_owned()))
+                    .or_default()
+                    .extend(data);
+            }
+        }
+    }
+
+    /// Checks that no task is ever reported as current while it has other data.
+    pub(super) fn check_status(&self) {
+        for task in self.world.state.tasks().filter(|task| !is_final(task)) {
+            let process = self
+                .process(task)
+                .filter(|process| process.state == TaskState::Running);
+            for (kind, id) in objects_of(task) {
+                if let Some(process) = process
+                    && outlook(&self.world.state, task, kind, id) == Outlook::Current
+                {
+                    assert_eq!(
+                        process.files[id],
+                        self.records[id].current_data(),
+                        "3: {}",
+                        task.id
+                    );
+                }
+            }
+        }
+    }
+
+    pub(super) fn check_settled(&self) {
+        let state = &self.world.state;
+        assert_eq!(follow_contents(state, self.world.now).wake_at, None, "6");
+        for (id, record) in &self.records {
+            let mut failed = record
+                .failed
+                .iter()
+                .filter(|version| record.kept.contains_key(version));
+            assert!(
+                failed.all(|version| record.rejected.contains(version)),
+                "1: a failure with {id} was missed"
+            );
+        }
+        for task in state
+            .tasks()
+            .filter(|task| !is_final(task) && is_wanted(task))
+        {
+            let files = &self.process(task).unwrap().files;
+            for (kind, id) in objects_of(task) {
+                let held = held_version(task, id);
+                if held != UNKNOWN_VERSION {
+                    assert_eq!(
+                        self.truth.versions[&(id, held)],
+                        files[id],
+                        "3: {}",
+                        task.id
+                    );
+                }
+                let outlook = outlook(state, task, kind, id);
+                assert!(
+                    self.is_justified(task, outlook),
+                    "4: {} is {outlook:?} for {id}",
+                    task.id
+                );
+            }
+        }
+    }
+
+    /// Returns true if a settled task has a valid reason for this outlook.
+    fn is_justified(&self, task: &Task, outlook: Outlook) -> bool {
+        let rules = &self.rules[task.service_id.as_str()];
+        let files = &self.process(task).unwrap().files;
+        let mut lacking = files
+            .iter()
+            .map(|(id, data)| (&self.records[id.as_str()], data));
+        match outlook {
+            Outlook::Current => true,
+            Outlook::Pinned => rules.mode == "pin",
+            Outlook::Unable => rules.mode == "inplace" && task.node_id != "n1",
+            Outlook::Paused => {
+                rules.on_failure != "continue"
+                    && lacking.any(|(record, data)| {
+                        record.rejected.contains(&record.current()) && data != record.current_data()
+                    })
+            }
+            Outlook::UpdatePaused => self
+                .world
+                .update_status(&task.service_id)
+                .unwrap()
+                .message
+                .contains("paused"),
+            Outlook::Newer => objects_of(task).any(|(_, id)| {
+                let record = &self.records[id];
+                !record.is_decided && record.kept.get(&wanted_version(task, id)) != Some(&files[id])
+            }),
+            _ => false,
+        }
+    }
+}
+
+impl Truth {
+    /// Checks and records new data in a task's files. Returns true if the program crashes.
+    pub(super) fn observe(
+        &mut self,
+        written: &Written,
+        rules: &Rules,
+        records: &mut Records,
+        is_connected: bool,
+    ) -> bool {
+        let Written {
+            task,
+            before,
+            after,
+        } = written;
+        let mut crashes = false;
+        for (id, data) in after {
+            let (record, old) = (records.get_mut(id.as_str()).unwrap(), before.get(id));
+            self.seen
+                .entry(task.id.clone())
+                .or_default()
+                .insert(data.clone());
+            self.slots
+                .entry((slot_of(task), id.clone()))
+                .or_default()
+                .insert(data.clone());
+            if old == Some(data) {
+                continue;
+            }
+            let version_of = |data: &String| {
+                let mut versions = self.versions.iter();
+                versions
+                    .find(|((object, _), known)| object == id && *known == data)
+                    .map(|((_, version), _)| *version)
+            };
+            let is_lost = old
+                .and_then(version_of)
+                .is_some_and(|old| !record.timeline.contains(&old));
+            assert!(
+                !is_connected || !is_lost || record.is_decided,
+                "9: {} lost {old:?}",
+                task.id
+            );
+            let Some(left) = self.bad.get_mut(data).filter(|left| **left > 0) else {
+                continue;
+            };
+            *left -= 1;
+            crashes = true;
+            let old = old.or_else(|| self.replaced.get(&task.id)?.get(id));
+            let (old, new) = (old.and_then(version_of), version_of(data));
+            let is_watched = rules.on_failure != "continue" && rules.mode != "pin";
+            // The managers may not have heard yet that the task had started with other data.
+            let is_traceable = before.is_empty()
+                || task
+                    .contents
+                    .as_ref()
+                    .is_some_and(|order| !order.precedes_start);
+            if is_connected && is_watched && is_traceable && old.is_some() && old < new {
+                record.failed.extend(new);
+            }
+        }
+        crashes
+    }
+}
