@@ -26,10 +26,10 @@ pub use plan::plan;
 
 /// Time after which a member that does not react to a request to renew is skipped, so that others
 /// can renew in its place.
-const STALL_TIMEOUT: Duration = Duration::seconds(10);
+pub(crate) const STALL_TIMEOUT: Duration = Duration::seconds(10);
 /// Time that a member has to renew. After it, a failed or lost renewal is requested again, and a
 /// rotation past its deadline ends without the member.
-const RENEWAL_TIMEOUT: Duration = Duration::seconds(30);
+pub(crate) const RENEWAL_TIMEOUT: Duration = Duration::seconds(30);
 /// Largest clock difference that is not reported. Certificates are backdated by an hour.
 const MAX_CLOCK_SKEW: Duration = Duration::minutes(50);
 
