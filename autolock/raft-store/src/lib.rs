@@ -31,4 +31,4 @@ pub use sim::{DangerSimDisk, Fault};
 pub use snapshots::{
     Meta, SnapshotData, SnapshotDraft, SnapshotReader, SnapshotStore, StoredSnapshot,
 };
-pub use wal::{LogReader, LogStore, Opened, Recovery, TornTail, is_blank, open, remove_all};
+pub use wal::{LogStore, Opened, Recovery, TornTail, is_blank, open, remove_all};

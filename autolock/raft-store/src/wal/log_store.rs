@@ -37,12 +37,6 @@ pub struct LogStore<C: StoreConfig> {
     config: PhantomData<fn() -> C>,
 }
 
-/// openraft's reader of the log.
-pub struct LogReader<C: StoreConfig> {
-    core: Arc<Core>,
-    config: PhantomData<fn() -> C>,
-}
-
 impl<C: StoreConfig> Clone for LogStore<C> {
     fn clone(&self) -> Self {
         Self::new(self.core.clone(), self.snapshots.clone())
@@ -52,12 +46,6 @@ impl<C: StoreConfig> Clone for LogStore<C> {
 impl<C: StoreConfig> fmt::Debug for LogStore<C> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "LogStore({})", self.core.dir.display())
-    }
-}
-
-impl<C: StoreConfig> fmt::Debug for LogReader<C> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "LogReader({})", self.core.dir.display())
     }
 }
 
@@ -265,15 +253,6 @@ impl<C: StoreConfig> LogStore<C> {
         written.load(Ordering::Relaxed)
     }
 
-    fn reader(&self) -> LogReader<C> {
-        LogReader {
-            core: self.core.clone(),
-            config: PhantomData,
-        }
-    }
-}
-
-impl<C: StoreConfig> LogReader<C> {
     /// Reads entries, on a blocking thread if some are on disk.
     async fn read(&self, range: Range<u64>, budget: Option<usize>) -> RaftResult<Vec<C::Entry>> {
         let sealed = self.core.find(range, budget);
@@ -292,7 +271,7 @@ impl<C: StoreConfig> LogReader<C> {
     }
 }
 
-impl<C: StoreConfig> RaftLogReader<C> for LogReader<C> {
+impl<C: StoreConfig> RaftLogReader<C> for LogStore<C> {
     async fn try_get_log_entries<RB: RangeBounds<u64> + Clone + fmt::Debug + Send>(
         &mut self,
         range: RB,
@@ -306,21 +285,8 @@ impl<C: StoreConfig> RaftLogReader<C> for LogReader<C> {
     }
 }
 
-impl<C: StoreConfig> RaftLogReader<C> for LogStore<C> {
-    async fn try_get_log_entries<RB: RangeBounds<u64> + Clone + fmt::Debug + Send>(
-        &mut self,
-        range: RB,
-    ) -> RaftResult<Vec<C::Entry>> {
-        self.reader().try_get_log_entries(range).await
-    }
-
-    async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> RaftResult<Vec<C::Entry>> {
-        self.reader().limited_get_log_entries(start, end).await
-    }
-}
-
 impl<C: StoreConfig> RaftLogStorage<C> for LogStore<C> {
-    type LogReader = LogReader<C>;
+    type LogReader = Self;
 
     async fn get_log_state(&mut self) -> RaftResult<LogState<C>> {
         let state = self.core.lock();
@@ -331,8 +297,8 @@ impl<C: StoreConfig> RaftLogStorage<C> for LogStore<C> {
         })
     }
 
-    async fn get_log_reader(&mut self) -> LogReader<C> {
-        self.reader()
+    async fn get_log_reader(&mut self) -> Self {
+        self.clone()
     }
 
     async fn save_vote(&mut self, vote: &Vote<u64>) -> RaftResult<()> {

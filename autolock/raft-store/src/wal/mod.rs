@@ -25,6 +25,6 @@ mod writer;
 pub(crate) use retired::Retired;
 pub(crate) use salvage::set_aside;
 
-pub use log_store::{LogReader, LogStore};
+pub use log_store::LogStore;
 pub use open::{Opened, is_blank, open, remove_all};
 pub use recovery::{Recovery, TornTail};
