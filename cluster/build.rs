@@ -1,5 +1,7 @@
 //! Compiles the objects' schema; protox needs no protoc on the build machine.
 
+use std::{env, error::Error, fs, path::Path};
+
 const PACKAGE: &str = ".waxseal.objects.v1";
 /// Fields whose content many objects have in common, or that are large and seldom change: message, field, type.
 const SHARED: [(&str, &str, &str); 5] = [
@@ -10,9 +12,14 @@ const SHARED: [(&str, &str, &str); 5] = [
     ("NetworkAttachment", "network", "Network"),
 ];
 
-fn main() -> Result<(), Box<dyn std::error::Error>> {
+fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo:rerun-if-changed=proto");
     let mut files = protox::compile(["command.proto", "objects.proto"], ["proto"])?;
+    let messages = files.file.iter().flat_map(|file| &file.message_type);
+    let commands = messages.filter(|message| message.name() == "Command");
+    let fields = commands.flat_map(|command| &command.field);
+    let ops = fields.filter(|field| field.oneof_index.is_some());
+    write_op_kind(ops.map(|field| field.name()))?;
     // 1. Shared fields refer to a type of another name, which is the same on the wire.
     let mut config = prost_build::Config::new();
     for file in &mut files.file {
@@ -75,4 +82,16 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .skip_debug(secretive.map(|name| format!("waxseal.objects.v1.{name}")))
         .compile_fds(files)?;
     Ok(())
+}
+
+/// Generates the function that returns each operation's name in the schema.
+fn write_op_kind<'a>(names: impl Iterator<Item = &'a str>) -> Result<(), Box<dyn Error>> {
+    let mut code = "fn op_kind(op: &Op) -> &'static str { match op {\n".to_owned();
+    for name in names {
+        let capitalize = |word: &str| word[..1].to_uppercase() + &word[1..];
+        let variant: String = name.split('_').map(capitalize).collect();
+        code += &format!("Op::{variant}(_) => {name:?},\n");
+    }
+    let path = Path::new(&env::var("OUT_DIR")?).join("op_kind.rs");
+    Ok(fs::write(path, code + "} }")?)
 }

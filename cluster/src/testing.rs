@@ -263,3 +263,16 @@ pub(crate) fn with_running_service() -> State {
     assert_eq!(run(&mut state, created).unwrap().skipped, 0);
     state
 }
+
+impl State {
+    /// All bans, by node id.
+    pub(crate) fn bans(&self) -> impl Iterator<Item = &crate::objects::Ban> {
+        self.bans.iter()
+    }
+
+    /// The end of a node's ban. `None` if the node is not banned and if the ban has no end;
+    /// [`State::is_banned`] tells them apart.
+    pub(crate) fn banned_until(&self, node_id: &str) -> Option<&Timestamp> {
+        self.bans.get(node_id)?.expires_at.as_ref()
+    }
+}

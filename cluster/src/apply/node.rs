@@ -7,8 +7,8 @@ use crate::{
     Refusal,
     objects::{
         Ban, CertificateInUse, CreateNode, Node, NodeObservation, NodeRole, NodeState, NodeStatus,
-        ObserveNodes, Reachability, RemoveNode, TaskState, TaskStatus, UpdateNode,
-        nodes::{desired_role, has_quorum},
+        ObserveNodes, RemoveNode, Task, TaskState, TaskStatus, UpdateNode,
+        nodes::{desired_role, has_quorum, is_manager, is_reachable, node_state},
         references,
         timestamps::later,
     },
@@ -139,10 +139,9 @@ impl State {
         if node.manager_status.is_none() {
             return Ok(());
         }
-        let statuses = || others().filter_map(|other| other.manager_status.as_ref());
-        let reachable = statuses()
-            .filter(|status| status.leader || status.reachability() == Reachability::Reachable);
-        if !has_quorum(reachable.count(), statuses().count()) {
+        let members = others().filter(|other| other.manager_status.is_some());
+        let reachable = others().filter(|other| is_reachable(other));
+        if !has_quorum(reachable.count(), members.count()) {
             return Err(Refusal::precondition(
                 "can't remove member from the raft: this would result in a loss of quorum",
             ));
@@ -154,8 +153,7 @@ impl State {
     pub(super) fn remove_node(&mut self, op: RemoveNode, stamp: &Stamp) -> Result<Effect, Refusal> {
         let node = self.existing_node(&op.node_id)?;
         let id = op.node_id;
-        let is_manager = node.role() == NodeRole::Manager || node.manager_status.is_some();
-        if is_manager && !wants_manager(&node) {
+        if is_manager(&node) && !wants_manager(&node) {
             return Err(Refusal::precondition(format!(
                 "node {id} is being demoted and is still a manager; try again in a moment"
             )));
@@ -166,8 +164,7 @@ impl State {
                  It must be demoted to worker before removal"
             )));
         }
-        let state = node.status.as_ref().map(|status| status.state());
-        if state == Some(NodeState::Ready) && !op.force {
+        if node_state(&node) == NodeState::Ready && !op.force {
             return Err(Refusal::precondition(format!(
                 "node {id} is not down and can't be removed"
             )));
@@ -204,28 +201,19 @@ impl State {
             .filter(|task| !references::is_final(task))
             .map(Arc::clone)
             .collect();
-        let orphaned = |task: &Arc<_>| {
-            let mut task = crate::objects::Task::clone(task);
+        let orphan = |old: Arc<Task>| {
+            let mut task = Task::clone(&old);
             task.status = Some(TaskStatus {
                 timestamp: Some(stamp.time),
                 applied_at: Some(stamp.time),
+                state: TaskState::Orphaned.into(),
                 message: ORPHANED_MESSAGE.into(),
                 ..task.status.take().unwrap_or_default()
             });
-            if let Some(status) = &mut task.status {
-                status.set_state(TaskState::Orphaned);
-            }
-            task.meta = stamp.updated(task.meta.as_ref());
-            task
+            task.meta = stamp.updated(old.meta.as_ref());
+            self.set_task(&old.id, Some(task))
         };
-        orphans
-            .iter()
-            .map(orphaned)
-            .map(|task| {
-                let id = task.id.clone();
-                self.set_task(&id, Some(task))
-            })
-            .collect()
+        orphans.into_iter().map(orphan).collect()
     }
 
     /// Skips observations of removed nodes, and those without news.

@@ -16,7 +16,7 @@ use crate::{
         ApproveRestored, Availability, Cluster, JoinTokens, Node, NodeRole, NodeState, NodeStatus,
         Restoration, RestoredNode, RootCa, UnlockKeyRecord,
         names::hostname,
-        nodes::{awaits_approval, is_manager, is_uncertified},
+        nodes::{is_manager, is_uncertified},
     },
     state::{State, meta::Stamp},
     trust::root::{RotationOptions, start_rotation},
@@ -155,20 +155,15 @@ impl State {
         op: &ApproveRestored,
         stamp: &Stamp,
     ) -> Result<Effect, Refusal> {
-        let mut effect = Effect::default();
-        for id in op.node_ids.iter().collect::<BTreeSet<_>>() {
-            let Some(node) = self.nodes.get(id).filter(|node| awaits_approval(node)) else {
-                effect.skipped += 1;
-                continue;
-            };
-            let mut new = Node::clone(node);
-            if let Some(restored) = &mut new.restored {
-                restored.approved_at = Some(stamp.time);
-            }
-            new.meta = stamp.updated(node.meta.as_ref());
-            effect.changes.push(self.set_node(id, Some(new)));
-        }
-        Ok(effect)
+        let ids: BTreeSet<_> = op.node_ids.iter().collect();
+        Ok(self.change_nodes(ids, stamp, |node| {
+            let waits = node
+                .restored
+                .as_mut()
+                .filter(|it| it.approved_at.is_none())?;
+            waits.approved_at = Some(stamp.time);
+            Some(())
+        }))
     }
 }
 
@@ -243,7 +238,7 @@ fn replace_root(cluster: &mut Cluster, root: RootCa) {
 mod tests {
     use super::*;
     use crate::{
-        objects::{TaskState, command::Op},
+        objects::{TaskState, command::Op, nodes::awaits_approval},
         observed_state,
         testing::{at, bootstrapped, create_worker, node, run, with_running_service},
     };

@@ -7,12 +7,14 @@
 use std::sync::Arc;
 
 use crate::{
-    FEATURE_LEVEL, State, node_name,
+    FEATURE_LEVEL, State,
     objects::{
         Availability, Cluster, Node, NodeRole, RootRotation, Service,
         nodes::{desired_role, is_manager, is_uncertified},
     },
-    service_name, url_without_credentials,
+    service_name,
+    trust::unlock_key::name_or_id,
+    url_without_credentials,
 };
 
 /// Maximum number of names in one message. The others are only counted.
@@ -169,10 +171,7 @@ fn worker_changes(backup: &State, restored: &State) -> [Option<String>; 4] {
         let affected = backup.nodes().filter(|old| {
             !is_manager(old) && is_affected(old, restored.node(&old.id).map(|new| &**new))
         });
-        let names = affected.map(|node| match node_name(node) {
-            "" => node.id.as_str(),
-            name => name,
-        });
+        let names = affected.map(|node| name_or_id(node));
         listing(message, names)
     };
     [

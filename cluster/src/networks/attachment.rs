@@ -156,15 +156,11 @@ impl State {
 
     /// Takes the addresses of all nodes in a network back.
     pub(crate) fn disconnect_all(&mut self, network_id: &str) -> Vec<Change> {
-        let connected = |node: &&Arc<Node>| has_address(node, network_id);
-        let nodes: Vec<_> = self.nodes.values().filter(connected).cloned().collect();
-        let drop_address = |node: &Arc<Node>| {
-            let mut new = Node::clone(node);
-            new.addresses
-                .retain(|address| address.network_id != network_id);
-            self.set_node(&node.id, Some(new))
-        };
-        nodes.iter().map(drop_address).collect()
+        let is_other = |address: &NetworkAddress| address.network_id != network_id;
+        self.edit_nodes(
+            |node| has_address(node, network_id),
+            |node| node.addresses.retain(is_other),
+        )
     }
 
     /// Nodes whose engines still have a removed network, and cannot have one of these beside it: the

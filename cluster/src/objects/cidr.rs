@@ -1,17 +1,12 @@
 //! Networks in CIDR notation: `192.0.2.0/24`, `2001:db8::/32`, or a single address.
 
-use std::{
-    fmt,
-    net::{IpAddr, Ipv4Addr, Ipv6Addr},
-    str::FromStr,
-};
+use ipnet::IpNet;
+
+use std::{fmt, net::IpAddr, str::FromStr};
 
 /// A network. Bits past the prefix are zero.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Cidr {
-    network: IpAddr,
-    prefix: u8,
-}
+pub struct Cidr(IpNet);
 
 /// The text is not a network.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -43,13 +38,8 @@ impl FromStr for Cidr {
             }
             Some(_) => return Err(error()),
         };
-        if prefix > longest {
-            return Err(error());
-        }
-        Ok(Cidr {
-            network: masked(address, prefix),
-            prefix,
-        })
+        let network = IpNet::new(address, prefix).map_err(|_| error())?;
+        Ok(Cidr(network.trunc()))
     }
 }
 
@@ -57,27 +47,13 @@ impl Cidr {
     /// Returns true if the network contains the address. An IPv4-mapped IPv6 address counts as an
     /// IPv4 address.
     pub fn contains(&self, address: IpAddr) -> bool {
-        let address = address.to_canonical();
-        address.is_ipv4() == self.network.is_ipv4() && masked(address, self.prefix) == self.network
+        self.0.contains(&address.to_canonical())
     }
 }
 
 impl fmt::Display for Cidr {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}", self.network, self.prefix)
-    }
-}
-
-fn masked(address: IpAddr, prefix: u8) -> IpAddr {
-    match address {
-        IpAddr::V4(address) => {
-            let mask = u32::MAX.checked_shl(32 - u32::from(prefix)).unwrap_or(0);
-            IpAddr::V4(Ipv4Addr::from_bits(address.to_bits() & mask))
-        }
-        IpAddr::V6(address) => {
-            let mask = u128::MAX.checked_shl(128 - u32::from(prefix)).unwrap_or(0);
-            IpAddr::V6(Ipv6Addr::from_bits(address.to_bits() & mask))
-        }
+        write!(f, "{}", self.0)
     }
 }
 

@@ -1,6 +1,6 @@
 //! The roles, states, and capabilities of nodes.
 
-use crate::objects::{Node, NodeRole, NodeState};
+use crate::objects::{Availability, Membership, Node, NodeRole, NodeState, Reachability};
 
 /// Type of the plugin entries with the capabilities of our nodes.
 pub const PLUGIN_TYPE: &str = "Waxseal";
@@ -69,4 +69,27 @@ pub(crate) fn has_plugin(node: &Node, kind: &str, name: &str) -> bool {
     plugins(node).any(|(has_kind, has)| {
         has_kind == kind && (has == name || has.strip_suffix(":latest") == Some(name))
     })
+}
+
+/// Returns true if the leader reaches this manager.
+pub fn is_reachable(node: &Node) -> bool {
+    let status = node.manager_status.as_ref();
+    status.is_some_and(|status| status.leader || status.reachability() == Reachability::Reachable)
+}
+
+/// Returns true if the node's spec has this availability.
+pub(crate) fn has_availability(node: &Node, availability: Availability) -> bool {
+    let spec = node.spec.as_ref();
+    spec.is_some_and(|spec| spec.availability == availability as i32)
+}
+
+/// Returns true if the node was accepted into the cluster.
+pub(crate) fn is_member(node: &Node) -> bool {
+    let spec = node.spec.as_ref();
+    spec.is_some_and(|spec| spec.membership == Membership::Accepted as i32)
+}
+
+/// Returns true if a node is ready and not paused.
+pub(crate) fn takes_new_tasks(node: &Node) -> bool {
+    has_availability(node, Availability::Active) && node_state(node) == NodeState::Ready
 }

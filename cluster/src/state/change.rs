@@ -5,6 +5,7 @@ use std::{fmt, sync::Arc};
 use crate::{
     objects::{Cluster, Config, Network, Node, Secret, Service, Task},
     state::{certificates::Record, history::drops_versions},
+    version_of,
 };
 
 /// An object as it was before and is after a command; a missing side means it
@@ -91,60 +92,41 @@ impl Change {
     /// The kind of object: `cluster`, `node`, `secret`, `config`, `service`, `task`,
     /// `network`, `certificate`.
     pub fn kind(&self) -> &'static str {
-        match self {
-            Change::Cluster { .. } => "cluster",
-            Change::Node { .. } => "node",
-            Change::Secret { .. } => "secret",
-            Change::Config { .. } => "config",
-            Change::Service { .. } => "service",
-            Change::Task { .. } => "task",
-            Change::Network { .. } => "network",
-            Change::Certificate { .. } => "certificate",
-        }
+        self.summary().0
     }
 
     /// The object's id; of a certificate, its node's.
     pub fn id(&self) -> &str {
-        macro_rules! id_of {
-            ($old:expr, $new:expr) => {
-                $new.as_ref()
-                    .or($old.as_ref())
-                    .map_or("", |object| object.id.as_str())
-            };
-        }
-        match self {
-            Change::Cluster { old, new } => id_of!(old, new),
-            Change::Node { old, new } => id_of!(old, new),
-            Change::Secret { old, new } => id_of!(old, new),
-            Change::Config { old, new } => id_of!(old, new),
-            Change::Service { old, new } => id_of!(old, new),
-            Change::Task { old, new } => id_of!(old, new),
-            Change::Network { old, new } => id_of!(old, new),
-            Change::Certificate { old, new } => new
-                .as_ref()
-                .or(old.as_ref())
-                .map_or("", |record| &record.node_id),
-        }
+        self.summary().1
     }
 
     /// Versions before and after; absent where the object was not there.
     pub fn versions(&self) -> (Option<u64>, Option<u64>) {
-        macro_rules! version_of {
-            ($object:expr) => {
-                $object
-                    .as_ref()
-                    .map(|object| crate::state::meta::version_of(object.meta.as_ref()))
-            };
+        self.summary().2
+    }
+
+    fn summary(&self) -> (&'static str, &str, (Option<u64>, Option<u64>)) {
+        macro_rules! summarize {
+            ($kind:literal, $old:expr, $new:expr) => {{
+                let id = $new.as_ref().or($old.as_ref()).map_or("", |it| &it.id);
+                let old = $old.as_ref().map(|it| version_of(it.meta.as_ref()));
+                let new = $new.as_ref().map(|it| version_of(it.meta.as_ref()));
+                ($kind, id, (old, new))
+            }};
         }
         match self {
-            Change::Cluster { old, new } => (version_of!(old), version_of!(new)),
-            Change::Node { old, new } => (version_of!(old), version_of!(new)),
-            Change::Secret { old, new } => (version_of!(old), version_of!(new)),
-            Change::Config { old, new } => (version_of!(old), version_of!(new)),
-            Change::Service { old, new } => (version_of!(old), version_of!(new)),
-            Change::Task { old, new } => (version_of!(old), version_of!(new)),
-            Change::Network { old, new } => (version_of!(old), version_of!(new)),
-            Change::Certificate { .. } => (None, None),
+            Change::Cluster { old, new } => summarize!("cluster", old, new),
+            Change::Node { old, new } => summarize!("node", old, new),
+            Change::Secret { old, new } => summarize!("secret", old, new),
+            Change::Config { old, new } => summarize!("config", old, new),
+            Change::Service { old, new } => summarize!("service", old, new),
+            Change::Task { old, new } => summarize!("task", old, new),
+            Change::Network { old, new } => summarize!("network", old, new),
+            Change::Certificate { old, new } => {
+                let record = new.as_ref().or(old.as_ref());
+                let node_id = record.map_or("", |record| &record.node_id);
+                ("certificate", node_id, (None, None))
+            }
         }
     }
 }

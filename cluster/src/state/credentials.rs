@@ -96,11 +96,6 @@ impl State {
         self.opened(handle_of(Some(spec))?)
     }
 
-    /// Number of credentials in the state.
-    pub fn registry_auth_count(&self) -> usize {
-        self.credentials.sealed.0.len()
-    }
-
     /// A task as it is sent to its node: with credentials only if the node is a Docker Engine that
     /// has not pulled the image yet.
     pub fn task_for_node(&self, task: &Task) -> Task {
@@ -239,6 +234,13 @@ mod tests {
             service_spec, task_of,
         },
     };
+
+    impl State {
+        /// Number of credentials in the state.
+        fn registry_auth_count(&self) -> usize {
+            self.credentials.sealed.0.len()
+        }
+    }
 
     fn spec(auth: &str) -> ServiceSpec {
         let mut spec = service_spec("web", &[], &[]);

@@ -42,7 +42,6 @@ pub fn new_cluster(new: NewCluster) -> Cluster {
     });
     Cluster {
         id: new.id,
-        meta: None,
         spec: Some(spec),
         root_ca: Some(new.root_ca),
         default_addr_pool: vec![DEFAULT_ADDRESS_POOL.into()],
@@ -51,21 +50,7 @@ pub fn new_cluster(new: NewCluster) -> Cluster {
         unlock_key: new.unlock_key.map(|key| UnlockKeyRecord { key, epoch: 1 }),
         feature_level: FEATURE_LEVEL,
         incarnation: 1,
-        past_roots: Vec::new(),
-        root_since: None,
-        signer_trouble: None,
-        signing_way: Vec::new(),
-        past_issuers: Vec::new(),
-        return_window: None,
-        network_keys: None,
-        network_mtu: 0,
-        restoration: None,
-        last_backup_at: None,
-        history_gap: None,
-        spec_changed: 0,
-        specs_recorded: 0,
-        unlock_shares: None,
-        peer_unlock: None,
+        ..Cluster::default()
     }
 }
 

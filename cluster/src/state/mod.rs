@@ -34,7 +34,7 @@ use zeroize::Zeroizing;
 use crate::{
     Refusal,
     objects::{
-        Ban, Cluster, Config, LimitedToken, Network, Node, Secret, Service, Task, names,
+        Cluster, Config, LimitedToken, Network, Node, Secret, Service, Task, names,
         networks::NetworkTable,
     },
     state::{
@@ -170,17 +170,6 @@ impl State {
     /// Returns true if a node was removed and one of its certificates could still be valid.
     pub fn is_banned(&self, node_id: &str) -> bool {
         self.bans.get(node_id).is_some()
-    }
-
-    /// The end of a node's ban. `None` if the node is not banned and if the ban has no end;
-    /// [`State::is_banned`] tells them apart.
-    pub fn banned_until(&self, node_id: &str) -> Option<&Timestamp> {
-        self.bans.get(node_id)?.expires_at.as_ref()
-    }
-
-    /// All bans, by node id.
-    pub fn bans(&self) -> impl Iterator<Item = &Ban> {
-        self.bans.iter()
     }
 
     /// The certificate with a serial, if it is on record.

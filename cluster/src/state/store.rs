@@ -51,6 +51,21 @@ impl State {
         Change::Node { old, new }
     }
 
+    /// Changes every node that `select` returns true for. Their versions stay the same.
+    pub(crate) fn edit_nodes(
+        &mut self,
+        select: impl Fn(&Node) -> bool,
+        edit: impl Fn(&mut Node),
+    ) -> Vec<Change> {
+        let nodes: Vec<_> = self.nodes().filter(|node| select(node)).cloned().collect();
+        let changes = nodes.iter().map(|old| {
+            let mut new = Node::clone(old);
+            edit(&mut new);
+            self.set_node(&old.id, Some(new))
+        });
+        changes.collect()
+    }
+
     /// Adds a secret, or replaces its object; without `payload` the old payload stays.
     pub(crate) fn set_secret(&mut self, new: Secret, payload: Option<&[u8]>) -> Change {
         let id = new.id.clone();

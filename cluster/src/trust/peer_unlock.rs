@@ -15,7 +15,7 @@ use prost_types::Timestamp;
 use crate::{
     objects::{
         Cluster, MachineRecord, MachineUnlock, Membership, Node, NodeRole, NodeState,
-        PeerUnlockPolicy, cidr::Cidr, timestamps::date_time,
+        PeerUnlockPolicy, cidr::Cidr, nodes::node_state, timestamps::date_time,
     },
     state::{State, feature_level::UNLOCK_LEVEL},
     trust::{reclaim::is_revoked, unlock_key},
@@ -231,8 +231,7 @@ fn is_away_longer(
     }
     // Without confirmations, only the node's state and its daily enrollment show an absence. The
     // enrollment may be a few minutes late.
-    let status = node.status.as_ref();
-    let is_down = status.is_some_and(|status| status.state() == NodeState::Down);
+    let is_down = node_state(node) == NodeState::Down;
     let unseen = max_absence + ENROLMENT_INTERVAL + ENROLMENT_INTERVAL / 24;
     (is_down && is_older(node.state_since.as_ref(), max_absence, now))
         || is_older(machine.enrolled_at.as_ref(), unseen, now)

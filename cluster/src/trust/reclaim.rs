@@ -11,6 +11,7 @@ use crate::{
     Record, Standing,
     objects::{
         Cluster, Node, NodeState, PendingReturn, PossibleClone,
+        nodes::node_state,
         timestamps::{date_time, instant},
     },
     state::{State, feature_level::is_ours},
@@ -132,8 +133,7 @@ fn certificate_problem(node: &Node, cluster: &Cluster, now: &Timestamp) -> Optio
             "asks from {addr} to be let back in ({reason}): run `waxseal node approve {id}`"
         ));
     }
-    let state = node.status.as_ref().map(|status| status.state());
-    if state == Some(NodeState::Ready) {
+    if node_state(node) == NodeState::Ready {
         return None;
     }
     let why = invalidity_reason(node, cluster, now)?;

@@ -2,8 +2,9 @@
 
 use std::sync::Arc;
 
+pub use crate::objects::nodes::is_reachable;
 use crate::{
-    objects::{Cluster, Node, NodeRole, Reachability, UnlockShares, names::node_name},
+    objects::{Cluster, Node, NodeRole, UnlockShares, names::node_name},
     state::{State, feature_level::UNLOCK_ROTATION_LEVEL},
     trust::peer_unlock,
 };
@@ -42,12 +43,6 @@ pub fn is_on(cluster: &Cluster) -> bool {
 pub fn managers(state: &State) -> impl Iterator<Item = &Arc<Node>> {
     let nodes = state.nodes();
     nodes.filter(|node| node.role() == NodeRole::Manager && node.manager_status.is_some())
-}
-
-/// Returns true if the leader reaches this manager.
-pub fn is_reachable(node: &Node) -> bool {
-    let status = node.manager_status.as_ref();
-    status.is_some_and(|status| status.leader || status.reachability() == Reachability::Reachable)
 }
 
 /// Returns what a manager still has to do before a restart is safe, if anything.

@@ -9,8 +9,10 @@ use crate::{
     Refusal,
     apply::effect::Effect,
     objects::{
-        Actor, Certificate, CertificateOrigin, IssuanceState, Node, NodeObservation, NodeRole,
-        Reachability, RevokeCertificates, actor::Who, nodes::has_quorum,
+        Actor, Certificate, CertificateOrigin, IssuanceState, Node, NodeObservation,
+        RevokeCertificates,
+        actor::Who,
+        nodes::{self, has_quorum},
     },
     state::{
         State,
@@ -256,19 +258,14 @@ impl State {
         let issued = Record::of_certificate(&node.id, stored)?;
         let Some(old) = self.certificates.get(&serial).cloned() else {
             // It was requested before there were records.
-            let new = Some(self.certificates.put(issued));
-            return Some(Change::Certificate { old: None, new });
+            return Some(self.put_record(issued));
         };
         let mut new = Record::clone(&old);
         new.issuer = issued.issuer;
         new.not_before = issued.not_before;
         new.not_after = issued.not_after;
         new.role = issued.role;
-        let new = Some(self.certificates.put(new));
-        Some(Change::Certificate {
-            old: Some(old),
-            new,
-        })
+        Some(self.put_record(new))
     }
 
     /// Supersedes a node's older certificates when it opens a session with a newer one.
@@ -343,16 +340,23 @@ impl State {
         }
     }
 
+    /// Changes a record; `None` if it is missing or stays the same.
     fn change_record(
         &mut self,
         serial: &SerialKey,
         change: impl FnOnce(&mut Record),
     ) -> Option<Change> {
-        let certificates::RecordChange { old, new } = self.certificates.change(serial, change)?;
-        Some(Change::Certificate {
-            old: Some(old),
-            new: Some(new),
-        })
+        let old = Arc::clone(self.certificates.get(serial)?);
+        let mut new = Record::clone(&old);
+        change(&mut new);
+        (new != *old).then(|| self.put_record(new))
+    }
+
+    /// Adds a record, or replaces the one with the same serial.
+    fn put_record(&mut self, record: Record) -> Change {
+        let old = self.certificates.get(&record.serial).cloned();
+        let new = Some(self.certificates.put(record));
+        Change::Certificate { old, new }
     }
 
     /// Drops the records of a node's requests that were not signed.
@@ -408,16 +412,9 @@ impl State {
             by: name_of(actor),
             reason: op.reason,
         };
-        let revoke = |record: Record| {
-            let old = self.certificates.get(&record.serial).cloned();
-            let new = self.certificates.put(Record {
-                revoked: Some(Box::new(revoked.clone())),
-                ..record
-            });
-            Change::Certificate {
-                old,
-                new: Some(new),
-            }
+        let revoke = |mut record: Record| {
+            record.revoked = Some(Box::new(revoked.clone()));
+            self.put_record(record)
         };
         Ok(records.into_iter().map(revoke).collect::<Vec<_>>().into())
     }
@@ -493,9 +490,7 @@ impl State {
         };
         let is_manager = |record: &&Record| {
             let node = self.nodes.get(&*record.node_id);
-            node.is_some_and(|node| {
-                node.role() == NodeRole::Manager || node.manager_status.is_some()
-            })
+            node.is_some_and(|node| nodes::is_manager(node))
         };
         let Some(record) = records.iter().find(|&r| is_newest(&r) && is_manager(&r)) else {
             return Ok(());
@@ -511,9 +506,7 @@ impl State {
             )));
         }
         let others = self.nodes.values().filter(|node| *node.id != **id);
-        let reachable = others
-            .filter_map(|node| node.manager_status.as_ref())
-            .filter(|status| status.leader || status.reachability() == Reachability::Reachable);
+        let reachable = others.filter(|node| nodes::is_reachable(node));
         let all = self
             .nodes
             .values()

@@ -1,8 +1,9 @@
 use super::*;
 use crate::{
     objects::{
-        IssuanceStatus, ManagerStatus, ObserveNodes, RemoveNode, RequestCertificate, RequestSource,
-        StateSnapshot, StoreCertificate, UpdateCluster, command::Op,
+        IssuanceStatus, ManagerStatus, NodeRole, ObserveNodes, Reachability, RemoveNode,
+        RequestCertificate, RequestSource, StateSnapshot, StoreCertificate, UpdateCluster,
+        command::Op,
     },
     state::change::Applied,
     testing::{FlippingVault, MANAGER, at, bootstrapped, command, create_worker, run},

@@ -32,9 +32,9 @@ impl State {
     }
 
     /// Changes each of these nodes; missing and unchanged ones are skipped.
-    fn change_nodes(
+    pub(crate) fn change_nodes<'a>(
         &mut self,
-        node_ids: &[String],
+        node_ids: impl IntoIterator<Item = &'a String>,
         stamp: &Stamp,
         mut change: impl FnMut(&mut Node) -> Option<()>,
     ) -> Effect {

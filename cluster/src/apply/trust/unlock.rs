@@ -1,6 +1,6 @@
 //! How managers are unlocked without a human: shares of the unlock key, and the help of the others.
 
-use std::{net::IpAddr, sync::Arc, time::Duration};
+use std::{net::IpAddr, time::Duration};
 
 use zeroize::Zeroize;
 
@@ -81,32 +81,18 @@ impl State {
 
     /// Without the secrets, the copies of the unlock key on the managers' disks open nothing.
     fn forget_machines(&mut self) -> Vec<Change> {
-        let enrolled = self.nodes.values().filter(|node| node.machine.is_some());
-        let enrolled: Vec<Arc<Node>> = enrolled.cloned().collect();
-        let forget = |node: Arc<Node>| {
-            let mut new = Node::clone(&node);
-            new.machine = None;
-            self.set_node(&node.id, Some(new))
-        };
-        enrolled.into_iter().map(forget).collect()
+        self.edit_nodes(|node| node.machine.is_some(), |node| node.machine = None)
     }
 
     /// Erases the secrets that open earlier unlock keys. The records remain, so that the daily limit
     /// still applies and a manager that was offline learns why it stays locked.
     pub(crate) fn invalidate_enrollments(&mut self) -> Vec<Change> {
-        let enrolled = self
-            .nodes
-            .values()
-            .filter(|node| peer_unlock::enrollment(node).is_some());
-        let enrolled: Vec<Arc<Node>> = enrolled.cloned().collect();
-        let invalidate = |node: Arc<Node>| {
-            let mut new = Node::clone(&node);
-            if let Some(machine) = &mut new.machine {
+        let is_enrolled = |node: &Node| peer_unlock::enrollment(node).is_some();
+        self.edit_nodes(is_enrolled, |node| {
+            if let Some(machine) = &mut node.machine {
                 machine.secret.zeroize();
             }
-            self.set_node(&node.id, Some(new))
-        };
-        enrolled.into_iter().map(invalidate).collect()
+        })
     }
 
     /// Records that a manager uses the current unlock key.

@@ -8,7 +8,8 @@ use super::{
 };
 use crate::{
     objects::{
-        Availability, Membership, Node, NodeState, Service, TaskState, nodes::node_state,
+        Node, Service, TaskState,
+        nodes::{is_member, takes_new_tasks},
         tasks::is_wanted,
     },
     plan::{
@@ -73,22 +74,11 @@ pub(super) fn is_eligible(service: &Service, node: &Node) -> bool {
     let Some(spec) = spec else { return false };
     let placement = spec.placement.as_ref();
     let constraints = placement.map_or(&[][..], |placement| &placement.constraints);
-    let member = node
-        .spec
-        .as_ref()
-        .is_some_and(|spec| spec.membership == Membership::Accepted as i32);
-    member
+    is_member(node)
         && holds_tasks(node)
         && node.description.is_some()
         && satisfies_all(constraints, node)
         && filter::is_capable(spec, node)
-}
-
-/// Returns true if a node is ready and not paused.
-pub(super) fn takes_new_tasks(node: &Node) -> bool {
-    let spec = node.spec.as_ref();
-    let active = spec.is_some_and(|spec| spec.availability == Availability::Active as i32);
-    active && node_state(node) == NodeState::Ready
 }
 
 /// Stops the tasks on a node that is not eligible at present.

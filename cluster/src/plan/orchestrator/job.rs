@@ -14,13 +14,15 @@ use time::OffsetDateTime;
 
 use super::{
     Draft, MAX_REPLICAS, View, add_task, clear,
-    global::{is_eligible, stop_all, takes_new_tasks},
+    global::{is_eligible, stop_all},
     restart::{self, Verdict},
     slot::{Blocked, Slot, is_displaced, keep_best, slots_of},
 };
 use crate::{
     is_final,
-    objects::{Node, ReplicatedJob, Service, Task, TaskState, tasks::is_wanted},
+    objects::{
+        Node, ReplicatedJob, Service, Task, TaskState, nodes::takes_new_tasks, tasks::is_wanted,
+    },
     observed_state,
     plan::{Place, changes::Changes, reaper, task::is_of_iteration, times::moment},
 };

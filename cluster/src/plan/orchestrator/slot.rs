@@ -11,7 +11,8 @@ use super::{
 use crate::{
     is_final,
     objects::{
-        Availability, Node, NodeState, Service, Task, TaskSpec, TaskState, nodes::node_state,
+        Availability, Node, NodeState, Service, Task, TaskSpec, TaskState,
+        nodes::{has_availability, node_state},
         tasks::is_wanted,
     },
     observed_state,
@@ -232,14 +233,11 @@ pub(super) fn is_displaced(view: &View<'_>, task: &Task) -> bool {
     };
     let service = view.state.service(&task.service_id);
     let wanted = service.and_then(|service| service.spec.as_ref()?.task.as_deref());
-    let node_spec = node.spec.as_ref();
-    let is_paused = node_spec.is_some_and(|spec| spec.availability == Availability::Pause as i32);
+    let is_paused = has_availability(node, Availability::Pause);
     !holds_tasks(node) || !(is_paused || allows(task.spec.as_deref()) || allows(wanted))
 }
 
 /// Returns true if a node may keep its tasks: it is neither down nor drained.
 pub(super) fn holds_tasks(node: &Node) -> bool {
-    let spec = node.spec.as_ref();
-    let drained = spec.is_some_and(|spec| spec.availability == Availability::Drain as i32);
-    !drained && node_state(node) != NodeState::Down
+    !has_availability(node, Availability::Drain) && node_state(node) != NodeState::Down
 }

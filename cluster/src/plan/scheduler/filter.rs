@@ -9,11 +9,11 @@ use super::{
 use crate::{
     counted,
     objects::{
-        Availability, Membership, Mount, Network, Node, NodeDescription, NodeRole, NodeState,
-        Platform, Resources, Task, TaskSpec, mount,
+        Mount, Network, Node, NodeDescription, NodeRole, Platform, Resources, Task, TaskSpec,
+        mount,
         nodes::{
             LABEL_NATIVE_TASKS, PLUGIN_ENGINE, PLUGIN_HOST, PLUGIN_LIMITS, PLUGIN_TYPE, has_plugin,
-            node_state, plugins,
+            is_member, plugins, takes_new_tasks,
         },
         tasks::is_host_image,
         templates::fields,
@@ -134,7 +134,7 @@ impl<'a> Needs<'a> {
     /// The reason why the node cannot take the task; `None` if it can.
     pub(super) fn unfit(&self, load: &Load<'_>) -> Option<Unfit> {
         let node = load.node;
-        if !is_available(node) {
+        if !takes_new_tasks(node) || !is_member(node) {
             return Some(Unfit::NotAvailable);
         }
         if let Some(unfit) = unfit_for_image(self.spec, node) {
@@ -228,15 +228,6 @@ pub(super) fn reservations(spec: &TaskSpec) -> Option<&Resources> {
 /// Returns true if a node can run such tasks at all, by its kind, policy and platform.
 pub(crate) fn is_capable(spec: &TaskSpec, node: &Node) -> bool {
     unfit_for_image(spec, node).is_none() && is_on_platform(spec, node)
-}
-
-fn is_available(node: &Node) -> bool {
-    let spec = node.spec.as_ref();
-    node_state(node) == NodeState::Ready
-        && spec.is_some_and(|spec| {
-            spec.availability == Availability::Active as i32
-                && spec.membership == Membership::Accepted as i32
-        })
 }
 
 /// Native tasks need a native node whose policy allows them; all others need an engine.

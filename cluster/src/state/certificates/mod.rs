@@ -88,22 +88,6 @@ impl Certificates {
         record
     }
 
-    /// Changes a record; `None` if it is missing or stays the same.
-    pub(crate) fn change(
-        &mut self,
-        serial: &SerialKey,
-        change: impl FnOnce(&mut Record),
-    ) -> Option<RecordChange> {
-        let old = Arc::clone(self.by_serial.get(serial)?);
-        let mut new = Record::clone(&old);
-        change(&mut new);
-        if new == *old {
-            return None;
-        }
-        let new = self.put(new);
-        Some(RecordChange { old, new })
-    }
-
     /// Deletes a record.
     pub(crate) fn remove(&mut self, serial: &SerialKey) {
         let Some(record) = self.by_serial.remove(serial) else {
@@ -199,12 +183,6 @@ fn release<T: Ord + ?Sized>(known: &mut BTreeSet<Arc<T>>, value: &Arc<T>) {
     if Arc::strong_count(value) <= 2 {
         known.remove(value);
     }
-}
-
-/// A record before and after.
-pub(crate) struct RecordChange {
-    pub(crate) old: Arc<Record>,
-    pub(crate) new: Arc<Record>,
 }
 
 /// The record of a new request. Issuer and validity follow when the certificate is stored.

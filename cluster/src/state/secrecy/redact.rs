@@ -49,61 +49,11 @@ impl fmt::Debug for objects::ContainerSpec {
 impl Op {
     /// The operation's name, as in the schema.
     pub fn kind(&self) -> &'static str {
-        match self {
-            Op::Bootstrap(_) => "bootstrap",
-            Op::UpdateCluster(_) => "update_cluster",
-            Op::CreateNode(_) => "create_node",
-            Op::UpdateNode(_) => "update_node",
-            Op::RemoveNode(_) => "remove_node",
-            Op::RequestCertificate(_) => "request_certificate",
-            Op::StoreCertificate(_) => "store_certificate",
-            Op::ObserveNodes(_) => "observe_nodes",
-            Op::CreateSecret(_) => "create_secret",
-            Op::UpdateSecret(_) => "update_secret",
-            Op::RemoveSecret(_) => "remove_secret",
-            Op::CreateConfig(_) => "create_config",
-            Op::UpdateConfig(_) => "update_config",
-            Op::RemoveConfig(_) => "remove_config",
-            Op::CreateService(_) => "create_service",
-            Op::UpdateService(_) => "update_service",
-            Op::RemoveService(_) => "remove_service",
-            Op::ChangeTasks(_) => "change_tasks",
-            Op::ReportTasks(_) => "report_tasks",
-            Op::MarkForRenewal(_) => "mark_for_renewal",
-            Op::QuarantineNodes(_) => "quarantine_nodes",
-            Op::RevokeCertificates(_) => "revoke_certificates",
-            Op::CreateJoinToken(_) => "create_join_token",
-            Op::RevokeJoinToken(_) => "revoke_join_token",
-            Op::ReturnReservations(_) => "return_reservations",
-            Op::NoteSigner(_) => "note_signer",
-            Op::GrantReturn(_) => "grant_return",
-            Op::NoteReturn(_) => "note_return",
-            Op::ApproveReturn(_) => "approve_return",
-            Op::SetReturnWindow(_) => "set_return_window",
-            Op::StartNetworks(_) => "start_networks",
-            Op::CreateNetwork(_) => "create_network",
-            Op::RemoveNetwork(_) => "remove_network",
-            Op::RotateNetworkKeys(_) => "rotate_network_keys",
-            Op::RetireNetworkKeys(_) => "retire_network_keys",
-            Op::AttachContainer(_) => "attach_container",
-            Op::DetachContainer(_) => "detach_container",
-            Op::SetNetworkMtu(_) => "set_network_mtu",
-            Op::MoveEngine(_) => "move_engine",
-            Op::OfferGate(_) => "offer_gate",
-            Op::TakeEngine(_) => "take_engine",
-            Op::ApproveRestored(_) => "approve_restored",
-            Op::RecordBackup(_) => "record_backup",
-            Op::ChangeContents(_) => "change_contents",
-            Op::FollowContents(_) => "follow_contents",
-            Op::NoteUnlockShares(_) => "note_unlock_shares",
-            Op::SetPeerUnlock(_) => "set_peer_unlock",
-            Op::EnrolMachine(_) => "enrol_machine",
-            Op::UnlockMachine(_) => "unlock_machine",
-            Op::ConfirmUnlockKey(_) => "confirm_unlock_key",
-            Op::ConfirmMachine(_) => "confirm_machine",
-        }
+        op_kind(self)
     }
 }
+
+include!(concat!(env!("OUT_DIR"), "/op_kind.rs"));
 
 impl fmt::Debug for Op {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
