@@ -64,9 +64,9 @@ fn main() -> Result<(), Box<dyn Error>> {
         "Driver",
         "ContainerSpec",
         "StateSnapshot",
-        "ContentChange",
-        "ContentChange.change",
-        "EarlierContent",
+        "VersionChange",
+        "VersionChange.change",
+        "EarlierVersion",
         "Command",
         "Command.op",
     ];

@@ -9,7 +9,7 @@ use time::OffsetDateTime;
 
 use crate::{
     objects::{
-        Availability, ContentHistory, Node, NodeRole, NodeState, Reachability, Service, names,
+        Availability, Node, NodeRole, NodeState, Reachability, Service, VersionHistory, names,
         nodes::node_state, service_spec::Mode, update_status,
     },
     present_version,
@@ -121,8 +121,8 @@ impl Event {
 /// The versions of a secret or config before and after a change of its data.
 fn compare_versions(
     attributes: &mut Attributes,
-    old: &Option<ContentHistory>,
-    new: &Option<ContentHistory>,
+    old: &Option<VersionHistory>,
+    new: &Option<VersionHistory>,
 ) {
     let [old, new] = [old, new].map(|history| present_version(history.as_ref()));
     add_if_changed(attributes, "version", old, new);

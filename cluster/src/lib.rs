@@ -72,4 +72,4 @@ pub use validate::{
     ImageReference, validate_annotations, validate_cluster_spec, validate_config_spec,
     validate_network_spec, validate_secret_spec, validate_service_spec,
 };
-pub use versions::{SentContent, held_version, wanted_version};
+pub use versions::{SentVersion, held_version, wanted_version};

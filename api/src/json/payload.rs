@@ -15,7 +15,7 @@ pub(crate) struct PayloadView<'a> {
     pub(crate) id: &'a str,
     pub(crate) annotations: Option<&'a objects::Annotations>,
     meta: Option<&'a objects::Meta>,
-    history: Option<&'a objects::ContentHistory>,
+    history: Option<&'a objects::VersionHistory>,
     /// `None` for a secret, whose data is never shown again.
     data: Option<&'a [u8]>,
     driver: Option<&'a objects::Driver>,

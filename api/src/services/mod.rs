@@ -28,7 +28,7 @@ use waxseal_cluster::{
         CreateService, RemoveService, Service, ServiceSpec, UpdateService, command::Op,
         container_spec::PullOptions, service_spec::Mode,
     },
-    plan::{check_following, is_host_image},
+    plan::{check_version_labels, is_host_image},
     service_name, validate_service_spec,
 };
 use zeroize::Zeroizing;
@@ -207,7 +207,7 @@ async fn create(
             ensure_name(state, &mut spec, random);
             networks::resolve(state, &mut spec)?;
             validate_service_spec(&spec)?;
-            check_following(&spec)?;
+            check_version_labels(&spec)?;
             state.check_service_networks(&spec)?;
             files::check_files(state, &spec, None)?;
             let warnings = warnings::warnings(state, "", &spec, now);
@@ -383,7 +383,7 @@ fn plan_update(
         Change::Replace(mut spec, auth) => {
             networks::resolve(state, &mut spec)?;
             validate_service_spec(&spec)?;
-            check_following(&spec)?;
+            check_version_labels(&spec)?;
             state.check_service_networks(&spec)?;
             files::check_files(state, &spec, service.spec.as_ref())?;
             set_registry_auth(&mut spec, auth.resolve(state, &service)?);

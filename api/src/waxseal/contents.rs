@@ -5,7 +5,7 @@ use axum::{extract::State, response::Response};
 use serde::{Deserialize, Serialize};
 use waxseal_cluster::{
     State as ClusterState,
-    objects::{Actor, ChangeContents, ContentChange, Meta, command::Op, content_change::Change},
+    objects::{Actor, ChangeVersions, Meta, VersionChange, command::Op, version_change::Change},
     plan::pending_rejection,
 };
 use waxseal_secrets::Kind;
@@ -197,26 +197,26 @@ async fn change(
                 .into());
             }
         };
-        changes.push(ContentChange {
+        changes.push(VersionChange {
             object_id,
             is_config: kind == Kind::Config,
             change: Some(change),
-            ..ContentChange::default()
+            ..VersionChange::default()
         });
     }
-    let op = ChangeContents {
+    let op = ChangeVersions {
         changes,
         digest_key: random_bytes::<32>()?.into(),
     };
     let checked = api.read(move |state| {
-        state.check_new_contents(&op)?;
+        state.check_new_versions(&op)?;
         let ids = op.changes.iter().map(|change| &change.object_id);
         let named = ids.map(|id| (id.clone(), name_of(state, kind, id)));
         Ok::<_, ApiError>((named.collect::<Vec<_>>(), op))
     });
     let (named, op) = checked.await??;
-    let applied = api.propose(actor, Op::ChangeContents(op)).await?;
-    let mut versions = applied.content_versions;
+    let applied = api.propose(actor, Op::ChangeVersions(op)).await?;
+    let mut versions = applied.current_versions;
     if versions.is_empty() {
         // A leader from before feature level 10 doesn't return them.
         let ids: Vec<String> = named.iter().map(|(id, _)| id.clone()).collect();
@@ -303,7 +303,7 @@ fn versions(state: &ClusterState, kind: Kind, id: String) -> Option<Versions> {
         version: kept.number,
         created_at: Time::of(kept.created_at.as_ref()),
         bytes: state
-            .content_bytes(kind, &id, kept.number)
+            .version_bytes(kind, &id, kept.number)
             .unwrap_or_default(),
         tasks: tasks
             .iter()

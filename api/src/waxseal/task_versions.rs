@@ -66,7 +66,7 @@ fn explain(state: &State, task: &Task, id: &str, outlook: Outlook) -> String {
     let text = match (outlook, reported) {
         (Outlook::Current, _) => "",
         (Outlook::Starting, _) => "the task is starting",
-        (Outlook::Follows, reported) => reported.unwrap_or_default(),
+        (Outlook::InPlace, reported) => reported.unwrap_or_default(),
         (Outlook::Replaced, Some(problem)) => {
             return format!("the task will be replaced: {problem}");
         }
@@ -177,7 +177,7 @@ pub(super) fn restored_tasks(state: &State) -> Vec<RestoredTask> {
 
 /// The name of a secret or config.
 pub(super) fn name_of(state: &State, kind: Kind, id: &str) -> String {
-    let annotations = state.content_annotations(kind, id);
+    let annotations = state.payload_annotations(kind, id);
     annotations.map_or_else(String::new, |annotations| annotations.name.clone())
 }
 

@@ -12,7 +12,7 @@ use tokio::{
 use tokio_util::task::AbortOnDropHandle;
 use tracing::{info, warn};
 use waxseal_cluster::{
-    objects::{ContentsReport, Task, TaskState, TaskStatus},
+    objects::{Task, TaskState, TaskStatus, VersionReport},
     task_name,
     versions::{FileWork, UNKNOWN_VERSION, objects_of, report_of},
     wanted_version,
@@ -107,9 +107,9 @@ struct Follower {
     shared: Arc<Shared>,
     permits: Arc<Semaphore>,
     task_id: String,
-    report: ContentsReport,
+    report: VersionReport,
     /// The report that the managers have. A problem that persists is reported only once.
-    sent: ContentsReport,
+    sent: VersionReport,
     /// Held by the thread that works on the files, even after it has timed out.
     files_lock: Arc<Mutex<()>>,
     failing_since: Option<Instant>,

@@ -14,7 +14,7 @@ use waxseal_cluster::{
         PluginDescription, Resources, generic_resource::Resource,
     },
     plan::{
-        LABEL_NATIVE_TASKS, PLUGIN_CONTENTS, PLUGIN_ENGINE, PLUGIN_HOST, PLUGIN_LIMITS, PLUGIN_TYPE,
+        LABEL_NATIVE_TASKS, PLUGIN_ENGINE, PLUGIN_HOST, PLUGIN_LIMITS, PLUGIN_TYPE, PLUGIN_VERSIONS,
     },
 };
 
@@ -135,7 +135,7 @@ impl HostFacts {
     /// Sorted by type and name, as engines send them.
     fn plugins(&self, dockerd: Option<&EngineDescription>) -> Vec<PluginDescription> {
         let limits = self.limits.then_some((PLUGIN_TYPE, PLUGIN_LIMITS));
-        let contents = self.is_root.then_some((PLUGIN_TYPE, PLUGIN_CONTENTS));
+        let contents = self.is_root.then_some((PLUGIN_TYPE, PLUGIN_VERSIONS));
         let level = feature_level_plugin(self.feature_level);
         let engine = dockerd.map(|_| (PLUGIN_TYPE, PLUGIN_ENGINE));
         let of_dockerd = dockerd.iter().flat_map(|dockerd| &dockerd.plugins);

@@ -8,7 +8,7 @@ use std::{
 use parking_lot::Mutex;
 use tokio::{sync::Notify, time};
 use tonic::{Code, Status};
-use waxseal_cluster::objects::{ContentsReport, TaskStatus};
+use waxseal_cluster::objects::{TaskStatus, VersionReport};
 use waxseal_wire::{
     ManagerChannel,
     swarmkit::{TaskStatusUpdate, UpdateTaskStatusRequest},
@@ -34,7 +34,7 @@ struct Kept {
     last: BTreeMap<String, TaskStatus>,
     unsent: BTreeSet<String>,
     /// What is known of the changes of each task's files.
-    contents: BTreeMap<String, ContentsReport>,
+    contents: BTreeMap<String, VersionReport>,
 }
 
 impl Reports {
@@ -55,7 +55,7 @@ impl Reports {
     }
 
     /// Records the report about a task's files without sending it. It goes with the next status.
-    pub(crate) fn set_contents(&self, task_id: &str, report: Option<ContentsReport>) {
+    pub(crate) fn set_contents(&self, task_id: &str, report: Option<VersionReport>) {
         let contents = &mut self.kept.lock().contents;
         match report {
             Some(report) => contents.insert(task_id.to_owned(), report),
@@ -64,7 +64,7 @@ impl Reports {
     }
 
     /// Records the report about a task's files, and sends it with the task's last status.
-    pub(crate) fn report_contents(&self, task_id: &str, report: ContentsReport) {
+    pub(crate) fn report_contents(&self, task_id: &str, report: VersionReport) {
         self.set_contents(task_id, Some(report));
         self.kept.lock().unsent.insert(task_id.to_owned());
         self.changed.notify_one();

@@ -7,7 +7,7 @@ use crate::Change;
 pub(crate) struct Effect {
     pub(crate) changes: Vec<Change>,
     pub(crate) skipped: usize,
-    pub(crate) content_versions: Vec<u64>,
+    pub(crate) current_versions: Vec<u64>,
 }
 
 impl Effect {

@@ -69,7 +69,7 @@ impl State {
             version: stamp.version,
             changes: effect.changes,
             skipped: effect.skipped,
-            content_versions: effect.content_versions,
+            current_versions: effect.current_versions,
         })
     }
 
@@ -134,8 +134,8 @@ impl State {
             Op::TakeEngine(op) => self.take_engine(&op, stamp),
             Op::ApproveRestored(op) => self.approve_restored(&op, stamp),
             Op::RecordBackup(_) => self.record_backup(stamp),
-            Op::ChangeContents(op) => self.change_contents(op, stamp),
-            Op::FollowContents(op) => Ok(self.follow_contents(op, stamp)),
+            Op::ChangeVersions(op) => self.change_versions(op, stamp),
+            Op::OrderVersions(op) => Ok(self.order_versions(op, stamp)),
             Op::NoteUnlockShares(op) => self.note_unlock_shares(&op, stamp),
             Op::SetPeerUnlock(op) => self.set_peer_unlock(op, stamp),
             Op::EnrolMachine(op) => self.enrol_machine(op, stamp),

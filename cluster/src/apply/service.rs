@@ -83,7 +83,7 @@ impl State {
                 new.update_status = op.update_status;
             }
             if let Some(status) = &mut new.update_status {
-                status.contents_only &= self.records_version_history();
+                status.versions_only &= self.records_version_history();
             }
         }
         let is_new_spec = is_replaced || op.rollback;
@@ -263,7 +263,7 @@ fn roll_back(
             started_at: Some(stamp.time),
             completed_at: None,
             message: "manually requested rollback".into(),
-            contents_only: false,
+            versions_only: false,
         })
     });
     Ok(())

@@ -9,8 +9,8 @@ use super::effect::Effect;
 use crate::{
     Refusal, Wiped,
     objects::{
-        Annotations, ChangeContents, ContentChange, ContentHistory, ContentVersion, FollowContents,
-        content_change::Change as Wanted, references, timestamps::later,
+        Annotations, ChangeVersions, OrderVersions, VersionChange, VersionHistory, VersionRecord,
+        references, timestamps::later, version_change::Change as Wanted,
     },
     state::{
         State,
@@ -18,7 +18,7 @@ use crate::{
         feature_level::{VERSION_HISTORY_LEVEL, VERSIONS_LEVEL},
         history::FIRST_VERSION,
         meta::Stamp,
-        versions::SealedContent,
+        versions::SealedData,
     },
     versions::{StackFile, stack_of},
 };
@@ -30,7 +30,7 @@ const ROLLED_BACK: &str = "rolled back manually";
 struct Step {
     kind: Kind,
     object_id: String,
-    history: ContentHistory,
+    history: VersionHistory,
     /// The data of a new version.
     data: Option<Wiped>,
 }
@@ -43,9 +43,9 @@ pub(super) struct Deployment {
 
 impl State {
     /// Changes all objects or none.
-    pub(super) fn change_contents(
+    pub(super) fn change_versions(
         &mut self,
-        op: ChangeContents,
+        op: ChangeVersions,
         stamp: &Stamp,
     ) -> Result<Effect, Refusal> {
         self.require_level(VERSIONS_LEVEL, "new data for a secret or config")?;
@@ -61,7 +61,7 @@ impl State {
         }
         let mut effect = Effect::default();
         for step in steps {
-            effect.content_versions.push(step.history.present);
+            effect.current_versions.push(step.history.present);
             let change = self.store_step(step, &op.digest_key, stamp);
             effect.changes.extend(change);
         }
@@ -81,7 +81,7 @@ impl State {
         if digest_key.is_empty() || data.is_empty() || !self.records_version_history() {
             return Ok(None);
         }
-        let is_own = stack_of(self.content_annotations(kind, id)) == stack_of(annotations);
+        let is_own = stack_of(self.payload_annotations(kind, id)) == stack_of(annotations);
         let step = match self.compare_stack_file(kind, id, data) {
             StackFile::Unchanged => None,
             _ if self.is_current_data(kind, id, data) => None,
@@ -123,7 +123,7 @@ impl State {
         })
     }
 
-    fn check_change(&self, change: ContentChange, stamp: &Stamp) -> Result<Step, Refusal> {
+    fn check_change(&self, change: VersionChange, stamp: &Stamp) -> Result<Step, Refusal> {
         let mut step = self.first_step(change.kind(), change.object_id)?;
         let present = step.history.present;
         if change.expected != 0 && change.expected != present {
@@ -141,7 +141,7 @@ impl State {
                 self.record_decision(&mut step.history, stamp);
             }
             Wanted::Rollback(version) => {
-                self.roll_back_content(&mut step, version, &change.problem, stamp)?;
+                self.roll_back_version(&mut step, version, &change.problem, stamp)?;
             }
             Wanted::Pause(_) => step.history.set_problem(present, &change.problem),
             Wanted::Reject(version) => {
@@ -159,7 +159,7 @@ impl State {
     }
 
     fn is_current_data(&self, kind: Kind, id: &str, data: &[u8]) -> bool {
-        let current = self.content(kind, id, self.current_version(kind, id));
+        let current = self.version_data(kind, id, self.current_version(kind, id));
         current.is_some_and(|current| current.as_slice().ct_eq(data).into())
     }
 
@@ -174,11 +174,11 @@ impl State {
         check_payload(kind, data.len())?;
         let number = self.next_version(kind, &step.object_id, step.history.last);
         step.history.last = number;
-        step.history.versions.push(ContentVersion {
+        step.history.versions.push(VersionRecord {
             number,
             created_at: Some(stamp.time),
             deployed,
-            ..ContentVersion::default()
+            ..VersionRecord::default()
         });
         self.make_current(&mut step.history, number, stamp);
         self.trim(step, KEPT_VERSIONS);
@@ -194,7 +194,7 @@ impl State {
     }
 
     /// Makes a kept version current again. `problem` is empty if an operator asks for this.
-    fn roll_back_content(
+    fn roll_back_version(
         &self,
         step: &mut Step,
         version: u64,
@@ -229,7 +229,7 @@ impl State {
         Ok(())
     }
 
-    fn make_current(&self, history: &mut ContentHistory, number: u64, stamp: &Stamp) {
+    fn make_current(&self, history: &mut VersionHistory, number: u64, stamp: &Stamp) {
         let is_recorded = self.records_version_history();
         history.accept(number, is_recorded.then_some(stamp.time));
         if is_recorded {
@@ -238,7 +238,7 @@ impl State {
         history.present = number;
     }
 
-    fn record_decision(&self, history: &mut ContentHistory, stamp: &Stamp) {
+    fn record_decision(&self, history: &mut VersionHistory, stamp: &Stamp) {
         if self.records_version_history() {
             let gap = self.history_gap();
             history.decided_at = Some(gap.map_or(stamp.time, |gap| later(gap, stamp.time)));
@@ -274,15 +274,15 @@ impl State {
         }
         let before = self.current_version(kind, &id);
         if history.present != before
-            && let Some(data) = self.content(kind, &id, before)
+            && let Some(data) = self.version_data(kind, &id, before)
         {
-            let sealed = SealedContent::new(&*self.vault, &data);
-            self.earlier_contents.insert(&id, before, sealed);
+            let sealed = SealedData::new(&*self.vault, &data);
+            self.earlier_versions.insert(&id, before, sealed);
         }
-        let restored = self.earlier_contents.remove(&id, history.present);
+        let restored = self.earlier_versions.remove(&id, history.present);
         let restored = restored.map(|content| self.vault.open(&content.sealed));
         let data = data.as_deref().or(restored.as_deref());
-        self.earlier_contents
+        self.earlier_versions
             .retain(&id, &history.numbers().collect());
         let data = data.map(Vec::as_slice);
         self.edit_payload((kind, &id), data, stamp, |_, stored| {
@@ -291,7 +291,7 @@ impl State {
     }
 
     /// Skips tasks that no longer exist, have ended, or don't need an order.
-    pub(super) fn follow_contents(&mut self, op: FollowContents, stamp: &Stamp) -> Effect {
+    pub(super) fn order_versions(&mut self, op: OrderVersions, stamp: &Stamp) -> Effect {
         let mut effect = Effect::default();
         for task_id in op.task_ids {
             let task = self.task(&task_id).map(Arc::clone);
@@ -317,25 +317,25 @@ mod tests {
     use crate::{
         held_version,
         objects::{
-            ContentsReport, ReportTasks, StateSnapshot, Task, TaskReport, TaskState, command::Op,
+            ReportTasks, StateSnapshot, Task, TaskReport, TaskState, VersionReport, command::Op,
         },
         testing::{FlippingVault, report, run, status, with_running_service},
         versions::is_confirmed,
         wanted_version,
     };
 
-    fn change(id: &str, wanted: Wanted) -> ContentChange {
-        ContentChange {
+    fn change(id: &str, wanted: Wanted) -> VersionChange {
+        VersionChange {
             object_id: id.into(),
             is_config: id.starts_with('c'),
             change: Some(wanted),
-            ..ContentChange::default()
+            ..VersionChange::default()
         }
     }
 
-    fn apply(state: &mut State, changes: Vec<ContentChange>) -> Result<usize, Refusal> {
+    fn apply(state: &mut State, changes: Vec<VersionChange>) -> Result<usize, Refusal> {
         let digest_key = vec![7; 32];
-        let op = Op::ChangeContents(ChangeContents {
+        let op = Op::ChangeVersions(ChangeVersions {
             changes,
             digest_key,
         });
@@ -347,7 +347,7 @@ mod tests {
     }
 
     fn follow(state: &mut State, task_id: &str) -> usize {
-        let op = Op::FollowContents(FollowContents {
+        let op = Op::OrderVersions(OrderVersions {
             task_ids: vec![task_id.into()],
             signal: "HUP".into(),
         });
@@ -355,7 +355,7 @@ mod tests {
     }
 
     fn content(state: &State, version: u64) -> Option<Vec<u8>> {
-        let content = state.content(Kind::Secret, "s1", version);
+        let content = state.version_data(Kind::Secret, "s1", version);
         content.map(|content| content.to_vec())
     }
 
@@ -367,7 +367,7 @@ mod tests {
     fn changes_that_are_refused_change_nothing() {
         let mut state = with_running_service();
         let data = |id: &str, bytes: usize| change(id, Wanted::Data(vec![7; bytes]));
-        let stale = ContentChange {
+        let stale = VersionChange {
             expected: 4,
             ..data("s1", 1)
         };
@@ -417,7 +417,7 @@ mod tests {
         apply(&mut state, vec![change("s1", Wanted::Keep(0))]).unwrap();
         assert_eq!(content(&state, 1).unwrap(), b"payload");
         assert!(content(&state, 2).is_none() && content(&state, 3).is_none());
-        assert_eq!(state.content_bytes(Kind::Secret, "s1", 1), Some(7));
+        assert_eq!(state.version_bytes(Kind::Secret, "s1", 1), Some(7));
     }
 
     #[test]
@@ -427,7 +427,7 @@ mod tests {
         assert_eq!(apply(&mut state, pair.into()), Ok(2));
         let config = state.config("c1").unwrap();
         assert_eq!(config.spec.as_ref().unwrap().data, b"new");
-        let earlier = state.content(Kind::Config, "c1", 1).unwrap();
+        let earlier = state.version_data(Kind::Config, "c1", 1).unwrap();
         assert_eq!(earlier.as_slice(), b"data");
     }
 
@@ -447,7 +447,7 @@ mod tests {
         let restored = State::restore(restored, Arc::new(FlippingVault)).unwrap();
         assert_eq!(restored.snapshot().encode_to_vec(), snapshot);
         assert_eq!(content(&restored, 1).unwrap(), b"payload");
-        let sealed = restored.earlier_contents.get("s1", 1).unwrap();
+        let sealed = restored.earlier_versions.get("s1", 1).unwrap();
         assert_ne!(&*sealed.sealed, b"payload");
         assert!(!format!("{:?}", change("s1", Wanted::Data(b"marker".into()))).contains("109"));
         // With the secret its versions go.
@@ -461,7 +461,7 @@ mod tests {
         ] {
             run(&mut state, op).unwrap();
         }
-        assert_eq!(state.earlier_contents.sealed_bytes(), 0);
+        assert_eq!(state.earlier_versions.sealed_bytes(), 0);
     }
 
     #[test]
@@ -484,9 +484,9 @@ mod tests {
             (wanted_version(&told, "s1"), held_version(&told, "s1")),
             (2, 1)
         );
-        let contents = ContentsReport {
+        let contents = VersionReport {
             changed: told.contents.unwrap().changed,
-            ..ContentsReport::default()
+            ..VersionReport::default()
         };
         let mut changed = status(TaskState::Running);
         changed.contents = Some(Box::new(contents));

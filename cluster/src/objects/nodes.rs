@@ -11,7 +11,7 @@ pub const PLUGIN_LIMITS: &str = "limits";
 /// Plugin name: the node runs images besides native tasks.
 pub const PLUGIN_ENGINE: &str = "engine";
 /// Plugin entry of a node that can change the secrets and configs of running tasks.
-pub const PLUGIN_CONTENTS: &str = "contents";
+pub const PLUGIN_VERSIONS: &str = "contents";
 /// Engine label with the native-task policy: `off`, `nonroot` or `any` (absent: `any`).
 pub const LABEL_NATIVE_TASKS: &str = "waxseal.native-tasks";
 

@@ -4,7 +4,7 @@
 //!
 //! - [`orchestrate`]: services to tasks (replicas, global, rolling updates,
 //!   restarts, history);
-//! - [`follow_contents`]: new versions of secrets and configs to running tasks;
+//! - [`plan_versions`]: new versions of secrets and configs to running tasks;
 //! - [`schedule`]: tasks to nodes, and [`unplaceable`]: why no node could take one;
 //! - [`check_nodes`]: heartbeats to node states, and what follows from a node
 //!   that stays away;
@@ -33,7 +33,7 @@ mod times;
 mod versions;
 
 pub use crate::objects::nodes::{
-    LABEL_NATIVE_TASKS, PLUGIN_CONTENTS, PLUGIN_ENGINE, PLUGIN_HOST, PLUGIN_LIMITS, PLUGIN_TYPE,
+    LABEL_NATIVE_TASKS, PLUGIN_ENGINE, PLUGIN_HOST, PLUGIN_LIMITS, PLUGIN_TYPE, PLUGIN_VERSIONS,
     is_uncertified,
 };
 pub use crate::objects::tasks::{is_attachment, is_host_image, is_job, is_wanted};
@@ -55,6 +55,6 @@ pub use scheduler::constraint::{Constraint, ConstraintError, Operator, parse_con
 pub use scheduler::{schedule, unplaceable};
 pub use task::{Place, attachments, build_task, is_current};
 pub use versions::{
-    ContentsPlan, Outlook, check_following, follow_contents, is_replaced, outlook,
-    pending_rejection,
+    Outlook, VersionPlan, check_version_labels, is_replaced, outlook, pending_rejection,
+    plan_versions,
 };

@@ -74,7 +74,7 @@ impl Change {
     }
 
     /// Returns true if the change erases data of a secret or config: all of it, or some versions.
-    pub fn erases_content(&self) -> bool {
+    pub fn erases_versions(&self) -> bool {
         match self {
             Change::Secret { new: None, .. } | Change::Config { new: None, .. } => true,
             Change::Secret {
@@ -153,8 +153,8 @@ pub struct Applied {
     /// Number of parts without effect, in commands that have many (task changes, task reports, node
     /// observations): the part was outdated, a step backwards, or about an object that is gone.
     pub skipped: usize,
-    /// For `ChangeContents`: the current version of each object after the command, in its order.
-    pub content_versions: Vec<u64>,
+    /// For `ChangeVersions`: the current version of each object after the command, in its order.
+    pub current_versions: Vec<u64>,
 }
 
 /// The changes of one applied command.

@@ -145,7 +145,7 @@ impl Op {
             Op::MoveEngine(_) | Op::OfferGate(_) | Op::TakeEngine(_) => {
                 (ENGINES_LEVEL, "adopting an engine")
             }
-            Op::ChangeContents(_) | Op::FollowContents(_) => {
+            Op::ChangeVersions(_) | Op::OrderVersions(_) => {
                 (VERSIONS_LEVEL, "new data for a secret or config")
             }
             Op::NoteUnlockShares(_) => (UNLOCK_LEVEL, "splitting the unlock key"),

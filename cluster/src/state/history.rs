@@ -7,7 +7,7 @@ use waxseal_secrets::Kind;
 
 use crate::{
     State,
-    objects::{ContentChange, ContentHistory, ContentVersion},
+    objects::{VersionChange, VersionHistory, VersionRecord},
     state::feature_level::VERSION_HISTORY_LEVEL,
 };
 
@@ -15,12 +15,12 @@ use crate::{
 pub(crate) const FIRST_VERSION: u64 = 1;
 
 /// The current version of an object with this history.
-pub fn present_version(history: Option<&ContentHistory>) -> u64 {
+pub fn present_version(history: Option<&VersionHistory>) -> u64 {
     history.map_or(FIRST_VERSION, |history| history.present)
 }
 
 /// Returns true if `new` lacks a version that `old` has.
-pub(crate) fn drops_versions(old: Option<&ContentHistory>, new: Option<&ContentHistory>) -> bool {
+pub(crate) fn drops_versions(old: Option<&VersionHistory>, new: Option<&VersionHistory>) -> bool {
     let Some(new) = new else { return false };
     let is_dropped = |number| new.version(number).is_none();
     old.map_or_else(
@@ -29,7 +29,7 @@ pub(crate) fn drops_versions(old: Option<&ContentHistory>, new: Option<&ContentH
     )
 }
 
-impl ContentChange {
+impl VersionChange {
     pub(crate) fn kind(&self) -> Kind {
         if self.is_config {
             Kind::Config
@@ -39,12 +39,12 @@ impl ContentChange {
     }
 }
 
-impl ContentHistory {
+impl VersionHistory {
     pub(crate) fn numbers(&self) -> impl Iterator<Item = u64> {
         self.versions.iter().map(|version| version.number)
     }
 
-    pub(crate) fn version(&self, number: u64) -> Option<&ContentVersion> {
+    pub(crate) fn version(&self, number: u64) -> Option<&VersionRecord> {
         self.versions.iter().find(|kept| kept.number == number)
     }
 
@@ -63,7 +63,7 @@ impl ContentHistory {
     /// Lifts a version's rejection, if it has one.
     pub(crate) fn accept(&mut self, number: u64, at: Option<Timestamp>) {
         let rejected =
-            |kept: &&mut ContentVersion| kept.number == number && !kept.problem.is_empty();
+            |kept: &&mut VersionRecord| kept.number == number && !kept.problem.is_empty();
         if let Some(kept) = self.versions.iter_mut().find(rejected) {
             (kept.problem, kept.accepted_at) = (String::new(), at);
         }
@@ -100,7 +100,7 @@ impl ContentHistory {
     }
 
     /// The current version, then the targets of successive rollbacks, then the rejected versions.
-    fn by_usefulness(&self) -> Vec<&ContentVersion> {
+    fn by_usefulness(&self) -> Vec<&VersionRecord> {
         let mut versions: Vec<_> = self.versions.iter().collect();
         versions.sort_by_key(|kept| {
             let is_current = kept.number == self.present;
@@ -114,7 +114,7 @@ impl ContentHistory {
         versions
     }
 
-    fn is_usable(&self, version: &ContentVersion) -> bool {
+    fn is_usable(&self, version: &VersionRecord) -> bool {
         // Before feature level 10, a manual rollback didn't mark the version that it left.
         let was_rolled_back = version.last_current == 0 && version.number > self.present;
         version.problem.is_empty() && !was_rolled_back
@@ -123,19 +123,19 @@ impl ContentHistory {
 
 impl State {
     /// The history of a secret or config, including one that has never changed.
-    pub fn full_history(&self, kind: Kind, id: &str) -> Option<ContentHistory> {
+    pub fn full_history(&self, kind: Kind, id: &str) -> Option<VersionHistory> {
         if let Some(history) = self.history(kind, id) {
             return Some(history.clone());
         }
-        Some(ContentHistory {
+        Some(VersionHistory {
             present: FIRST_VERSION,
             last: FIRST_VERSION,
-            versions: vec![ContentVersion {
+            versions: vec![VersionRecord {
                 number: FIRST_VERSION,
-                created_at: self.content_meta(kind, id)?.created_at,
-                ..ContentVersion::default()
+                created_at: self.payload_meta(kind, id)?.created_at,
+                ..VersionRecord::default()
             }],
-            ..ContentHistory::default()
+            ..VersionHistory::default()
         })
     }
 

@@ -45,7 +45,7 @@ use crate::{
         last_use::LastUses,
         removed_nodes::Bans,
         secrecy::vault::Vault,
-        versions::{EarlierContents, SealedContent},
+        versions::{EarlierVersions, SealedData},
     },
 };
 
@@ -61,7 +61,7 @@ pub struct State {
     pub(crate) nodes: BTreeMap<String, Arc<Node>>,
     pub(crate) secrets: BTreeMap<String, StoredSecret>,
     pub(crate) configs: BTreeMap<String, Arc<Config>>,
-    pub(crate) earlier_contents: EarlierContents,
+    pub(crate) earlier_versions: EarlierVersions,
     /// The secrets and configs with a history.
     pub(crate) versioned: BTreeSet<(Kind, String)>,
     pub(crate) services: BTreeMap<String, Arc<Service>>,
@@ -96,7 +96,7 @@ pub struct State {
 #[derive(Clone)]
 pub(crate) struct StoredSecret {
     pub(crate) object: Arc<Secret>,
-    pub(crate) data: SealedContent,
+    pub(crate) data: SealedData,
 }
 
 impl State {
@@ -110,7 +110,7 @@ impl State {
             nodes: BTreeMap::new(),
             secrets: BTreeMap::new(),
             configs: BTreeMap::new(),
-            earlier_contents: EarlierContents::default(),
+            earlier_versions: EarlierVersions::default(),
             versioned: BTreeSet::new(),
             services: BTreeMap::new(),
             tasks: BTreeMap::new(),
@@ -249,7 +249,7 @@ impl State {
     pub fn sealed_bytes(&self) -> usize {
         let secrets = self.secrets.values().map(|stored| stored.data.sealed.len());
         secrets.sum::<usize>()
-            + self.earlier_contents.sealed_bytes()
+            + self.earlier_versions.sealed_bytes()
             + self.credentials.sealed.bytes()
     }
 

@@ -4,7 +4,7 @@ use waxseal_secrets::Kind;
 
 use crate::{
     State,
-    objects::{Annotations, ContentHistory, Driver, Meta, templates::is_template},
+    objects::{Annotations, Driver, Meta, VersionHistory, templates::is_template},
     state::index::User,
 };
 
@@ -13,7 +13,7 @@ pub(crate) struct Payload<'a> {
     pub(crate) meta: Option<&'a Meta>,
     pub(crate) annotations: Option<&'a Annotations>,
     pub(crate) templating: Option<&'a Driver>,
-    pub(crate) history: Option<&'a ContentHistory>,
+    pub(crate) history: Option<&'a VersionHistory>,
 }
 
 impl State {
@@ -45,17 +45,17 @@ impl State {
     }
 
     /// The versions of a secret or config; `None` if there is only the first one.
-    pub fn history(&self, kind: Kind, id: &str) -> Option<&ContentHistory> {
+    pub fn history(&self, kind: Kind, id: &str) -> Option<&VersionHistory> {
         self.payload(kind, id)?.history
     }
 
     /// The name and labels of a secret or config.
-    pub fn content_annotations(&self, kind: Kind, id: &str) -> Option<&Annotations> {
+    pub fn payload_annotations(&self, kind: Kind, id: &str) -> Option<&Annotations> {
         self.payload(kind, id)?.annotations
     }
 
     /// The version and times of a secret or config.
-    pub(crate) fn content_meta(&self, kind: Kind, id: &str) -> Option<&Meta> {
+    pub(crate) fn payload_meta(&self, kind: Kind, id: &str) -> Option<&Meta> {
         self.payload(kind, id)?.meta
     }
 

@@ -9,13 +9,12 @@ use waxseal_secrets::Kind;
 
 use crate::{
     objects::{
-        Cluster, Config, ContentHistory, LimitedToken, Network, NetworkAddress, Node, PortConfig,
-        Secret, Service, Shared, Task, TaskSpec, TaskState, names, networks::is_ingress,
-        references,
+        Cluster, Config, LimitedToken, Network, NetworkAddress, Node, PortConfig, Secret, Service,
+        Shared, Task, TaskSpec, TaskState, VersionHistory, names, networks::is_ingress, references,
     },
     state::{
         State, StoredSecret, address_book::subnet, change::Change, credentials::handle_of,
-        index::User, versions::SealedContent,
+        index::User, versions::SealedData,
     },
 };
 
@@ -72,7 +71,7 @@ impl State {
         let old = self.secrets.remove(&id);
         let data = match (payload, &old) {
             (None, Some(old)) => old.data.clone(),
-            _ => SealedContent::new(&*self.vault, payload.unwrap_or_default()),
+            _ => SealedData::new(&*self.vault, payload.unwrap_or_default()),
         };
         let (old, object) = (old.map(|stored| stored.object), Arc::new(new));
         let new = Some(Arc::clone(&object));
@@ -97,10 +96,10 @@ impl State {
     }
 
     /// Records whether a secret or config has a history. `None` means that the object was removed.
-    fn index_payload(&mut self, kind: Kind, id: &str, history: Option<&Option<ContentHistory>>) {
+    fn index_payload(&mut self, kind: Kind, id: &str, history: Option<&Option<VersionHistory>>) {
         let key = (kind, id.to_owned());
         if history.is_none() {
-            self.earlier_contents.forget(id);
+            self.earlier_versions.forget(id);
             self.last_uses.remove(&key);
         }
         if history.is_some_and(Option::is_some) {

@@ -11,8 +11,8 @@ use zeroize::Zeroizing;
 use crate::{
     Refusal,
     objects::{
-        ChangeContents, EarlierContent, Task, content_change::Change,
-        templates::check_payload_template,
+        ChangeVersions, EarlierVersion, Task, templates::check_payload_template,
+        version_change::Change,
     },
     state::{State, history::present_version, index::User, secrecy::vault::Vault},
 };
@@ -23,36 +23,36 @@ pub(crate) const DIGEST_SLOT: u64 = u64::MAX;
 /// The data of versions that are not present, by the object's id and the version. Those of configs are
 /// sealed too, as nothing reads them often.
 #[derive(Clone, Default)]
-pub(crate) struct EarlierContents(BTreeMap<String, BTreeMap<u64, SealedContent>>);
+pub(crate) struct EarlierVersions(BTreeMap<String, BTreeMap<u64, SealedData>>);
 
 /// Data as the vault sealed it.
 #[derive(Clone)]
-pub(crate) struct SealedContent {
+pub(crate) struct SealedData {
     pub(crate) sealed: Arc<[u8]>,
     /// The size of the data.
     pub(crate) bytes: usize,
 }
 
-impl SealedContent {
-    pub(crate) fn new(vault: &dyn Vault, data: &[u8]) -> SealedContent {
-        SealedContent {
+impl SealedData {
+    pub(crate) fn new(vault: &dyn Vault, data: &[u8]) -> SealedData {
+        SealedData {
             sealed: Arc::from(vault.seal(data)),
             bytes: data.len(),
         }
     }
 }
 
-impl EarlierContents {
-    pub(crate) fn get(&self, object_id: &str, version: u64) -> Option<&SealedContent> {
+impl EarlierVersions {
+    pub(crate) fn get(&self, object_id: &str, version: u64) -> Option<&SealedData> {
         self.0.get(object_id)?.get(&version)
     }
 
-    pub(crate) fn insert(&mut self, object_id: &str, version: u64, content: SealedContent) {
+    pub(crate) fn insert(&mut self, object_id: &str, version: u64, content: SealedData) {
         let versions = self.0.entry(object_id.to_owned()).or_default();
         versions.insert(version, content);
     }
 
-    pub(crate) fn remove(&mut self, object_id: &str, version: u64) -> Option<SealedContent> {
+    pub(crate) fn remove(&mut self, object_id: &str, version: u64) -> Option<SealedData> {
         let versions = self.0.get_mut(object_id)?;
         let removed = versions.remove(&version);
         if versions.is_empty() {
@@ -85,10 +85,10 @@ impl EarlierContents {
     pub(crate) fn opened<'a>(
         &'a self,
         vault: &'a dyn Vault,
-    ) -> impl Iterator<Item = EarlierContent> + 'a {
+    ) -> impl Iterator<Item = EarlierVersion> + 'a {
         self.each().map(|(object_id, version, content)| {
             let mut data = vault.open(&content.sealed);
-            EarlierContent {
+            EarlierVersion {
                 object_id: object_id.to_owned(),
                 version,
                 data: std::mem::take(&mut *data),
@@ -96,7 +96,7 @@ impl EarlierContents {
         })
     }
 
-    fn each(&self) -> impl Iterator<Item = (&str, u64, &SealedContent)> {
+    fn each(&self) -> impl Iterator<Item = (&str, u64, &SealedData)> {
         self.0.iter().flat_map(|(object_id, versions)| {
             let versions = versions.iter();
             versions.map(move |(version, content)| (object_id.as_str(), *version, content))
@@ -111,9 +111,9 @@ impl State {
     }
 
     /// The data of a version of a secret or config; `None` if it is not kept.
-    pub fn content(&self, kind: Kind, id: &str, version: u64) -> Option<Zeroizing<Vec<u8>>> {
+    pub fn version_data(&self, kind: Kind, id: &str, version: u64) -> Option<Zeroizing<Vec<u8>>> {
         if version != self.current_version(kind, id) {
-            let earlier = self.earlier_contents.get(id, version)?;
+            let earlier = self.earlier_versions.get(id, version)?;
             return Some(self.vault.open(&earlier.sealed));
         }
         match kind {
@@ -130,7 +130,7 @@ impl State {
     ///
     /// # Errors
     /// [`Refusal::Invalid`], without the data.
-    pub fn check_new_contents(&self, op: &ChangeContents) -> Result<(), Refusal> {
+    pub fn check_new_versions(&self, op: &ChangeVersions) -> Result<(), Refusal> {
         for change in &op.changes {
             let Some(Change::Data(data)) = &change.change else {
                 continue;
@@ -140,7 +140,7 @@ impl State {
         Ok(())
     }
 
-    /// Checks the data of one new version, like [`State::check_new_contents`].
+    /// Checks the data of one new version, like [`State::check_new_versions`].
     ///
     /// # Errors
     /// [`Refusal::Invalid`], without the data.
@@ -153,9 +153,9 @@ impl State {
     }
 
     /// The size of a version's data in bytes, known without opening it; `None` if it is not kept.
-    pub fn content_bytes(&self, kind: Kind, id: &str, version: u64) -> Option<usize> {
+    pub fn version_bytes(&self, kind: Kind, id: &str, version: u64) -> Option<usize> {
         if version != self.current_version(kind, id) {
-            return Some(self.earlier_contents.get(id, version)?.bytes);
+            return Some(self.earlier_versions.get(id, version)?.bytes);
         }
         match kind {
             Kind::Secret => self.secret_payload_bytes(id),

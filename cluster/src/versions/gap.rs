@@ -8,7 +8,7 @@ use crate::{
     State, date_time, described_level, is_final,
     objects::{
         Meta, NodeState, Task, TaskState,
-        nodes::{PLUGIN_CONTENTS, PLUGIN_TYPE, has_plugin},
+        nodes::{PLUGIN_TYPE, PLUGIN_VERSIONS, has_plugin},
         timestamps::{later, micros},
     },
     observed_state,
@@ -61,7 +61,7 @@ impl State {
 
     /// The number for an object's next version, given the highest that the managers know.
     pub(crate) fn next_version(&self, kind: Kind, id: &str, last: u64) -> u64 {
-        let is_older = self.is_older_than_gap(self.content_meta(kind, id));
+        let is_older = self.is_older_than_gap(self.payload_meta(kind, id));
         let gap = self
             .history_gap()
             .filter(|_| is_older && self.records_version_history());
@@ -194,5 +194,5 @@ impl State {
 /// Returns true if the task's node can change the files of running tasks.
 pub(crate) fn can_change(state: &State, task: &Task) -> bool {
     let node = state.node(&task.node_id);
-    node.is_some_and(|node| has_plugin(node, PLUGIN_TYPE, PLUGIN_CONTENTS))
+    node.is_some_and(|node| has_plugin(node, PLUGIN_TYPE, PLUGIN_VERSIONS))
 }

@@ -4,11 +4,11 @@
 //!
 //! | Fact | Recorded in | Written by |
 //! |---|---|---|
-//! | Which version is current, and the order in which others were | `ContentHistory` | `ChangeContents`, a deploy |
-//! | Why a version was rejected | `ContentVersion.problem` | a task failure, a rollback |
-//! | What a task was *ordered* to have | `TaskContents.versions` | its creation, `FollowContents` |
-//! | What its node *confirmed* | `ContentsReport` | the node |
-//! | Which changes the task *received* | `TaskContents.received` | its creation, a confirmation |
+//! | Which version is current, and the order in which others were | `VersionHistory` | `ChangeVersions`, a deploy |
+//! | Why a version was rejected | `VersionRecord.problem` | a task failure, a rollback |
+//! | What a task was *ordered* to have | `TaskVersions.versions` | its creation, `OrderVersions` |
+//! | What its node *confirmed* | `VersionReport` | the node |
+//! | Which changes the task *received* | `TaskVersions.received` | its creation, a confirmation |
 //!
 //! A task *holds* what its node confirmed, or what it started with. Status output, pruning, and
 //! blame for failures all use what a task holds, never what it was ordered to have.
@@ -21,7 +21,7 @@
 //! twice. Nodes compare the files of older tasks with the managers' data. A task with different
 //! data is left alone until an operator *decides* which data is right.
 //!
-//! This module has the facts. [`crate::plan::follow_contents`] acts on them, and its model test
+//! This module has the facts. [`crate::plan::plan_versions`] acts on them, and its model test
 //! checks the invariants.
 
 mod gap;
@@ -37,7 +37,7 @@ pub(crate) use gap::can_change;
 pub use node::FileWork;
 pub(crate) use orders::order_number;
 pub use orders::{
-    SentContent, UNKNOWN_VERSION, held_version, is_confirmed, objects_of, order_problem, report_of,
+    SentVersion, UNKNOWN_VERSION, held_version, is_confirmed, objects_of, order_problem, report_of,
     wanted_version,
 };
 pub use stack_file::STACK_LABEL;

@@ -3,7 +3,7 @@
 use prost_types::Timestamp;
 
 use super::{order_number, orders::list_versions, wanted_version};
-use crate::objects::{ContentsReport, HeldVersions, Task, tasks::is_wanted};
+use crate::objects::{HeldVersions, Task, VersionReport, tasks::is_wanted};
 
 /// What a node has to do with a task's files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -15,7 +15,7 @@ pub enum FileWork {
 }
 
 /// The report is also the node's memory of a task. Each method takes the task as it was sent.
-impl ContentsReport {
+impl VersionReport {
     /// The work that the task's order still requires.
     pub fn due(&self, task: &Task) -> Option<FileWork> {
         let order = task.contents.as_ref().filter(|_| is_wanted(task))?;

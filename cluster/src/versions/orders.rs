@@ -7,7 +7,7 @@ use waxseal_secrets::{AssignmentSet, Kind, TaskNeeds};
 use crate::{
     State, is_final,
     objects::{
-        ContentsReport, ObjectVersion, ReceivedChange, Task, TaskContents, TaskState, TaskStatus,
+        ObjectVersion, ReceivedChange, Task, TaskState, TaskStatus, TaskVersions, VersionReport,
         references::payloads_of, timestamps::micros,
     },
     observed_state,
@@ -19,7 +19,7 @@ pub const UNKNOWN_VERSION: u64 = 0;
 
 /// A version of a secret or config as it is sent to a task's node.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SentContent<'a> {
+pub struct SentVersion<'a> {
     /// The object's id.
     pub object_id: &'a str,
     /// The id there: that of the object, with the task's after a dot if it is for this task alone. Its
@@ -68,7 +68,7 @@ pub fn is_confirmed(task: &Task) -> bool {
 }
 
 /// The node's report if it says why the task's latest order isn't complete.
-pub fn order_problem(task: &Task) -> Option<&ContentsReport> {
+pub fn order_problem(task: &Task) -> Option<&VersionReport> {
     // Nodes below feature level 10 don't say which order they attempted.
     let is_latest = |attempt| attempt == 0 || attempt == order_number(task);
     let report = report_of(task).filter(|_| !is_confirmed(task));
@@ -76,7 +76,7 @@ pub fn order_problem(task: &Task) -> Option<&ContentsReport> {
 }
 
 /// The latest report about a task's files.
-pub fn report_of(task: &Task) -> Option<&ContentsReport> {
+pub fn report_of(task: &Task) -> Option<&VersionReport> {
     task.status.as_ref()?.contents.as_deref()
 }
 
@@ -107,21 +107,21 @@ pub(super) fn list_versions(
 impl State {
     /// What a task's node is sent of its secrets or configs: the present versions, and others for this
     /// task alone if it is to have them. Engines look for configs by the object's id only.
-    pub fn contents_of_task<'a>(
+    pub fn versions_of_task<'a>(
         &'a self,
         task: &'a Task,
         kind: Kind,
-    ) -> impl Iterator<Item = SentContent<'a>> {
+    ) -> impl Iterator<Item = SentVersion<'a>> {
         let objects = objects_of(task).filter(move |object| object.0 == kind);
         objects.flat_map(move |(_, object_id)| {
             let present = self.current_version(kind, object_id);
             let wanted = wanted_version(task, object_id);
-            let own = (wanted != present).then(|| SentContent {
+            let own = (wanted != present).then(|| SentVersion {
                 object_id,
                 sent_id: format!("{object_id}.{}", task.id),
                 version: wanted,
             });
-            let shared = SentContent {
+            let shared = SentVersion {
                 object_id,
                 sent_id: object_id.to_owned(),
                 version: present,
@@ -135,7 +135,7 @@ impl State {
     pub fn assignment_set(&self, node_id: &str) -> AssignmentSet {
         AssignmentSet::of_tasks(self.tasks_of_node(node_id).map(|task| {
             let ids = |kind| {
-                self.contents_of_task(task, kind)
+                self.versions_of_task(task, kind)
                     .map(|content| content.sent_id)
             };
             TaskNeeds {
@@ -186,7 +186,7 @@ impl State {
     }
 
     /// The number of live tasks that don't hold the current versions of their secrets and configs.
-    pub fn tasks_with_earlier_contents(&self) -> usize {
+    pub fn tasks_with_earlier_versions(&self) -> usize {
         let tasks = self
             .versioned()
             .flat_map(|(kind, id)| self.tasks_with(kind, id));
@@ -198,24 +198,24 @@ impl State {
     }
 
     /// What a new task starts with. The plan has put in `received` what its predecessor held.
-    pub(crate) fn first_order(&self, task: &Task) -> Option<Box<TaskContents>> {
+    pub(crate) fn first_order(&self, task: &Task) -> Option<Box<TaskVersions>> {
         let versions = list_versions(task, |kind, id| self.current_version(kind, id));
         let planned = task
             .contents
             .iter()
             .filter(|_| self.records_version_history());
-        let order = TaskContents {
+        let order = TaskVersions {
             received: planned
                 .flat_map(|planned| planned.received.clone())
                 .collect(),
             versions,
-            ..TaskContents::default()
+            ..TaskVersions::default()
         };
-        (order != TaskContents::default()).then(|| Box::new(order))
+        (order != TaskVersions::default()).then(|| Box::new(order))
     }
 
     /// Orders the current versions for a task.
-    pub(crate) fn new_order(&self, task: &Task, signal: &str, stamp: &Stamp) -> TaskContents {
+    pub(crate) fn new_order(&self, task: &Task, signal: &str, stamp: &Stamp) -> TaskVersions {
         let mut order = task.contents.as_deref().cloned().unwrap_or_default();
         let versions = list_versions(task, |kind, id| self.current_version(kind, id));
         let ordered = std::mem::replace(&mut order.versions, versions);

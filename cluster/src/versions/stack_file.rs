@@ -15,7 +15,7 @@ use crate::{
     objects::{Annotations, command::Op, templates::is_template},
     state::{
         history::FIRST_VERSION,
-        versions::{DIGEST_SLOT, SealedContent},
+        versions::{DIGEST_SLOT, SealedData},
     },
 };
 
@@ -74,7 +74,7 @@ impl State {
         }
         // A second stack can use the same name, but it doesn't take the object over.
         if let (Some(owner), Some(annotations)) =
-            (stack_of(self.content_annotations(kind, id)), annotations)
+            (stack_of(self.payload_annotations(kind, id)), annotations)
             && annotations
                 .labels
                 .insert(STACK_LABEL.to_owned(), owner.clone())
@@ -97,12 +97,12 @@ impl State {
 
     /// Compares a file with the one that was deployed last for this object.
     pub(crate) fn compare_stack_file(&self, kind: Kind, id: &str, data: &[u8]) -> StackFile {
-        let is_same = if let Some(stored) = self.content(kind, id, DIGEST_SLOT) {
+        let is_same = if let Some(stored) = self.version_data(kind, id, DIGEST_SLOT) {
             let Some((known, key)) = stored.split_at_checked(DIGEST_BYTES) else {
                 return StackFile::Unknown;
             };
             known.ct_eq(&digest(key, data))
-        } else if let Some(original) = self.content(kind, id, FIRST_VERSION) {
+        } else if let Some(original) = self.version_data(kind, id, FIRST_VERSION) {
             original.as_slice().ct_eq(data)
         } else {
             return StackFile::Unknown;
@@ -125,9 +125,9 @@ impl State {
     pub(crate) fn remember_original_file(&mut self, kind: Kind, id: &str, key: &[u8]) {
         if self.records_version_history()
             && !key.is_empty()
-            && stack_of(self.content_annotations(kind, id)).is_some()
-            && self.earlier_contents.get(id, DIGEST_SLOT).is_none()
-            && let Some(original) = self.content(kind, id, FIRST_VERSION)
+            && stack_of(self.payload_annotations(kind, id)).is_some()
+            && self.earlier_versions.get(id, DIGEST_SLOT).is_none()
+            && let Some(original) = self.version_data(kind, id, FIRST_VERSION)
         {
             self.store_digest(id, &original, key);
         }
@@ -135,7 +135,7 @@ impl State {
 
     fn store_digest(&mut self, id: &str, data: &[u8], key: &[u8]) {
         let stored = Zeroizing::new([&digest(key, data), key].concat());
-        let sealed = SealedContent::new(&*self.vault, &stored);
-        self.earlier_contents.insert(id, DIGEST_SLOT, sealed);
+        let sealed = SealedData::new(&*self.vault, &stored);
+        self.earlier_versions.insert(id, DIGEST_SLOT, sealed);
     }
 }

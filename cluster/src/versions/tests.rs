@@ -7,9 +7,9 @@ use super::*;
 use crate::{
     Refusal, State,
     objects::{
-        ChangeContents, Cluster, ContentChange, ContentsReport, CreateNode, FollowContents,
-        NodeRole, ReportTasks, SecretSpec, TaskReport, TaskState, TaskStatus, UpdateCluster,
-        UpdateSecret, command::Op, content_change::Change,
+        ChangeVersions, Cluster, CreateNode, NodeRole, OrderVersions, ReportTasks, SecretSpec,
+        TaskReport, TaskState, TaskStatus, UpdateCluster, UpdateSecret, VersionChange,
+        VersionReport, command::Op, version_change::Change,
     },
     state::{
         feature_level::{VERSION_HISTORY_LEVEL, VERSIONS_LEVEL},
@@ -32,16 +32,16 @@ fn run_next(state: &mut State, op: Op) -> Result<crate::Applied, Refusal> {
 
 /// Changes the secret `s1`, and returns its current version.
 fn change(state: &mut State, change: Change) -> Result<u64, Refusal> {
-    let change = ContentChange {
+    let change = VersionChange {
         object_id: "s1".into(),
         change: Some(change),
-        ..ContentChange::default()
+        ..VersionChange::default()
     };
-    let op = ChangeContents {
+    let op = ChangeVersions {
         changes: vec![change],
         digest_key: vec![1; 32],
     };
-    run_next(state, Op::ChangeContents(op)).map(|applied| applied.content_versions[0])
+    run_next(state, Op::ChangeVersions(op)).map(|applied| applied.current_versions[0])
 }
 
 fn update(state: &mut State, data: &str) -> u64 {
@@ -58,7 +58,7 @@ fn deploy(state: &mut State, stack: &str, data: &str) -> Result<u64, Refusal> {
         .insert(STACK_LABEL.into(), stack.into());
     let op = UpdateSecret {
         secret_id: "s1".into(),
-        expected_version: version_of(state.content_meta(Kind::Secret, "s1")),
+        expected_version: version_of(state.payload_meta(Kind::Secret, "s1")),
         spec: Some(SecretSpec {
             annotations,
             data: data.into(),
@@ -74,14 +74,14 @@ fn deploy(state: &mut State, stack: &str, data: &str) -> Result<u64, Refusal> {
 }
 
 fn order(state: &mut State) {
-    let op = FollowContents {
+    let op = OrderVersions {
         task_ids: vec!["t1".into()],
         signal: String::new(),
     };
-    run_next(state, Op::FollowContents(op)).unwrap();
+    run_next(state, Op::OrderVersions(op)).unwrap();
 }
 
-fn send(state: &mut State, report: &ContentsReport) {
+fn send(state: &mut State, report: &VersionReport) {
     let status = TaskStatus {
         contents: Some(Box::new(report.clone())),
         ..status(TaskState::Running)
@@ -101,10 +101,10 @@ fn send(state: &mut State, report: &ContentsReport) {
 }
 
 /// Gives the running task `t1` the current versions, and returns its node's report.
-fn deliver(state: &mut State) -> ContentsReport {
+fn deliver(state: &mut State) -> VersionReport {
     run(state, report("w1", "t1", TaskState::Running)).unwrap();
     order(state);
-    let mut report = ContentsReport::default();
+    let mut report = VersionReport::default();
     report.confirm(state.task("t1").unwrap(), at(1000), String::new());
     send(state, &report);
     report
@@ -166,7 +166,7 @@ fn below_level_10_nothing_is_stored_that_earlier_releases_would_drop() {
             .iter()
             .all(|kept| kept.last_current == 0 && kept.problem.is_empty())
     );
-    assert!(state.earlier_contents.get("s1", DIGEST_SLOT).is_none());
+    assert!(state.earlier_versions.get("s1", DIGEST_SLOT).is_none());
     let task = state.task("t1").unwrap();
     let (order, report) = (task.contents.as_ref().unwrap(), report_of(task).unwrap());
     assert!(

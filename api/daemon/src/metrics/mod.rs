@@ -131,7 +131,7 @@ struct Objects {
     secrets: usize,
     configs: usize,
     networks: usize,
-    tasks_with_earlier_contents: usize,
+    tasks_with_earlier_versions: usize,
     unused_contents: [(&'static str, usize); UNUSED_DAYS.len()],
 }
 
@@ -187,7 +187,7 @@ impl Objects {
             secrets: state.secrets().count(),
             configs: state.configs().count(),
             networks: state.networks().count(),
-            tasks_with_earlier_contents: state.tasks_with_earlier_contents(),
+            tasks_with_earlier_versions: state.tasks_with_earlier_versions(),
             unused_contents: unused_contents(state, now),
         }
     }
@@ -250,7 +250,7 @@ fn objects(page: &mut Page, manager: &Manager, now: OffsetDateTime) {
         page.gauge(&format!("swarm_manager_{kind}_total"), &help, count);
     }
     let help = "Tasks without the present versions of all their secrets and configs";
-    let count = objects.tasks_with_earlier_contents;
+    let count = objects.tasks_with_earlier_versions;
     page.gauge("waxseal_tasks_with_earlier_secrets", help, count);
     let help = "Secrets and configs that nobody has used for so many days";
     page.gauges(

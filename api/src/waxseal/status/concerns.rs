@@ -39,7 +39,7 @@ fn newer_data(state: &State) -> Option<String> {
     let live = state.tasks().filter(|task| !is_final(task));
     let mut doubts = live.flat_map(|task| state.doubts(task));
     let (kind, id, _) = doubts.find(|(.., doubt)| *doubt == Doubt::Newer)?;
-    let name = &state.content_annotations(kind, id)?.name;
+    let name = &state.payload_annotations(kind, id)?.name;
     Some(format!(
         "waxseal {kind} ps {name}, because a task holds newer data than the managers, and loses it \
          when it restarts"

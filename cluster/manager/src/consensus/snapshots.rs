@@ -169,7 +169,7 @@ async fn watch_removals(
 ) {
     loop {
         match changes.recv().await {
-            Ok(record) if !record.changes.iter().any(Change::erases_content) => {}
+            Ok(record) if !record.changes.iter().any(Change::erases_versions) => {}
             Ok(_) | Err(RecvError::Lagged(_)) => {
                 removals.send_replace(Some(Instant::now()));
             }

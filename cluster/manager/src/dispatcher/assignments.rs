@@ -6,8 +6,8 @@ use std::{
 };
 
 use waxseal_cluster::{
-    SentContent, State, is_final,
-    objects::{Config, ContentHistory, Secret, Task, TaskState},
+    SentVersion, State, is_final,
+    objects::{Config, Secret, Task, TaskState, VersionHistory},
     observed_state, plan,
 };
 use waxseal_secrets::Kind;
@@ -83,7 +83,7 @@ impl Sent {
             };
             if !is_final(task) {
                 for kind in [Kind::Secret, Kind::Config] {
-                    for content in state.contents_of_task(task, kind) {
+                    for content in state.versions_of_task(task, kind) {
                         group.changes.extend(self.news(state, kind, content));
                     }
                 }
@@ -104,7 +104,7 @@ impl Sent {
         &mut self,
         state: &State,
         kind: Kind,
-        content: SentContent<'_>,
+        content: SentVersion<'_>,
     ) -> Option<AssignmentChange> {
         let sent = match kind {
             Kind::Secret => &mut self.secrets,
@@ -175,14 +175,14 @@ fn is_starting(task: &Task) -> bool {
 }
 
 /// A version of a secret or config with its data; `None` if it was removed.
-fn with_payload(state: &State, kind: Kind, content: &SentContent<'_>) -> Option<assignment::Item> {
-    let mut payload = state.content(kind, content.object_id, content.version)?;
+fn with_payload(state: &State, kind: Kind, content: &SentVersion<'_>) -> Option<assignment::Item> {
+    let mut payload = state.version_data(kind, content.object_id, content.version)?;
     let data = std::mem::take(&mut *payload);
     let id = content.sent_id.clone();
     let is_changed = state.history(kind, content.object_id).is_some();
-    let history = is_changed.then(|| ContentHistory {
+    let history = is_changed.then(|| VersionHistory {
         present: content.version,
-        ..ContentHistory::default()
+        ..VersionHistory::default()
     });
     Some(match kind {
         Kind::Secret => {

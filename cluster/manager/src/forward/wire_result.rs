@@ -27,7 +27,7 @@ pub(crate) fn to_wire(outcome: Result<Applied, Rejected>) -> Outcome {
             return Outcome::Applied(wire::Applied {
                 version: applied.version,
                 skipped: applied.skipped.try_into().unwrap_or(u64::MAX),
-                content_versions: applied.content_versions,
+                current_versions: applied.current_versions,
             });
         }
         Err(rejected) => ProposeError::from(rejected),
@@ -58,7 +58,7 @@ pub(crate) fn from_wire(outcome: Option<Outcome>, command: Wiped) -> Result<Appl
                 // This manager publishes the changes when it applies them.
                 changes: Vec::new(),
                 skipped: applied.skipped.try_into().unwrap_or(usize::MAX),
-                content_versions: applied.content_versions,
+                current_versions: applied.current_versions,
             });
         }
         Some(Outcome::Refusal(wire::Refusal { why: Some(why) })) => {

@@ -279,7 +279,7 @@ impl Loops {
     /// Gives tasks new versions of secrets and configs.
     async fn plan_contents(&self) -> Result<(bool, Duration), ProposeError> {
         let now = self.core.clock.now();
-        let plan = self.core.read(|state| plan::follow_contents(state, now));
+        let plan = self.core.read(|state| plan::plan_versions(state, now));
         let is_due = !plan.ops.is_empty();
         for op in plan.ops {
             self.propose(op).await?;

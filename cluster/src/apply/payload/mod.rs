@@ -16,8 +16,8 @@ use super::effect::Effect;
 use crate::{
     Change, Refusal, State, TEMPLATES_LEVEL, Wiped,
     objects::{
-        Annotations, Config, ContentHistory, CreateConfig, CreateSecret, Driver, Secret,
-        UpdateConfigObject, UpdateSecret, names, templates::is_template,
+        Annotations, Config, CreateConfig, CreateSecret, Driver, Secret, UpdateConfigObject,
+        UpdateSecret, VersionHistory, names, templates::is_template,
     },
     state::{
         index::User,
@@ -136,7 +136,7 @@ impl State {
             names::name_of(old.annotations),
             names::name_of(annotations.as_ref()),
             if deployment.is_some() { &[] } else { &data },
-            || self.content(kind, id, current).unwrap_or_default(),
+            || self.version_data(kind, id, current).unwrap_or_default(),
         )?;
         check_labels(labels_of(annotations.as_ref()))?;
         check_version(op.expected_version, old.meta)?;
@@ -151,7 +151,7 @@ impl State {
         (kind, id): (Kind, &str),
         data: Option<&[u8]>,
         stamp: &Stamp,
-        edit: impl FnOnce(&mut Option<Annotations>, &mut Option<ContentHistory>),
+        edit: impl FnOnce(&mut Option<Annotations>, &mut Option<VersionHistory>),
     ) -> Option<Change> {
         Some(match kind {
             Kind::Secret => {

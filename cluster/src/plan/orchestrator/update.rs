@@ -107,7 +107,7 @@ pub(super) fn plan(
     let spec = service.spec.as_ref();
     let is_rollback = match status.map_or(State::Unknown, UpdateStatus::state) {
         // It stays paused until the service changes, or the secret or config at fault.
-        State::Paused | State::RollbackPaused if !has_new_contents(view, service, settled) => {
+        State::Paused | State::RollbackPaused if !has_new_versions(view, service, settled) => {
             return;
         }
         State::Paused | State::RollbackPaused => return start(view, service, settled, draft),
@@ -147,7 +147,7 @@ pub(super) fn plan(
 
 /// Returns true if a secret or config changed after the service did and calls for replacing a task,
 /// while no task of an earlier spec is still running.
-fn has_new_contents(view: &View<'_>, service: &Service, settled: &[Settled<'_>]) -> bool {
+fn has_new_versions(view: &View<'_>, service: &Service, settled: &[Settled<'_>]) -> bool {
     let matches_spec = |task: &Task| is_current(service, task, view.node(&task.node_id));
     outdated(view, service, settled).any(matches_spec)
         && outdated(view, service, settled).all(|task| is_final(task) || matches_spec(task))
@@ -408,7 +408,7 @@ fn act_on_failure(
         started_at,
         completed_at: None,
         message,
-        contents_only: false,
+        versions_only: false,
     };
     note(service, status, rolls_back, draft);
     true
@@ -420,7 +420,7 @@ fn start(view: &View<'_>, service: &Service, settled: &[Settled<'_>], draft: &mu
         started_at: Some(timestamp(view.now)),
         completed_at: None,
         message: "update in progress".to_owned(),
-        contents_only: outdated(view, service, settled)
+        versions_only: outdated(view, service, settled)
             .all(|task| is_current(service, task, view.node(&task.node_id))),
     };
     note(service, status, false, draft);
@@ -437,7 +437,7 @@ fn complete(view: &View<'_>, service: &Service, update: &Update, draft: &mut Dra
         started_at: started_at(service),
         completed_at: Some(timestamp(view.now)),
         message: message.to_owned(),
-        contents_only: false,
+        versions_only: false,
     };
     note(service, status, false, draft);
 }

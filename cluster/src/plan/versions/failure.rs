@@ -9,11 +9,11 @@ use super::{ServiceView, deploy_settles_at, is_replaced, objects_of_service, sig
 use crate::{
     State, held_version, is_final,
     objects::{
-        ChangeContents, ContentChange, ContentHistory, ReceivedChange, Service, Task, TaskContents,
-        TaskState,
+        ChangeVersions, ReceivedChange, Service, Task, TaskState, TaskVersions, VersionChange,
+        VersionHistory,
         command::Op,
-        content_change::Change,
         tasks::{is_job, is_wanted},
+        version_change::Change,
     },
     observed_state,
     plan::{
@@ -31,7 +31,7 @@ const FAILED_TASK: &str = "task ";
 /// A version that a task failed with soon after receiving it.
 struct Blame<'a> {
     kind: Kind,
-    history: &'a ContentHistory,
+    history: &'a VersionHistory,
     task: &'a Task,
     held: u64,
     /// What the task held before.
@@ -47,7 +47,7 @@ pub(crate) fn inherited(
     service: &Service,
     slot: &[&Task],
     new: &Task,
-) -> Option<Box<TaskContents>> {
+) -> Option<Box<TaskVersions>> {
     let runs = |task: &&&Task| is_wanted(task) && observed_state(task) == TaskState::Running;
     let old = *slot.iter().find(runs).or(slot.last())?;
     // Anything else ended for its own reasons, possibly long before the change.
@@ -74,9 +74,9 @@ pub(crate) fn inherited(
     });
     let received: Vec<_> = received.collect();
     (!received.is_empty()).then(|| {
-        Box::new(TaskContents {
+        Box::new(TaskVersions {
             received,
-            ..TaskContents::default()
+            ..TaskVersions::default()
         })
     })
 }
@@ -101,7 +101,7 @@ pub(crate) fn caused_update(state: &State, service: &Service, failed: &Task) -> 
         return service
             .update_status
             .as_ref()
-            .is_some_and(|status| status.contents_only);
+            .is_some_and(|status| status.versions_only);
     }
     let mut others = state.tasks_of_service(&service.id);
     others.any(|other| {
@@ -122,11 +122,11 @@ pub fn pending_rejection(state: &State, kind: Kind, id: &str) -> Option<String> 
     })
 }
 
-fn command(changes: Vec<ContentChange>) -> Option<Op> {
+fn command(changes: Vec<VersionChange>) -> Option<Op> {
     (!changes.is_empty()).then(|| {
-        Op::ChangeContents(ChangeContents {
+        Op::ChangeVersions(ChangeVersions {
             changes,
-            ..ChangeContents::default()
+            ..ChangeVersions::default()
         })
     })
 }
@@ -205,7 +205,7 @@ impl<'a> ServiceView<'a> {
             let is_due =
                 latest.deployed && latest.problem.starts_with(FAILED_TASK) && !is_overruled;
             (is_due && is_fixed(&latest.problem)).then(|| {
-                let change = ContentChange {
+                let change = VersionChange {
                     object_id: id.to_owned(),
                     is_config: kind == Kind::Config,
                     expected: history.present,
@@ -224,7 +224,7 @@ impl<'a> ServiceView<'a> {
     /// One blamed version for each object, among the versions that `is_relevant` selects.
     fn blamed(
         &self,
-        is_relevant: impl Fn(&ContentHistory, u64) -> bool,
+        is_relevant: impl Fn(&VersionHistory, u64) -> bool,
     ) -> BTreeMap<&'a str, Blame<'a>> {
         if self.rules.on_failure == OnFailure::Continue || self.rules.mode == Mode::Pin {
             return BTreeMap::new();
@@ -240,7 +240,7 @@ impl<'a> ServiceView<'a> {
 
     /// Reverts all blamed objects together. Returns `None` if the service doesn't ask for that, or
     /// if one of them has no version to return to.
-    fn rollback(&self, blamed: &BTreeMap<&str, Blame<'_>>) -> Option<Vec<ContentChange>> {
+    fn rollback(&self, blamed: &BTreeMap<&str, Blame<'_>>) -> Option<Vec<VersionChange>> {
         if self.rules.on_failure != OnFailure::Rollback {
             return None;
         }
@@ -294,9 +294,9 @@ impl<'a> ServiceView<'a> {
 }
 
 impl Blame<'_> {
-    fn change(&self, object_id: &str, change: Change) -> ContentChange {
+    fn change(&self, object_id: &str, change: Change) -> VersionChange {
         let error = self.task.status.as_ref().map_or("", |status| &status.err);
-        ContentChange {
+        VersionChange {
             object_id: object_id.to_owned(),
             is_config: self.kind == Kind::Config,
             expected: self.history.present,

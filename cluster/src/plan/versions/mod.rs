@@ -26,8 +26,8 @@ use super::{
 use crate::{
     Refusal, State, is_final,
     objects::{
-        FollowContents, Service, ServiceSpec, Task, TaskState, command::Op,
-        references::payloads_of, tasks::is_wanted,
+        OrderVersions, Service, ServiceSpec, Task, TaskState, command::Op, references::payloads_of,
+        tasks::is_wanted,
     },
     observed_state, version_of,
     versions::{is_confirmed, order_problem, report_of},
@@ -39,8 +39,8 @@ const DEPLOY_QUIET_TIME: Duration = Duration::seconds(2);
 
 /// The commands that are due, and when to plan again.
 #[derive(Debug, Default)]
-pub struct ContentsPlan {
-    /// `ChangeContents` after failures, or else `FollowContents` for the tasks that are next.
+pub struct VersionPlan {
+    /// `ChangeVersions` after failures, or else `OrderVersions` for the tasks that are next.
     pub ops: Vec<Op>,
     /// Time of the next run if nothing happens before.
     pub wake_at: Option<OffsetDateTime>,
@@ -50,13 +50,13 @@ pub struct ContentsPlan {
 ///
 /// # Errors
 /// [`Refusal::Invalid`] with the label and its allowed values.
-pub fn check_following(spec: &ServiceSpec) -> Result<(), Refusal> {
+pub fn check_version_labels(spec: &ServiceSpec) -> Result<(), Refusal> {
     let checked = parse_labels(spec).map(drop);
     checked.map_err(|error| Refusal::invalid(error.to_string()))
 }
 
 /// Plans which tasks get new versions now.
-pub fn follow_contents(state: &State, now: OffsetDateTime) -> ContentsPlan {
+pub fn plan_versions(state: &State, now: OffsetDateTime) -> VersionPlan {
     let users = state
         .versioned()
         .flat_map(|(kind, id)| state.services_with(kind, id));
@@ -80,7 +80,7 @@ pub fn follow_contents(state: &State, now: OffsetDateTime) -> ContentsPlan {
             .iter()
             .find_map(|service| service.retry_deployed_versions(now))
     };
-    let mut plan = ContentsPlan::default();
+    let mut plan = VersionPlan::default();
     if let Some(change) = rejection.or_else(retry) {
         plan.ops.push(change);
         return plan;
@@ -94,7 +94,7 @@ pub fn follow_contents(state: &State, now: OffsetDateTime) -> ContentsPlan {
 /// Returns true if a secret or config of the service has changed after the service itself.
 pub(super) fn changed_after(state: &State, service: &Service) -> bool {
     let changed = version_of(service.meta.as_ref());
-    objects_of_service(service).any(|(kind, id)| version_of(state.content_meta(kind, id)) > changed)
+    objects_of_service(service).any(|(kind, id)| version_of(state.payload_meta(kind, id)) > changed)
 }
 
 /// The end of the quiet time, if a deploy has just changed one of the service's files.
@@ -150,7 +150,7 @@ impl<'a> ServiceView<'a> {
     }
 
     /// Orders the current versions for tasks that don't run yet, and for the next running ones.
-    fn order_changes(&self, now: OffsetDateTime, plan: &mut ContentsPlan) {
+    fn order_changes(&self, now: OffsetDateTime, plan: &mut VersionPlan) {
         let tasks = self.state.tasks_of_service(&self.service.id);
         let live = tasks
             .map(|task| &**task)
@@ -158,7 +158,7 @@ impl<'a> ServiceView<'a> {
         let live: Vec<&Task> = live.collect();
         let due = live
             .iter()
-            .filter(|task| self.state.needs_order(task) && self.method(task) == Outlook::Follows);
+            .filter(|task| self.state.needs_order(task) && self.method(task) == Outlook::InPlace);
         let (mut running, mut due): (Vec<&Task>, Vec<&Task>) =
             due.partition(|task| observed_state(task) == TaskState::Running);
         if running.is_empty() && due.is_empty() {
@@ -176,7 +176,7 @@ impl<'a> ServiceView<'a> {
         due.extend(running.into_iter().take(free));
         due.truncate(MAX_CHANGES);
         if !due.is_empty() {
-            plan.ops.push(Op::FollowContents(FollowContents {
+            plan.ops.push(Op::OrderVersions(OrderVersions {
                 task_ids: due.into_iter().map(|task| task.id.clone()).collect(),
                 signal: self.rules.signal.unwrap_or_default().to_owned(),
             }));
@@ -185,7 +185,7 @@ impl<'a> ServiceView<'a> {
 
     /// Returns true if a task is changing, or is in the delay after its change. A task that can't
     /// change right now doesn't block the others.
-    fn is_busy(&self, task: &Task, now: OffsetDateTime, plan: &mut ContentsPlan) -> bool {
+    fn is_busy(&self, task: &Task, now: OffsetDateTime, plan: &mut VersionPlan) -> bool {
         let Some(order) = &task.contents else {
             return false;
         };

@@ -26,7 +26,7 @@ pub enum Outlook {
     /// It is starting with the current version.
     Starting,
     /// Its files will change in place.
-    Follows,
+    InPlace,
     /// It will be replaced.
     Replaced,
     /// It was told to stop.
@@ -50,10 +50,10 @@ pub enum Outlook {
 impl Outlook {
     /// Returns true if the task gets the version, or ends, without any action by an operator.
     pub fn is_pending(self) -> bool {
-        use Outlook::{Follows, Offline, Replaced, Starting, Stopping, Unchecked};
+        use Outlook::{InPlace, Offline, Replaced, Starting, Stopping, Unchecked};
         matches!(
             self,
-            Starting | Follows | Replaced | Stopping | Offline | Unchecked
+            Starting | InPlace | Replaced | Stopping | Offline | Unchecked
         )
     }
 }
@@ -83,7 +83,7 @@ pub fn outlook(state: &State, task: &Task, kind: Kind, id: &str) -> Outlook {
     };
     match ServiceView::new(state, service).method(task) {
         Outlook::Replaced if is_update_paused(state, service) => Outlook::UpdatePaused,
-        Outlook::Follows if !task.node_id.is_empty() && !is_reachable(state, task) => {
+        Outlook::InPlace if !task.node_id.is_empty() && !is_reachable(state, task) => {
             Outlook::Offline
         }
         method => method,
@@ -119,7 +119,7 @@ impl ServiceView<'_> {
     /// How a task gets the current versions that it lacks.
     pub(super) fn method(&self, task: &Task) -> Outlook {
         if observed_state(task) < TaskState::Assigned {
-            return Outlook::Follows;
+            return Outlook::InPlace;
         }
         match self.state.doubts(task).first() {
             Some((.., Doubt::Unchecked)) => return Outlook::Unchecked,
@@ -133,7 +133,7 @@ impl ServiceView<'_> {
         let kept = match self.mode(task) {
             Mode::Pin => Some(Outlook::Pinned),
             _ if has_started && self.is_held_back(task) => return Outlook::Paused,
-            Mode::Automatic | Mode::InPlace if is_able => return Outlook::Follows,
+            Mode::Automatic | Mode::InPlace if is_able => return Outlook::InPlace,
             Mode::InPlace => Some(Outlook::Unable),
             Mode::Automatic | Mode::Rolling => None,
         };

@@ -3,8 +3,8 @@
 use super::*;
 use crate::{
     objects::{
-        ChangeContents, ContentChange, ContentsReport, Node, NodeState, ReportTasks, TaskReport,
-        TaskStatus, UpdateService, content_change::Change, nodes::PLUGIN_CONTENTS, task_change,
+        ChangeVersions, Node, NodeState, ReportTasks, TaskReport, TaskStatus, UpdateService,
+        VersionChange, VersionReport, nodes::PLUGIN_VERSIONS, task_change, version_change::Change,
     },
     testing::{
         at, change_tasks, describe, node, report, run, service_spec, status, task_of,
@@ -23,7 +23,7 @@ fn world(labels: &[(&str, &str)]) -> State {
     let mut worker: Node = node("w1", crate::objects::NodeRole::Worker);
     describe(
         &mut worker,
-        &[("Waxseal", "host"), ("Waxseal", PLUGIN_CONTENTS)],
+        &[("Waxseal", "host"), ("Waxseal", PLUGIN_VERSIONS)],
     );
     worker
         .status
@@ -58,23 +58,23 @@ fn world(labels: &[(&str, &str)]) -> State {
 }
 
 fn update(state: &mut State, data: &[u8]) {
-    let change = ContentChange {
+    let change = VersionChange {
         object_id: "s1".into(),
         change: Some(Change::Data(data.into())),
-        ..ContentChange::default()
+        ..VersionChange::default()
     };
-    let op = ChangeContents {
+    let op = ChangeVersions {
         changes: vec![change],
-        ..ChangeContents::default()
+        ..ChangeVersions::default()
     };
-    run(state, Op::ChangeContents(op)).unwrap();
+    run(state, Op::ChangeVersions(op)).unwrap();
 }
 
 /// Carries the plan out; the tasks that follow.
 fn follows(state: &mut State, seconds: i64) -> Vec<String> {
     let mut tasks = Vec::new();
-    for op in follow_contents(state, now(seconds)).ops {
-        if let Op::FollowContents(op) = &op {
+    for op in plan_versions(state, now(seconds)).ops {
+        if let Op::OrderVersions(op) = &op {
             tasks.extend(op.task_ids.clone());
         }
         run(state, op).unwrap();
@@ -84,13 +84,13 @@ fn follows(state: &mut State, seconds: i64) -> Vec<String> {
 
 fn reports(state: &mut State, id: &str, seconds: i64, to: TaskState) {
     let task = state.task(id).unwrap();
-    let contents = ContentsReport {
+    let contents = VersionReport {
         changed: task
             .contents
             .as_ref()
             .map_or(0, |contents| contents.changed),
         at: Some(at(seconds)),
-        ..ContentsReport::default()
+        ..VersionReport::default()
     };
     let op = Op::ReportTasks(ReportTasks {
         node_id: "w1".into(),
@@ -143,7 +143,7 @@ fn tasks_follow_one_by_one_with_a_pause() {
     assert_eq!(follows(&mut state, 1000), ["t1"]);
     assert!(follows(&mut state, 1001).is_empty(), "t1 is not done");
     reports(&mut state, "t1", 1002, TaskState::Running);
-    let plan = follow_contents(&state, now(1003));
+    let plan = plan_versions(&state, now(1003));
     assert_eq!((plan.ops.len(), plan.wake_at), (0, Some(now(1012))));
     assert_eq!(follows(&mut state, 1012), ["t2"]);
 }

@@ -25,7 +25,7 @@ use crate::{
             vault::Vault,
             wiped::{Wiped, wipe},
         },
-        versions::{EarlierContents, SealedContent},
+        versions::{EarlierVersions, SealedData},
     },
 };
 
@@ -45,7 +45,7 @@ pub struct FrozenState {
     nodes: Vec<Arc<Node>>,
     secrets: Vec<StoredSecret>,
     configs: Vec<Arc<Config>>,
-    earlier_contents: EarlierContents,
+    earlier_versions: EarlierVersions,
     last_uses: Vec<LastUse>,
     services: Vec<Arc<Service>>,
     tasks: Vec<Arc<Task>>,
@@ -89,8 +89,8 @@ impl FrozenState {
             .chain(parts(&self.networks, |p, it| p.networks.push(it.clone())))
             .chain(parts(self.cursors(), |p, it| p.network_cursors = Some(it)))
             .chain(parts(
-                self.earlier_contents.opened(&*self.vault),
-                |p, it| p.earlier_contents.push(it),
+                self.earlier_versions.opened(&*self.vault),
+                |p, it| p.earlier_versions.push(it),
             ))
             .chain(parts(&self.last_uses, |p, it| p.last_uses.push(it.clone())));
         gather(objects)
@@ -118,7 +118,7 @@ impl FrozenState {
         whole.join_tokens = self.join_tokens.iter().map(|t| (**t).clone()).collect();
         whole.networks.clone_from(&self.networks);
         whole.network_cursors = self.cursors();
-        whole.earlier_contents = self.earlier_contents.opened(&*self.vault).collect();
+        whole.earlier_versions = self.earlier_versions.opened(&*self.vault).collect();
         whole.last_uses.clone_from(&self.last_uses);
         whole
     }
@@ -175,7 +175,7 @@ impl State {
             nodes: self.nodes.values().cloned().collect(),
             secrets: self.secrets.values().cloned().collect(),
             configs: self.configs.values().cloned().collect(),
-            earlier_contents: self.earlier_contents.clone(),
+            earlier_versions: self.earlier_versions.clone(),
             last_uses: self.last_uses.values().cloned().collect(),
             services: self.services.values().cloned().collect(),
             tasks: self.tasks.values().cloned().collect(),
@@ -313,10 +313,10 @@ impl Restorer {
             let key = (kind, last.object_id.clone());
             self.state.last_uses.insert(key, last);
         }
-        for mut earlier in std::mem::take(&mut piece.earlier_contents) {
+        for mut earlier in std::mem::take(&mut piece.earlier_versions) {
             let data = Wiped::new(std::mem::take(&mut earlier.data));
-            let content = SealedContent::new(&*self.state.vault, &data);
-            let contents = &mut self.state.earlier_contents;
+            let content = SealedData::new(&*self.state.vault, &data);
+            let contents = &mut self.state.earlier_versions;
             contents.insert(&earlier.object_id, earlier.version, content);
         }
         Ok(())
@@ -415,7 +415,7 @@ impl Drop for StateSnapshot {
         for spec in self.secrets.iter_mut().filter_map(|s| s.spec.as_mut()) {
             wipe(&mut spec.data);
         }
-        for earlier in &mut self.earlier_contents {
+        for earlier in &mut self.earlier_versions {
             wipe(&mut earlier.data);
         }
         if let Some(root) = self.cluster.as_mut().and_then(|c| c.root_ca.as_mut()) {

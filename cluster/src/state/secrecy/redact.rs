@@ -31,9 +31,9 @@ redacted!(
     objects::RotateNetworkKeys,
     objects::Driver,
     objects::StateSnapshot,
-    objects::ContentChange,
-    objects::content_change::Change,
-    objects::EarlierContent,
+    objects::VersionChange,
+    objects::version_change::Change,
+    objects::EarlierVersion,
 );
 
 impl fmt::Debug for objects::ContainerSpec {

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use waxseal_cluster::{
     config_ids,
-    objects::{Config, ContentHistory, Driver, Secret, Task},
+    objects::{Config, Driver, Secret, Task, VersionHistory},
     present_version, secret_ids,
 };
 use zeroize::Zeroizing;
@@ -27,7 +27,7 @@ impl Payload {
     fn of(
         data: Vec<u8>,
         templating: Option<Driver>,
-        history: Option<&ContentHistory>,
+        history: Option<&VersionHistory>,
     ) -> Arc<Payload> {
         Arc::new(Payload {
             data: Zeroizing::new(data),

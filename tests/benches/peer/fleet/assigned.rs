@@ -33,7 +33,7 @@ struct Task {
     contents: Option<Contents>,
 }
 
-/// `TaskContents`.
+/// `TaskVersions`.
 #[derive(Message)]
 struct Contents {
     #[prost(uint64, tag = "3")]

@@ -11,11 +11,11 @@ use waxseal_ca::{
     Clock, IssuerInfo, NodeCredentials, NodeKey, SystemClock, TrustBundle, chain_from_pem,
 };
 use waxseal_cluster::objects::{
-    ContentsReport, EngineDescription, IssuanceState, NodeDescription, NodeTlsInfo, Platform,
-    PluginDescription, Resources, TaskState, TaskStatus,
+    EngineDescription, IssuanceState, NodeDescription, NodeTlsInfo, Platform, PluginDescription,
+    Resources, TaskState, TaskStatus, VersionReport,
 };
 use waxseal_cluster::{
-    plan::{PLUGIN_CONTENTS, PLUGIN_TYPE},
+    plan::{PLUGIN_TYPE, PLUGIN_VERSIONS},
     timestamp,
 };
 use waxseal_wire::swarmkit::{
@@ -361,7 +361,7 @@ impl Member {
                         self.fleet
                             .changes_files
                             .get()
-                            .then_some((PLUGIN_TYPE, PLUGIN_CONTENTS)),
+                            .then_some((PLUGIN_TYPE, PLUGIN_VERSIONS)),
                     )
                     .map(plugin)
                     .collect(),
@@ -401,10 +401,10 @@ fn changed(session_id: &str, message: &Assigned) -> Option<UpdateTaskStatusReque
     let mut status = status();
     let at = status.timestamp;
     let update = |(task_id, changed): (&String, u64)| {
-        status.contents = Some(Box::new(ContentsReport {
+        status.contents = Some(Box::new(VersionReport {
             changed,
             at,
-            ..ContentsReport::default()
+            ..VersionReport::default()
         }));
         TaskStatusUpdate {
             task_id: task_id.clone(),

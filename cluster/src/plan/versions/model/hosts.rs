@@ -7,7 +7,7 @@ use time::{Duration, OffsetDateTime};
 
 use crate::{
     State,
-    objects::{ContentsReport, Task, TaskReport, TaskState, TaskStatus, tasks::is_wanted},
+    objects::{Task, TaskReport, TaskState, TaskStatus, VersionReport, tasks::is_wanted},
     observed_state, timestamp,
     versions::{FileWork, UNKNOWN_VERSION, objects_of, report_of},
     wanted_version,
@@ -31,7 +31,7 @@ pub(super) struct Process {
     ordered: Files,
     pub(super) state: TaskState,
     pub(super) files: Files,
-    report: ContentsReport,
+    report: VersionReport,
     /// A slow task ignores its stop signal until this time.
     pub(super) stops_at: Option<OffsetDateTime>,
 }
@@ -61,7 +61,7 @@ impl Host {
         for task in assigned {
             let task = state.task_for_node(task);
             let ordered = objects_of(&task).filter_map(|(kind, id)| {
-                let data = state.content(kind, id, wanted_version(&task, id))?;
+                let data = state.version_data(kind, id, wanted_version(&task, id))?;
                 Some((id.to_owned(), String::from_utf8(data.to_vec()).unwrap()))
             });
             let ordered: Files = ordered.collect();
@@ -105,7 +105,7 @@ impl Host {
             task_id: id.clone(),
             status: Some(TaskStatus {
                 state: process.state.into(),
-                contents: (process.report != ContentsReport::default())
+                contents: (process.report != VersionReport::default())
                     .then(|| Box::new(process.report.clone())),
                 ..TaskStatus::default()
             }),

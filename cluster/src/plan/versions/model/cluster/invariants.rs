@@ -3,7 +3,7 @@
 use super::*;
 
 impl Simulation {
-    pub(super) fn check_rejection(&mut self, change: &ContentChange) {
+    pub(super) fn check_rejection(&mut self, change: &VersionChange) {
         let id = &change.object_id;
         let record = self.records.get_mut(id.as_str()).unwrap();
         let version = match change.change {
@@ -65,7 +65,7 @@ impl Simulation {
                     "1"
                 );
                 assert_eq!(
-                    *self.world.state.content(kind, id, *version).unwrap(),
+                    *self.world.state.version_data(kind, id, *version).unwrap(),
                     data.as_bytes(),
                     "2"
                 );
@@ -118,7 +118,7 @@ impl Simulation {
 
     pub(super) fn check_settled(&self) {
         let state = &self.world.state;
-        assert_eq!(follow_contents(state, self.world.now).wake_at, None, "6");
+        assert_eq!(plan_versions(state, self.world.now).wake_at, None, "6");
         for (id, record) in &self.records {
             let mut failed = record
                 .failed

@@ -20,20 +20,20 @@ use crate::{
     Applied, Change as StateChange, FirstManager, PlainVault, Refusal, RestoredRoot, State,
     held_version, is_final,
     objects::{
-        Annotations, ApproveRestored, ChangeContents, ChangeTasks, ConfigSpec, ContentChange,
-        JoinTokens, NodeRole, NodeState, PluginDescription, ReportTasks, RestartPolicy, SecretSpec,
+        Annotations, ApproveRestored, ChangeTasks, ChangeVersions, ConfigSpec, JoinTokens,
+        NodeRole, NodeState, PluginDescription, ReportTasks, RestartPolicy, SecretSpec,
         ServiceSpec, StateSnapshot, Task, TaskState, UpdateConfig, UpdateConfigObject,
-        UpdateSecret,
+        UpdateSecret, VersionChange,
         command::Op,
-        content_change::Change,
-        nodes::{PLUGIN_CONTENTS, PLUGIN_TYPE},
+        nodes::{PLUGIN_TYPE, PLUGIN_VERSIONS},
         restart_policy::Condition,
         tasks::is_wanted,
         update_config::{FailureAction, Order},
+        version_change::Change,
     },
     observed_state,
     plan::{
-        Outlook, follow_contents, outlook, schedule,
+        Outlook, outlook, plan_versions, schedule,
         testing::{World, container, engine, native_node, task_spec},
     },
     testing::{create_config, create_secret, node, service_spec},
@@ -141,7 +141,7 @@ impl Simulation {
                 });
                 engine(&mut node).plugins.push(PluginDescription {
                     r#type: PLUGIN_TYPE.to_owned(),
-                    name: PLUGIN_CONTENTS.to_owned(),
+                    name: PLUGIN_VERSIONS.to_owned(),
                 });
             }
             node.certified_until = Some(timestamp(world.now + Duration::days(90)));
@@ -242,18 +242,18 @@ impl Simulation {
 
     fn change(&mut self, (kind, id): (Kind, &str), change: Change) -> Result<Applied, Refusal> {
         let before = self.world.state.version();
-        let outcome = self.world.try_apply(Op::ChangeContents(ChangeContents {
-            changes: vec![ContentChange {
+        let outcome = self.world.try_apply(Op::ChangeVersions(ChangeVersions {
+            changes: vec![VersionChange {
                 object_id: id.to_owned(),
                 is_config: kind == Kind::Config,
                 change: Some(change),
-                ..ContentChange::default()
+                ..VersionChange::default()
             }],
             digest_key: vec![1; 32],
         }));
         match &outcome {
             Ok(applied) => assert_eq!(
-                applied.content_versions,
+                applied.current_versions,
                 [self.world.state.current_version(kind, id)],
                 "8"
             ),
@@ -268,7 +268,7 @@ impl Simulation {
             .change(object, Change::Data(data.clone().into()))
             .unwrap();
         self.record(object.1)
-            .add(applied.content_versions[0], &data);
+            .add(applied.current_versions[0], &data);
         self.record(object.1).is_decided = true;
         self.forget_pruned(object);
     }
@@ -284,7 +284,7 @@ impl Simulation {
             file.clone().into_bytes(),
             vec![2; 32],
         );
-        let expected_version = version_of(self.world.state.content_meta(kind, id));
+        let expected_version = version_of(self.world.state.payload_meta(kind, id));
         let mut op = match kind {
             Kind::Secret => Op::UpdateSecret(UpdateSecret {
                 secret_id: id.to_owned(),
@@ -324,7 +324,7 @@ impl Simulation {
         let outcome = self.change(object, Change::Rollback(chosen.unwrap_or(0)));
         let target = chosen.or(record.rollback_target());
         assert_eq!(
-            outcome.ok().map(|applied| applied.content_versions[0]),
+            outcome.ok().map(|applied| applied.current_versions[0]),
             target,
             "1"
         );
@@ -359,7 +359,7 @@ impl Simulation {
             keep == 1 || after.rollback_target() == before.rollback_target(),
             "7"
         );
-        let erases = applied.changes.iter().any(StateChange::erases_content);
+        let erases = applied.changes.iter().any(StateChange::erases_versions);
         assert_eq!(
             erases,
             after.kept.len() < before.kept.len(),
@@ -385,7 +385,7 @@ impl Simulation {
 
     fn update_service(&mut self, name: &str, toggles_secret: bool) {
         // The leader plans after every report, long before an operator can react to it.
-        while !follow_contents(&self.world.state, self.world.now)
+        while !plan_versions(&self.world.state, self.world.now)
             .ops
             .is_empty()
         {
@@ -461,7 +461,7 @@ impl Simulation {
 
     /// One round of the leader's plans. Returns true if it proposed anything.
     fn plan(&mut self) -> bool {
-        let ops = follow_contents(&self.world.state, self.world.now).ops;
+        let ops = plan_versions(&self.world.state, self.world.now).ops;
         let mut has_proposed = !ops.is_empty();
         self.commit(ops);
         let is_over =
@@ -543,7 +543,7 @@ impl Simulation {
     fn commit(&mut self, ops: Vec<Op>) {
         for op in ops {
             let changes = match &op {
-                Op::ChangeContents(op) => op.changes.clone(),
+                Op::ChangeVersions(op) => op.changes.clone(),
                 _ => Vec::new(),
             };
             match self.world.try_apply(op) {
@@ -556,7 +556,7 @@ impl Simulation {
     }
 
     fn change_leader(&mut self, commits: bool) {
-        let ops = follow_contents(&self.world.state, self.world.now).ops;
+        let ops = plan_versions(&self.world.state, self.world.now).ops;
         if commits {
             self.commit(ops);
         }
@@ -628,7 +628,7 @@ impl Simulation {
         }
         panic!(
             "6: the cluster doesn't settle: {:?}",
-            follow_contents(&self.world.state, self.world.now)
+            plan_versions(&self.world.state, self.world.now)
         );
     }
 
