@@ -4,6 +4,9 @@
 //! Everything here is pure: no clock, no randomness, no I/O. [`State::apply`]
 //! is deterministic; the leader puts time, ids, serials and random bytes into
 //! the [`Command`](objects::Command) before it proposes it.
+//!
+//! The modules form layers, and each imports only from earlier ones: `objects`, then `state`, then
+//! the rules (`networks`, `trust`, and `versions`), then `plan`, `validate`, and `apply`.
 
 mod apply;
 pub mod backup;
@@ -26,7 +29,7 @@ pub use apply::{
 };
 pub use objects::cidr::{Cidr, CidrError};
 pub use objects::error_text::{chain_text, connection_error_text};
-pub use objects::ids::new_id;
+pub use objects::ids::{new_id, random_id};
 pub use objects::names::{
     config_name, hostname, network_name, node_name, secret_name, service_name, task_name,
 };

@@ -16,7 +16,7 @@ use crate::{
     cluster::DaemonCluster,
     config::{DaemonConfig, LiveConfig},
     context::DaemonContext,
-    daemon::{Daemon, init::random_id, status::host::daemon_info},
+    daemon::{Daemon, status::host::daemon_info},
     files::{
         data_root::{DataRoot, DataRootError},
         engine_record::EngineRecord,
@@ -89,7 +89,7 @@ async fn serve(
         move |source| RunError::Io { path, source }
     };
     crate::files::data_root::make_dir(&config.exec_root).map_err(io(&config.exec_root))?;
-    let new_id = random_id().map_err(|_| RunError::Random)?;
+    let new_id = waxseal_cluster::random_id(getrandom::fill).map_err(|_| RunError::Random)?;
     let id = root.daemon_id(|| new_id).map_err(io(root.path()))?;
     let _pidfile = config.pidfile.clone().map(Pidfile::write).transpose()?;
     let activated = sockets::activated::take(config.activated)?;

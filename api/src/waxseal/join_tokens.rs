@@ -8,7 +8,7 @@ use prost_types::Timestamp;
 use serde::{Deserialize, Serialize};
 use waxseal_ca::{BundleDigest, generate_limited, token::TOKEN_SECRET_BYTES};
 use waxseal_cluster::{
-    Lookup, State as ClusterState, new_id,
+    Lookup, State as ClusterState,
     objects::{CreateJoinToken, LimitedToken, NodeRole, RevokeJoinToken, command::Op},
     timestamp,
 };
@@ -22,7 +22,7 @@ use crate::{
         routes::{Routes, doc},
         shared::Shared,
     },
-    json::common::{Meta, Time},
+    json::common::{Meta, Time, new_id},
 };
 
 const KIND: &str = "join token";
@@ -129,9 +129,7 @@ async fn create(
     let (digest, root_hash) = root.ok_or_else(|| ApiError::internal("the cluster has no root"))?;
     // 2. Create the secret; only its digest is stored.
     let mut secret = Zeroizing::new([0; TOKEN_SECRET_BYTES]);
-    let mut random = [0; 17];
     getrandom::fill(&mut *secret)
-        .and_then(|()| getrandom::fill(&mut random))
         .map_err(|error| ApiError::internal(format!("no random bytes from the system: {error}")))?;
     let (token, secret_digest) = generate_limited(digest, &secret);
     let now = timestamp(api.node.now());
@@ -140,7 +138,7 @@ async fn create(
         nanos: now.nanos,
     };
     let kept = LimitedToken {
-        id: new_id(random),
+        id: new_id()?,
         role: role.into(),
         secret_digest: secret_digest.as_bytes().to_vec(),
         root_hash,

@@ -10,7 +10,7 @@ use waxseal_ca::{
     Clock, Csr, JoinToken, LiveTls, NodeCredentials, NodeKey, Role, RootAuthority, SERIAL_BYTES,
     Serial, TOKEN_SECRET_BYTES,
 };
-use waxseal_cluster::new_id;
+use waxseal_cluster::random_id;
 
 use crate::record::GateRecord;
 
@@ -27,11 +27,7 @@ pub(crate) struct Certificates {
 /// A record with a new CA and new names, for a gate at this address.
 pub(crate) fn new_record(address: Ipv4Addr) -> Result<GateRecord, AnyError> {
     let root = RootAuthority::generate_permanent()?;
-    let id = || -> Result<String, getrandom::Error> {
-        let mut random = [0u8; 17];
-        getrandom::fill(&mut random)?;
-        Ok(new_id(random))
-    };
+    let id = || random_id(getrandom::fill);
     Ok(GateRecord {
         root_pem: root.cert_pem().to_owned(),
         root_key_pem: root.key_pem().to_string(),

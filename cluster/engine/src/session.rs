@@ -15,7 +15,7 @@ use tokio::{
 use tokio_stream::{Stream, StreamExt, wrappers::ReceiverStream};
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
-use waxseal_cluster::{new_id, objects::NodeDescription};
+use waxseal_cluster::{objects::NodeDescription, random_id};
 use waxseal_wire::swarmkit::{
     AssignmentsMessage, AssignmentsRequest, HeartbeatRequest, HeartbeatResponse, SessionMessage,
     SessionRequest, UpdateTaskStatusRequest, UpdateTaskStatusResponse, dispatcher_server,
@@ -74,10 +74,8 @@ fn stream_of<T: Send + 'static>(receiver: mpsc::Receiver<Result<T, Status>>) -> 
 
 impl Session {
     fn new(certified: Certified, request: SessionRequest) -> Result<Session, Status> {
-        let mut random = [0u8; 17];
-        getrandom::fill(&mut random).map_err(|_| Status::internal("no random bytes"))?;
         Ok(Session {
-            id: new_id(random),
+            id: random_id(getrandom::fill).map_err(|_| Status::internal("no random bytes"))?,
             certified,
             is_first: request.session_id.is_empty(),
             description: Mutex::new(request.description),

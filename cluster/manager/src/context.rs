@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Instant};
 use parking_lot::RwLock;
 use waxseal_ca::Clock;
 use waxseal_cluster::{
-    Applied, State, Wiped, encode_command, new_id,
+    Applied, State, Wiped, encode_command,
     objects::{Actor, Command, command::Op},
     timestamp,
 };
@@ -86,14 +86,4 @@ impl Core {
             proposed.map_err(ProposeError::from)
         }
     }
-}
-
-/// Generates an object id.
-///
-/// # Errors
-/// If the system provides no random bytes.
-pub(crate) fn random_id() -> Result<String, getrandom::Error> {
-    let mut random = [0u8; 17];
-    getrandom::fill(&mut random)?;
-    Ok(new_id(random))
 }

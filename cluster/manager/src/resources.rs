@@ -10,6 +10,7 @@ use tonic::{Request, Response, Status};
 use waxseal_cluster::{
     Lookup, Refusal, network_name,
     objects::{Actor, AttachContainer, DetachContainer, actor, command::Op},
+    random_id,
 };
 use waxseal_wire::{
     peer_text,
@@ -21,7 +22,7 @@ use waxseal_wire::{
 
 use crate::{
     authorize,
-    context::{Core, random_id},
+    context::Core,
     error::{ProposeError, propose_status},
 };
 
@@ -57,7 +58,8 @@ impl resource_allocator_server::ResourceAllocator for ResourceAllocator {
             )));
         }
         asked.target.clone_from(&network.id);
-        let task_id = random_id().map_err(|_| Status::internal("no random bytes"))?;
+        let task_id =
+            random_id(getrandom::fill).map_err(|_| Status::internal("no random bytes"))?;
         let op = AttachContainer {
             task_id: task_id.clone(),
             node_id: identity.node_id.clone(),

@@ -1,5 +1,15 @@
 //! Object ids.
 
+/// Generates an object ID. `fill` supplies the random bytes; pass `getrandom::fill`.
+///
+/// # Errors
+/// The error from `fill`.
+pub fn random_id<E>(fill: fn(&mut [u8]) -> Result<(), E>) -> Result<String, E> {
+    let mut random = [0; 17];
+    fill(&mut random)?;
+    Ok(new_id(random))
+}
+
 /// Renders 17 random bytes as an object id: 25 characters of lower-case base 36.
 ///
 /// The top bit of the first byte is set, the 136-bit number is rendered and its

@@ -10,13 +10,13 @@ use waxseal_ca::{
     TOKEN_SECRET_BYTES, TrustBundle, chain_from_pem,
 };
 use waxseal_cluster::{
-    NewCluster as NewClusterObject, chain_text, new_cluster, new_id,
+    NewCluster as NewClusterObject, chain_text, new_cluster,
     objects::{
         Annotations, Availability, Certificate, Cluster, IssuanceState, IssuanceStatus,
         JoinTokens as TokenTexts, ManagerStatus, Membership, Node, NodeRole, NodeSpec, NodeState,
         NodeStatus, Reachability, RootCa,
     },
-    timestamp,
+    random_id, timestamp,
 };
 use waxseal_manager::{NewCluster, Start};
 use zeroize::Zeroize;
@@ -198,7 +198,7 @@ fn new_state(
     unlock_key: Option<&UnlockKey>,
 ) -> Result<(Cluster, FirstNode), AnyError> {
     let Plan { addresses, request } = plan;
-    let mut cluster = cluster_object(request, &random_id()?, authority, unlock_key)?;
+    let mut cluster = cluster_object(request, &random_id(getrandom::fill)?, authority, unlock_key)?;
     if let Some(level) = context.config.danger_feature_level {
         cluster.feature_level = level;
     }
@@ -221,7 +221,7 @@ pub(crate) fn first_node(
     availability: Availability,
 ) -> Result<FirstNode, AnyError> {
     let now = context.clock.now();
-    let node_id = random_id()?;
+    let node_id = random_id(getrandom::fill)?;
     let trust = TrustBundle::from_pem(authority.cert_pem().as_bytes(), now)?;
     let key = NodeKey::generate()?;
     let key_pem = key.pkcs8_pem();
@@ -385,10 +385,4 @@ fn node_record(
         role: NodeRole::Manager.into(),
         ..Node::default()
     }
-}
-
-pub(crate) fn random_id() -> Result<String, getrandom::Error> {
-    let mut random = [0u8; 17];
-    getrandom::fill(&mut random)?;
-    Ok(new_id(random))
 }

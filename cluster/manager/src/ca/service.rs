@@ -26,7 +26,7 @@ use waxseal_cluster::{
         Membership, Node, NodeRole, NodeSpec, NodeState, NodeStatus, RequestCertificate,
         RequestSource, StoreCertificate, command::Op,
     },
-    timestamp, version_of,
+    random_id, timestamp, version_of,
 };
 use waxseal_wire::{
     FEATURE_MANAGER, Peer, announced_features, issuance_status, limits,
@@ -50,7 +50,7 @@ use super::{
 };
 use crate::{
     authorize,
-    context::{Core, random_id},
+    context::Core,
     dispatcher::{RATE_LIMIT, note_call},
     error::{ProposeError, propose_status},
 };
@@ -328,8 +328,8 @@ impl Ca {
         };
         let (node_id, op) = match node {
             IssuedNode::New { role } => {
-                let node_id =
-                    random_id().map_err(|_| Status::internal("the system gave no random bytes"))?;
+                let node_id = random_id(getrandom::fill)
+                    .map_err(|_| Status::internal("the system gave no random bytes"))?;
                 certificate.role = node_role(role).into();
                 certificate.cn.clone_from(&node_id);
                 certificate.status = status(IssuanceState::Pending);

@@ -19,7 +19,7 @@ use waxseal_cluster::{
         command::Op,
     },
     plan::{PERIOD_SPREAD, heartbeat_period},
-    serial_of,
+    random_id, serial_of,
     trust::reclaim,
 };
 use waxseal_wire::{
@@ -38,11 +38,7 @@ use super::{
     reports,
     session::{Asker, Session, Sessions, StreamSignals},
 };
-use crate::{
-    authorize,
-    context::{Core, random_id},
-    error::propose_status,
-};
+use crate::{authorize, context::Core, error::propose_status};
 
 /// Largest number of messages that wait in one stream, for a node that does not read.
 const STREAM_BACKLOG: usize = 2;
@@ -200,7 +196,7 @@ impl dispatcher_server::Dispatcher for Dispatcher {
             certificate: serial_of(identity.serial.as_bytes()),
         };
         self.check_only_holder(&identity, asker).await?;
-        let fresh = random_id().map_err(|_| Status::internal("no random bytes"))?;
+        let fresh = random_id(getrandom::fill).map_err(|_| Status::internal("no random bytes"))?;
         let session = self
             .sessions
             .open(asker, fresh, self.period())

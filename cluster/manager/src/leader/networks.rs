@@ -9,12 +9,10 @@ use waxseal_cluster::{
     NETWORKS_LEVEL, State,
     objects::{NetworkKey, NetworkKeys, StartNetworks, command::Op},
     plan::{is_key_rotation_due, key_rotation, new_ingress},
+    random_id,
 };
 
-use crate::{
-    context::{Core, random_id},
-    error::ProposeError,
-};
+use crate::{context::Core, error::ProposeError};
 
 /// Interval between checks.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
@@ -100,7 +98,7 @@ fn start_networks() -> Option<Op> {
     let keys = keys.into_iter().zip(first..);
     let mut keys = keys.map(|(key, lamport_time)| NetworkKey { key, lamport_time });
     Some(Op::StartNetworks(StartNetworks {
-        ingress: Some(new_ingress(random_id().ok()?)),
+        ingress: Some(new_ingress(random_id(getrandom::fill).ok()?)),
         keys: Some(NetworkKeys {
             gossip: keys.by_ref().take(3).collect(),
             ipsec: keys.collect(),

@@ -14,14 +14,14 @@ use waxseal_cluster::{
         ChangeTasks, Node, NodeObservation, NodeState, ObserveNodes, Reachability,
         ReturnReservations, TaskChange, command::Op,
     },
-    plan,
+    plan, random_id,
 };
 use waxseal_wire::Connections;
 
 use crate::{
     authorize,
     ca::Ca,
-    context::{Core, random_id},
+    context::Core,
     dispatcher::{self, Sessions},
     error::ProposeError,
     leader::attendance::Attendance,
@@ -292,7 +292,7 @@ impl Loops {
         let mut random_failed = false;
         let plan = self.core.read(|state| {
             plan::orchestrate(state, now, &mut || {
-                random_id().unwrap_or_else(|_| {
+                random_id(getrandom::fill).unwrap_or_else(|_| {
                     random_failed = true;
                     String::new()
                 })

@@ -17,7 +17,7 @@ use tonic::Status;
 use waxseal_cluster::{
     Change, State,
     objects::{Task, TaskState},
-    timestamp,
+    random_id, timestamp,
 };
 use waxseal_wire::{
     limits::LOG_SUBSCRIPTIONS_PER_NODE,
@@ -26,7 +26,7 @@ use waxseal_wire::{
 };
 
 use super::lines::{LinesSender, LogLines};
-use crate::context::{Core, random_id};
+use crate::context::Core;
 
 /// Largest number of subscriptions; each is a reader of the API.
 const MAX_SUBSCRIPTIONS: usize = 256;
@@ -224,7 +224,7 @@ impl Subscriptions {
             positions: BTreeMap::new(),
             _ended: ended.clone().drop_guard(),
         };
-        let Ok(id) = random_id() else {
+        let Ok(id) = random_id(getrandom::fill) else {
             return Err(TooManyReaders);
         };
         {
