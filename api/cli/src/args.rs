@@ -1,11 +1,15 @@
 //! The command line.
 
 use clap::{Parser, Subcommand};
+use waxseal_client::{Client, Socket};
 
 use crate::{
-    backup, ca, cert, client::Client, completions, config, daemon, demo, engine, events,
-    failure::Failure, join_token, manager, manual, network, node, secret, service, socket::Socket,
-    status, swarm, unlock, unlock_key, version,
+    commands::{
+        backup, ca, cert, completions, engine, events, join_token, manager, manual, network, node,
+        secret, service, status, swarm, unlock, unlock_key, version,
+    },
+    daemon, demo,
+    failure::Failure,
 };
 
 const AFTER_HELP: &str = "\
@@ -62,8 +66,9 @@ pub(crate) enum Verb {
     JoinToken(Box<join_token::Verb>),
     #[command(subcommand)]
     Secret(secret::Verb),
-    #[command(subcommand)]
-    Config(config::Verb),
+    /// Manage configs, which tasks see as files
+    #[command(subcommand, mut_subcommands = secret::config_help)]
+    Config(secret::Verb),
     #[command(subcommand)]
     Service(service::Verb),
     #[command(subcommand)]
@@ -92,8 +97,8 @@ impl Verb {
             Verb::Backup(verb) => backup::run(&client, verb).await,
             Verb::Cert(verb) => cert::run(&client, verb).await,
             Verb::JoinToken(verb) => join_token::run(&client, *verb).await,
-            Verb::Secret(verb) => secret::run(&client, verb).await,
-            Verb::Config(verb) => config::run(&client, verb).await,
+            Verb::Secret(verb) => secret::run(&client, secret::SECRET, verb).await,
+            Verb::Config(verb) => secret::run(&client, secret::CONFIG, verb).await,
             Verb::Service(verb) => service::run(&client, verb).await,
             Verb::Network(verb) => network::run(&client, verb).await,
             Verb::Engine(verb) => engine::run(&client, verb).await,
@@ -113,5 +118,15 @@ mod tests {
     #[test]
     fn the_command_line_is_consistent() {
         super::Args::command().debug_assert();
+    }
+
+    #[test]
+    fn the_help_for_configs_does_not_mention_secrets() {
+        let root = super::Args::command();
+        let config = root.find_subcommand("config").unwrap();
+        for command in config.get_subcommands().chain([config]) {
+            let help = command.clone().render_long_help().to_string();
+            assert!(!help.contains("secret"), "{help}");
+        }
     }
 }

@@ -1,10 +1,9 @@
 //! Failures of a verb: what happened, a hint, an exit code.
 
-use std::{io, process::ExitCode};
+use std::io;
 
+use waxseal_client::{AddressError, Error, Socket};
 pub(crate) use waxseal_cluster::chain_text as chain;
-
-use crate::output::{note, shown};
 
 /// Exit codes, as `waxseal --help` lists them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -70,23 +69,96 @@ impl Failure {
             format!("standard output could not be written: {error}"),
         )
     }
+}
 
-    /// Prints the failure.
-    pub(crate) fn report(&self) -> ExitCode {
-        if self.exit != Exit::ClosedOutput && !self.message.is_empty() {
-            note(format!("error: {}", shown(&self.message)));
-            if let Some(hint) = &self.hint {
-                note(format!("hint: {}", shown(hint)));
-            }
-        }
-        ExitCode::from(self.exit as u8)
+impl From<AddressError> for Failure {
+    fn from(error: AddressError) -> Failure {
+        Failure::usage(error.problem).hint(error.hint)
     }
+}
+
+impl From<Error> for Failure {
+    /// Chooses the exit code and the hint for a failed request.
+    fn from(error: Error) -> Failure {
+        let message = chain(&error);
+        let (exit, hint) = match error {
+            Error::Rejected { status, message } => return from_answer(status, &message),
+            Error::Connect(socket, error) => return unreachable(&socket, &error),
+            Error::InvalidRequest(message) => return Failure::usage(message),
+            Error::AfterChange(error) => {
+                let mut failure = Failure::from(*error);
+                failure.message += " (the changes made before this error took effect)";
+                return failure;
+            }
+            Error::PlainEngine(_) => (
+                Exit::Refused,
+                "use -H to name the daemon's socket, or run `waxseal engine attach` to serve both on this socket",
+            ),
+            Error::InvalidResponse(..) => (
+                Exit::Refused,
+                "is this the socket of a waxseal daemon or a Docker Engine? `waxseal version` shows both versions",
+            ),
+            Error::TlsDisabled => (
+                Exit::Usage,
+                "set DOCKER_TLS_VERIFY=1, and DOCKER_CERT_PATH to the directory with ca.pem, cert.pem and key.pem",
+            ),
+            Error::TlsFiles(_) => (
+                Exit::Usage,
+                "DOCKER_CERT_PATH names the directory with ca.pem, cert.pem and key.pem",
+            ),
+            Error::ConnectTls(..) => (
+                Exit::Unreachable,
+                "look at the address, and at the daemon's log there: it says why it refuses a certificate",
+            ),
+            Error::Timeout(..) => (
+                Exit::Unreachable,
+                "look at its log, and restart it if it hangs; tasks keep running",
+            ),
+            Error::Disconnected(..) => (
+                Exit::Unreachable,
+                "look at its log; `waxseal status` shows whether it still runs",
+            ),
+            Error::StreamInterrupted(..) => (
+                Exit::Unreachable,
+                "the daemon may have been stopped; `waxseal status` shows whether it runs",
+            ),
+        };
+        Failure::new(exit, message).hint(hint)
+    }
+}
+
+fn unreachable(socket: &Socket, error: &io::Error) -> Failure {
+    let start = match socket.is_default() {
+        true => "waxseal daemon".to_owned(),
+        false => format!("waxseal daemon -H {socket}"),
+    };
+    let (message, hint) = match error.kind() {
+        io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused => (
+            format!("no daemon is running on {socket}"),
+            format!("start one as root with `{start}`, or name the socket of another with -H"),
+        ),
+        io::ErrorKind::PermissionDenied => (
+            format!("{socket} may not be opened by this user"),
+            "run as root, or add the user to the group of the socket; everyone who can open it is root on the cluster".to_owned(),
+        ),
+        _ => (
+            format!("{socket} cannot be opened: {error}"),
+            format!("`{start}` starts a daemon; -H names another socket"),
+        ),
+    };
+    Failure::new(Exit::Unreachable, message).hint(hint)
+}
+
+/// The error if the system gives us no event loop.
+pub(crate) fn no_runtime(error: &io::Error) -> Failure {
+    Failure::refused(format!("the event loop could not be started: {error}"))
+        .hint("look at the limits of open files and processes (ulimit -a)")
 }
 
 /// Turns a daemon's status and text into a clearer text with a hint.
 ///
 /// The known texts are those of the Docker Engine.
-pub(crate) fn from_answer(status: http::StatusCode, text: &str) -> Failure {
+fn from_answer(status: http::StatusCode, text: &str) -> Failure {
     let text = match text.split_once(" desc = ") {
         Some((wrapper, text)) if wrapper.starts_with("rpc error: code = ") => text,
         _ => text.trim(),
@@ -243,6 +315,19 @@ mod tests {
                 .hint
                 .is_some_and(|hint| hint.contains("waxseal unlock"))
         );
+    }
+
+    #[test]
+    fn a_failed_read_says_that_an_earlier_change_took_effect() {
+        let timeout = || Error::Timeout(Socket::at("/s"), std::time::Duration::from_secs(5));
+        let plain = Failure::from(timeout());
+        assert_eq!(
+            plain.message,
+            "the daemon on unix:///s did not answer within 5 s"
+        );
+        let after = Failure::from(Error::AfterChange(Box::new(timeout())));
+        assert!(after.message.starts_with(&plain.message) && after.message.contains("took effect"));
+        assert_eq!((after.exit, after.hint), (Exit::Unreachable, plain.hint));
     }
 
     #[test]

@@ -222,7 +222,7 @@ mod tests {
 
     #[test]
     fn a_join_token_is_used_only_if_it_is_the_only_one() {
-        let saved = crate::swarm::keys::join_commands("SWMTKN-1-a-b", "10.0.0.1:2377");
+        let saved = crate::commands::swarm::keys::join_commands("SWMTKN-1-a-b", "10.0.0.1:2377");
         assert_eq!(*key_file(&saved).join_token().unwrap(), "SWMTKN-1-a-b");
         let both = key_file(&format!("SWMTKN-1-a-manager\n{saved}"));
         let message = both.join_token().unwrap_err().message;

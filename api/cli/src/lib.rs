@@ -1,7 +1,8 @@
 //! The `waxseal` command: the daemon, a client of its API, and a demonstration of both.
 //!
-//! Each verb has a file. This crate makes no decisions: the daemon is `waxseal_daemon`, the process
-//! that holds a task is `waxseal_native`, and the API answers the verbs.
+//! Each verb has a module in `commands`. This crate makes no decisions: the daemon is
+//! `waxseal_daemon`, the process that holds a task is `waxseal_native`, and the API answers the
+//! verbs.
 //!
 //! It is a library so that a test can run the same command on another [`Underlay`].
 
@@ -9,49 +10,31 @@
 #![deny(clippy::print_stdout, clippy::print_stderr)]
 
 mod args;
-mod backup;
-mod ca;
-mod cert;
-mod client;
-mod completions;
-mod config;
+mod commands;
 mod daemon;
 mod demo;
-mod engine;
-mod events;
 mod failure;
-mod info;
+mod flags;
 mod input;
-mod join_token;
-mod manager;
-mod manual;
 mod memory;
-mod network;
-mod node;
+mod objects;
 mod output;
-mod payload;
-mod registry;
-mod secret;
-mod service;
-mod socket;
-mod status;
-mod swarm;
-mod tls;
-mod unlock;
-mod unlock_key;
-mod version;
-mod versions;
 
 use std::{process::ExitCode, sync::Arc};
 
-use clap::Parser;
+use clap::{CommandFactory, Parser};
 use waxseal_ca::{Clock, SystemClock};
 use waxseal_daemon::{Disk, OsDisk};
 
-pub use crate::memory::{MEMORY, Memory, SetAside};
 use crate::{
     args::{Args, Verb},
-    failure::Failure,
+    commands::{completions, manual},
+    failure::{Failure, no_runtime},
+};
+
+pub use crate::{
+    daemon::CONFIG_KEYS,
+    memory::{MEMORY, Memory, SetAside},
 };
 
 /// Foundations of a daemon that no flag changes.
@@ -76,6 +59,11 @@ impl Default for Underlay {
     }
 }
 
+/// The definition of the command line, for generating help, completions, and references.
+pub fn command() -> clap::Command {
+    Args::command()
+}
+
 /// Runs the command of the process's arguments; a daemon uses the result of `underlay`.
 pub fn main_on(underlay: fn() -> Underlay) -> ExitCode {
     // The shim of a task must have one thread and no open files, so it branches off first.
@@ -87,7 +75,7 @@ pub fn main_on(underlay: fn() -> Underlay) -> ExitCode {
     }
     match run(Args::parse(), underlay) {
         Ok(()) => ExitCode::SUCCESS,
-        Err(failure) => failure.report(),
+        Err(failure) => output::report(&failure),
     }
 }
 
@@ -97,8 +85,16 @@ fn run(args: Args, underlay: fn() -> Underlay) -> Result<(), Failure> {
     match args.verb {
         Verb::Daemon(daemon) => daemon::run(*daemon, args.hosts, underlay(), hardened),
         Verb::Demo(demo) => demo::run(demo, &args.hosts),
-        Verb::Completions(shell) => completions::run(&shell),
-        Verb::Manual(manual) => manual::run(&manual),
-        verb => client::block_on(verb.run(socket::for_client(args.hosts)?)),
+        Verb::Completions(shell) => completions::run(&shell, command()),
+        Verb::Manual(manual) => manual::run(&manual, command()),
+        verb => block_on(verb.run(flags::socket(args.hosts)?)),
     }
+}
+
+/// Runs a client's work on one thread.
+fn block_on(work: impl Future<Output = Result<(), Failure>>) -> Result<(), Failure> {
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build();
+    runtime.map_err(|error| no_runtime(&error))?.block_on(work)
 }

@@ -1,6 +1,9 @@
 //! Output: tables, JSON, times, and text from peers made safe for a terminal.
 
-use std::io::{self, Write};
+use std::{
+    io::{self, Write},
+    process::ExitCode,
+};
 
 use clap::ValueEnum;
 use serde::{Serialize, de::DeserializeOwned};
@@ -9,7 +12,7 @@ use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 use waxseal_ca::{Clock, SystemClock};
 use waxseal_cluster::counted;
 
-use crate::{failure::Failure, payload::typed};
+use crate::failure::{Exit, Failure};
 
 /// Format of a response: text for people, or the JSON of the API.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
@@ -49,6 +52,13 @@ impl ListFormat {
         }
         Ok(None)
     }
+}
+
+/// Decodes a response.
+pub(crate) fn typed<T: DeserializeOwned>(raw: Value) -> Result<T, Failure> {
+    serde_json::from_value(raw).map_err(|error| {
+        Failure::refused(format!("the daemon's answer is not understood: {error}"))
+    })
 }
 
 /// Limit for a peer's text in a cell or message, so that it cannot flood the terminal or a log.
@@ -91,6 +101,17 @@ pub(crate) fn line(text: impl AsRef<str>) -> Result<(), Failure> {
 /// Prints a line for people on standard error. If that fails, the error cannot be reported.
 pub(crate) fn note(text: impl AsRef<str>) {
     let _ = writeln!(io::stderr().lock(), "{}", text.as_ref());
+}
+
+/// Prints the failure.
+pub(crate) fn report(failure: &Failure) -> ExitCode {
+    if failure.exit != Exit::ClosedOutput && !failure.message.is_empty() {
+        note(format!("error: {}", shown(&failure.message)));
+        if let Some(hint) = &failure.hint {
+            note(format!("hint: {}", shown(hint)));
+        }
+    }
+    ExitCode::from(failure.exit as u8)
 }
 
 /// Prints bytes unchanged and flushes them.

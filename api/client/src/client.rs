@@ -1,7 +1,6 @@
 //! A small client of the Engine API: one connection per request.
 
 use std::{
-    future::Future,
     io,
     sync::{
         Arc,
@@ -22,12 +21,8 @@ use tokio::{
     time::timeout,
 };
 
-use crate::{
-    failure::{Exit, Failure, chain, from_answer},
-    registry::Credentials,
-    socket::Socket,
-    tls,
-};
+use crate::{error::Error, socket::Socket, tls};
+use waxseal_api_types::ProblemDetails;
 
 /// Timeout for a connect, which a socket answers immediately unless its daemon hangs.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -39,22 +34,8 @@ const MAX_RESPONSE_BYTES: usize = 256 << 20;
 /// Header of a registry's credentials.
 const REGISTRY_AUTH: &str = "x-registry-auth";
 
-/// Runs a client's work on one thread.
-pub(crate) fn block_on(work: impl Future<Output = Result<(), Failure>>) -> Result<(), Failure> {
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build();
-    runtime.map_err(|error| no_runtime(&error))?.block_on(work)
-}
-
-/// The error if the system gives us no event loop.
-pub(crate) fn no_runtime(error: &io::Error) -> Failure {
-    Failure::refused(format!("the event loop could not be started: {error}"))
-        .hint("look at the limits of open files and processes (ulimit -a)")
-}
-
 /// A body that may be read while it is sent.
-pub(crate) type LongBody = BoxBody<Bytes, io::Error>;
+pub type LongBody = BoxBody<Bytes, io::Error>;
 
 /// A connection of either kind: unix socket or TLS.
 trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
@@ -63,7 +44,7 @@ impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
 
 /// A client of the daemon behind one socket.
 #[derive(Clone, Debug)]
-pub(crate) struct Client {
+pub struct Client {
     socket: Socket,
     /// True once the daemon has acknowledged a change.
     has_changed: Arc<AtomicBool>,
@@ -74,12 +55,13 @@ pub(crate) struct Client {
 struct ErrorBody {
     #[serde(default)]
     message: String,
-    #[serde(default)]
-    detail: String,
+    #[serde(flatten)]
+    problem: ProblemDetails,
 }
 
 impl Client {
-    pub(crate) fn new(socket: Socket) -> Client {
+    /// Creates a client. It connects when it sends a request.
+    pub fn new(socket: Socket) -> Client {
         Client {
             socket,
             has_changed: Arc::default(),
@@ -87,94 +69,96 @@ impl Client {
     }
 
     /// Returns true if the daemon is on this host.
-    pub(crate) fn is_local(&self) -> bool {
+    pub fn is_local(&self) -> bool {
         matches!(self.socket, Socket::Unix(_))
     }
 
-    pub(crate) async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, Failure> {
+    /// Sends a GET request and decodes the response.
+    pub async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, Error> {
         let answer = self.call(Method::GET, path, None, None).await?;
         parse(path, &answer)
     }
 
     /// Gets the object with this name or id.
-    pub(crate) async fn get_one<T: DeserializeOwned>(
-        &self,
-        route: &str,
-        name: &str,
-    ) -> Result<T, Failure> {
+    pub async fn get_one<T: DeserializeOwned>(&self, route: &str, name: &str) -> Result<T, Error> {
         self.get(&format!("{route}/{}", segment(name))).await
     }
 
     /// Sends a GET request with credentials of a registry.
-    pub(crate) async fn get_with<T: DeserializeOwned>(
+    pub async fn get_with<T: DeserializeOwned>(
         &self,
         path: &str,
-        credentials: Option<&Credentials>,
-    ) -> Result<T, Failure> {
-        let credentials = credentials.map(Credentials::header).transpose()?;
+        credentials: Option<HeaderValue>,
+    ) -> Result<T, Error> {
         let answer = self.call(Method::GET, path, None, credentials).await?;
         parse(path, &answer)
     }
 
-    pub(crate) async fn post<B: Serialize + ?Sized, T: DeserializeOwned>(
+    /// Sends a POST request and decodes the response.
+    pub async fn post<B: Serialize + ?Sized, T: DeserializeOwned>(
         &self,
         path: &str,
         body: &B,
-    ) -> Result<T, Failure> {
+    ) -> Result<T, Error> {
         self.post_with(path, body, None).await
     }
 
     /// Sends a POST request with credentials of a registry.
-    pub(crate) async fn post_with<B: Serialize + ?Sized, T: DeserializeOwned>(
+    pub async fn post_with<B: Serialize + ?Sized, T: DeserializeOwned>(
         &self,
         path: &str,
         body: &B,
-        credentials: Option<&Credentials>,
-    ) -> Result<T, Failure> {
-        let credentials = credentials.map(Credentials::header).transpose()?;
+        credentials: Option<HeaderValue>,
+    ) -> Result<T, Error> {
         let body = Some(json(body)?);
         let answer = self.call(Method::POST, path, body, credentials).await?;
         parse(path, &answer)
     }
 
     /// Sends a POST request and ignores the content of the response.
-    pub(crate) async fn post_quietly<B: Serialize + ?Sized>(
+    pub async fn post_quietly<B: Serialize + ?Sized>(
         &self,
         path: &str,
         body: &B,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), Error> {
         self.call(Method::POST, path, Some(json(body)?), None)
             .await
             .map(drop)
     }
 
+    /// Sends a POST request without a body, and decodes the response.
+    pub async fn post_for<T: DeserializeOwned>(&self, path: &str) -> Result<T, Error> {
+        parse(path, &self.call(Method::POST, path, None, None).await?)
+    }
+
     /// Sends a POST request without a body.
-    pub(crate) async fn post_empty(&self, path: &str) -> Result<(), Failure> {
+    pub async fn post_empty(&self, path: &str) -> Result<(), Error> {
         self.call(Method::POST, path, None, None).await.map(drop)
     }
 
-    pub(crate) async fn delete(&self, path: &str) -> Result<(), Failure> {
+    /// Sends a DELETE request.
+    pub async fn delete(&self, path: &str) -> Result<(), Error> {
         self.call(Method::DELETE, path, None, None).await.map(drop)
     }
 
     /// The body of a response as a stream.
-    pub(crate) async fn stream(&self, path: &str) -> Result<Incoming, Failure> {
+    pub async fn stream(&self, path: &str) -> Result<Incoming, Error> {
         self.body_of(self.send(Method::GET, path, None, None).await?)
             .await
     }
 
     /// The body of a response to a POST request as a stream.
-    pub(crate) async fn post_for_stream<B: Serialize + ?Sized>(
+    pub async fn post_for_stream<B: Serialize + ?Sized>(
         &self,
         path: &str,
         body: &B,
-    ) -> Result<Incoming, Failure> {
+    ) -> Result<Incoming, Error> {
         let body = Some(json(body)?);
         self.body_of(self.send(Method::POST, path, body, None).await?)
             .await
     }
 
-    async fn body_of(&self, response: http::Response<Incoming>) -> Result<Incoming, Failure> {
+    async fn body_of(&self, response: http::Response<Incoming>) -> Result<Incoming, Error> {
         let status = response.status();
         match status.is_success() {
             true => Ok(response.into_body()),
@@ -183,11 +167,11 @@ impl Client {
     }
 
     /// Sends a POST request with a long body, however long that and the work take.
-    pub(crate) async fn post_stream<T: DeserializeOwned>(
+    pub async fn post_stream<T: DeserializeOwned>(
         &self,
         path: &str,
         body: LongBody,
-    ) -> Result<T, Failure> {
+    ) -> Result<T, Error> {
         let request = Request::post(path);
         let response = self.send_request(request, path, body).await?;
         let status = response.status();
@@ -204,14 +188,14 @@ impl Client {
         path: &str,
         body: Option<Bytes>,
         credentials: Option<HeaderValue>,
-    ) -> Result<Bytes, Failure> {
+    ) -> Result<Bytes, Error> {
         let is_read = method.is_safe();
         let answered = timeout(RESPONSE_TIMEOUT, async {
             let response = self.send(method, path, body, credentials).await?;
             let status = response.status();
             Ok((status, self.whole(response.into_body()).await?))
         });
-        let mut failure = match answered.await {
+        let error = match answered.await {
             Ok(Ok((status, answer))) if status.is_success() => {
                 self.has_changed.fetch_or(!is_read, Ordering::Relaxed);
                 return Ok(answer);
@@ -220,25 +204,21 @@ impl Client {
                 return Err(self.rejection(path, status, &answer));
             }
             Ok(Ok((status, answer))) => self.rejection(path, status, &answer),
-            Ok(Err(failure)) => failure,
-            Err(_) => self.silent(RESPONSE_TIMEOUT),
+            Ok(Err(error)) => error,
+            Err(_) => Error::Timeout(self.socket.clone(), RESPONSE_TIMEOUT),
         };
         // Many commands read the result of a change, which must not look as if it was rejected.
         if is_read && self.has_changed.load(Ordering::Relaxed) {
-            failure
-                .message
-                .push_str(" (the changes made before this error took effect)");
+            return Err(Error::AfterChange(Box::new(error)));
         }
-        Err(failure)
+        Err(error)
     }
 
-    fn rejection(&self, path: &str, status: StatusCode, answer: &[u8]) -> Failure {
+    fn rejection(&self, path: &str, status: StatusCode, answer: &[u8]) -> Error {
         if !is_from_plain_engine(path, status, answer) {
             return refusal(status, answer);
         }
-        let socket = &self.socket;
-        Failure::refused(format!("{socket} is the socket of a Docker Engine, not of a Waxseal daemon"))
-            .hint("use -H to name the daemon's socket, or run `waxseal engine attach` to serve both on this socket")
+        Error::PlainEngine(self.socket.clone())
     }
 
     async fn send(
@@ -247,7 +227,7 @@ impl Client {
         path: &str,
         body: Option<Bytes>,
         credentials: Option<HeaderValue>,
-    ) -> Result<http::Response<Incoming>, Failure> {
+    ) -> Result<http::Response<Incoming>, Error> {
         let mut request = Request::builder().method(method).uri(path);
         if body.is_some() {
             request = request.header(header::CONTENT_TYPE, "application/json");
@@ -265,102 +245,52 @@ impl Client {
         request: http::request::Builder,
         path: &str,
         body: LongBody,
-    ) -> Result<http::Response<Incoming>, Failure> {
+    ) -> Result<http::Response<Incoming>, Error> {
         let stream = match timeout(CONNECT_TIMEOUT, self.connect()).await {
             Ok(stream) => stream?,
-            Err(_) => return Err(self.silent(CONNECT_TIMEOUT)),
+            Err(_) => return Err(Error::Timeout(self.socket.clone(), CONNECT_TIMEOUT)),
         };
         let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
             .await
-            .map_err(|error| self.broken(&error))?;
+            .map_err(|error| self.disconnected(error))?;
         // The connection ends with the response, which also shows its errors.
         tokio::spawn(connection);
         let request = request.header(header::HOST, "waxseal").body(body);
         let request = request.map_err(|error| {
-            Failure::usage(format!("the request for {path} cannot be written: {error}"))
+            Error::InvalidRequest(format!("the request for {path} cannot be written: {error}"))
         })?;
         sender
             .send_request(request)
             .await
-            .map_err(|error| self.broken(&error))
+            .map_err(|error| self.disconnected(error))
     }
 
-    async fn connect(&self) -> Result<Box<dyn Stream>, Failure> {
+    async fn connect(&self) -> Result<Box<dyn Stream>, Error> {
         match &self.socket {
             Socket::Unix(path) => match UnixStream::connect(path).await {
                 Ok(stream) => Ok(Box::new(stream)),
-                Err(error) => Err(self.unreachable(&error)),
+                Err(error) => Err(Error::Connect(self.socket.clone(), error)),
             },
             Socket::Tcp(address) => Ok(Box::new(tls::connect(address).await?)),
         }
     }
 
-    async fn whole(&self, body: Incoming) -> Result<Bytes, Failure> {
+    async fn whole(&self, body: Incoming) -> Result<Bytes, Error> {
         match Limited::new(body, MAX_RESPONSE_BYTES).collect().await {
             Ok(collected) => Ok(collected.to_bytes()),
-            Err(error) => Err(self.broken(&*error)),
+            Err(error) => Err(self.disconnected(error)),
         }
     }
 
-    fn unreachable(&self, error: &io::Error) -> Failure {
-        let start = match self.socket.is_default() {
-            true => "waxseal daemon".to_owned(),
-            false => format!("waxseal daemon -H {}", self.socket),
-        };
-        match error.kind() {
-            io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused => Failure::new(
-                Exit::Unreachable,
-                format!("no daemon is running on {}", self.socket),
-            )
-            .hint(format!("start one as root with `{start}`, or name the socket of another with -H")),
-            io::ErrorKind::PermissionDenied => Failure::new(
-                Exit::Unreachable,
-                format!("{} may not be opened by this user", self.socket),
-            )
-            .hint("run as root, or add the user to the group of the socket; everyone who can open it is root on the cluster"),
-            _ => Failure::new(
-                Exit::Unreachable,
-                format!("{} cannot be opened: {error}", self.socket),
-            )
-            .hint(format!("`{start}` starts a daemon; -H names another socket")),
-        }
-    }
-
-    fn silent(&self, after: Duration) -> Failure {
-        Failure::new(
-            Exit::Unreachable,
-            format!(
-                "the daemon on {} did not answer within {} s",
-                self.socket,
-                after.as_secs()
-            ),
-        )
-        .hint("look at its log, and restart it if it hangs; tasks keep running")
-    }
-
-    fn broken(&self, error: &(dyn std::error::Error + 'static)) -> Failure {
-        Failure::new(
-            Exit::Unreachable,
-            format!(
-                "the connection to the daemon on {} broke: {}",
-                self.socket,
-                chain(error)
-            ),
-        )
-        .hint("look at its log; `waxseal status` shows whether it still runs")
+    fn disconnected(&self, error: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> Error {
+        Error::Disconnected(self.socket.clone(), error.into())
     }
 }
 
 /// The next part of a stream of events or logs; `None` at its end.
-pub(crate) async fn next_part(body: &mut Incoming, what: &str) -> Result<Option<Bytes>, Failure> {
+pub async fn next_part(body: &mut Incoming, what: &'static str) -> Result<Option<Bytes>, Error> {
     while let Some(frame) = body.frame().await {
-        let frame = frame.map_err(|error| {
-            Failure::new(
-                Exit::Unreachable,
-                format!("the stream of {what} broke: {error}"),
-            )
-            .hint("the daemon may have been stopped; `waxseal status` shows whether it runs")
-        })?;
+        let frame = frame.map_err(|error| Error::StreamInterrupted(what, error))?;
         if let Ok(data) = frame.into_data() {
             return Ok(Some(data));
         }
@@ -368,17 +298,17 @@ pub(crate) async fn next_part(body: &mut Incoming, what: &str) -> Result<Option<
     Ok(None)
 }
 
-fn json<B: Serialize + ?Sized>(body: &B) -> Result<Bytes, Failure> {
-    let body = serde_json::to_vec(body)
-        .map_err(|error| Failure::usage(format!("the request cannot be written: {error}")))?;
+fn json<B: Serialize + ?Sized>(body: &B) -> Result<Bytes, Error> {
+    let body = serde_json::to_vec(body).map_err(|error| {
+        Error::InvalidRequest(format!("the request cannot be written: {error}"))
+    })?;
     Ok(body.into())
 }
 
-fn parse<T: DeserializeOwned>(path: &str, answer: &[u8]) -> Result<T, Failure> {
+fn parse<T: DeserializeOwned>(path: &str, answer: &[u8]) -> Result<T, Error> {
     serde_json::from_slice(answer).map_err(|error| {
         let path = path.split('?').next().unwrap_or(path);
-        Failure::refused(format!("the answer to {path} is not understood: {error}"))
-            .hint("is this the socket of a waxseal daemon or a Docker Engine? `waxseal version` shows both versions")
+        Error::InvalidResponse(path.to_owned(), error)
     })
 }
 
@@ -389,21 +319,21 @@ fn is_from_plain_engine(path: &str, status: StatusCode, answer: &[u8]) -> bool {
     path.starts_with("/waxseal/")
         && status == StatusCode::NOT_FOUND
         && body.message == "page not found"
-        && body.detail.is_empty()
+        && body.problem.detail.is_empty()
 }
 
-fn refusal(status: StatusCode, answer: &[u8]) -> Failure {
+fn refusal(status: StatusCode, answer: &[u8]) -> Error {
     let body: ErrorBody = serde_json::from_slice(answer).unwrap_or_default();
-    let text = if body.message.is_empty() {
-        body.detail
+    let message = if body.message.is_empty() {
+        body.problem.detail
     } else {
         body.message
     };
-    from_answer(status, &text)
+    Error::Rejected { status, message }
 }
 
 /// Escapes a name or id as one segment of a path.
-pub(crate) fn segment(text: &str) -> String {
+pub fn segment(text: &str) -> String {
     let mut path = String::with_capacity(text.len());
     for byte in text.bytes() {
         match byte {
@@ -417,7 +347,7 @@ pub(crate) fn segment(text: &str) -> String {
 }
 
 /// The `filters` parameter: values of one key are alternatives.
-pub(crate) fn filters(filters: &[(&str, &[&str])]) -> String {
+pub fn filters(filters: &[(&str, &[&str])]) -> String {
     let map: serde_json::Map<_, _> = filters
         .iter()
         .map(|(key, values)| ((*key).to_owned(), (*values).into()))
@@ -448,11 +378,11 @@ mod tests {
             }
         };
         let client = Client::new(Socket::at(&path));
-        let read = async || client.get::<()>("/swarm").await.unwrap_err().message;
+        let read = async || client.get::<()>("/swarm").await.unwrap_err();
         let command = async {
-            assert!(!read().await.contains("took effect"));
+            assert!(matches!(read().await, Error::Rejected { .. }));
             client.post_empty("/swarm/update").await.unwrap();
-            assert!(read().await.contains("took effect"));
+            assert!(matches!(read().await, Error::AfterChange(_)));
         };
         tokio::join!(daemon, command);
     }
@@ -488,10 +418,11 @@ mod tests {
             StatusCode::NOT_FOUND,
             br#"{"title":"t","detail":"node x not found"}"#,
         );
-        assert_eq!(engine.message, problem.message);
+        assert!(engine.to_string().ends_with("node x not found"));
+        assert_eq!(engine.to_string(), problem.to_string());
         assert!(
             refusal(StatusCode::NOT_FOUND, b"<html>")
-                .message
+                .to_string()
                 .contains("404")
         );
     }

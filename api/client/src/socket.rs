@@ -2,10 +2,8 @@
 
 use std::{fmt, path::PathBuf};
 
-use crate::failure::Failure;
-
 /// The default socket of daemons and clients.
-pub(crate) const DEFAULT: &str = "/run/waxseal/waxseal.sock";
+pub const DEFAULT_SOCKET: &str = "/run/waxseal/waxseal.sock";
 /// Limit for a path in a socket address, without the closing zero (`sockaddr_un`).
 const MAX_PATH_BYTES: usize = 107;
 
@@ -17,7 +15,7 @@ const THIS_HOST: &str = "localhost";
 
 /// An address of the Engine API.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Socket {
+pub enum Socket {
     /// The path of a unix socket.
     Unix(PathBuf),
     /// TCP with mutual TLS.
@@ -26,10 +24,11 @@ pub(crate) enum Socket {
 
 /// Host and port.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct TcpAddress {
+pub struct TcpAddress {
     /// A name or an IP address, without brackets.
-    pub(crate) host: String,
-    pub(crate) port: u16,
+    pub host: String,
+    /// The TCP port.
+    pub port: u16,
 }
 
 impl fmt::Display for TcpAddress {
@@ -41,62 +40,84 @@ impl fmt::Display for TcpAddress {
     }
 }
 
+/// Text that isn't a valid address.
+#[derive(Debug, thiserror::Error)]
+#[error("{problem}")]
+pub struct AddressError {
+    /// What is wrong with the text.
+    pub problem: String,
+    /// How to write the address instead.
+    pub hint: String,
+}
+
+impl AddressError {
+    fn new(problem: String, hint: impl Into<String>) -> AddressError {
+        let hint = hint.into();
+        AddressError { problem, hint }
+    }
+}
+
 impl Socket {
-    pub(crate) fn at(path: impl Into<PathBuf>) -> Socket {
+    /// The unix socket at this path.
+    pub fn at(path: impl Into<PathBuf>) -> Socket {
         Socket::Unix(path.into())
     }
 
     /// Returns true for the default socket.
-    pub(crate) fn is_default(&self) -> bool {
-        *self == Socket::at(DEFAULT)
+    pub fn is_default(&self) -> bool {
+        *self == Socket::at(DEFAULT_SOCKET)
     }
 
     /// Parses `unix:///path` or `tcp://host:port`, in the forms that dockerd accepts: without a
     /// scheme it is TCP, and missing parts get their defaults. `source` names the origin of the
     /// text.
-    pub(crate) fn parse(text: &str, source: &str) -> Result<Socket, Failure> {
+    pub fn parse(text: &str, source: &str) -> Result<Socket, AddressError> {
         let text = text.trim();
         let (scheme, rest) = match text.split_once("://") {
             Some(parts) => parts,
             None if text.is_empty() => ("unix", ""),
             None if !text.contains('/') && tcp_address(text).is_some() => ("tcp", text),
             None => {
-                return Err(
-                    Failure::usage(format!("{source}: {text} is no address of a socket"))
-                        .hint(format!("write it as unix://{DEFAULT}")),
-                );
+                return Err(AddressError::new(
+                    format!("{source}: {text} is no address of a socket"),
+                    format!("write it as unix://{DEFAULT_SOCKET}"),
+                ));
             }
         };
         match scheme {
-            "unix" if rest.is_empty() => Ok(Socket::at(DEFAULT)),
-            "unix" if !rest.starts_with('/') => Err(Failure::usage(format!(
-                "{source}: the path of {text} is not absolute"
-            ))
-            .hint(format!("write it with three slashes, as unix://{DEFAULT}"))),
-            "unix" if rest.len() > MAX_PATH_BYTES => Err(Failure::usage(format!(
-                "{source}: a socket's path has at most {MAX_PATH_BYTES} bytes, this one {}",
-                rest.len()
-            ))
-            .hint("choose a shorter path")),
+            "unix" if rest.is_empty() => Ok(Socket::at(DEFAULT_SOCKET)),
+            "unix" if !rest.starts_with('/') => Err(AddressError::new(
+                format!("{source}: the path of {text} is not absolute"),
+                format!("write it with three slashes, as unix://{DEFAULT_SOCKET}"),
+            )),
+            "unix" if rest.len() > MAX_PATH_BYTES => Err(AddressError::new(
+                format!(
+                    "{source}: a socket's path has at most {MAX_PATH_BYTES} bytes, this one {}",
+                    rest.len()
+                ),
+                "choose a shorter path",
+            )),
             "unix" => Ok(Socket::at(rest)),
             "tcp" => tcp_address(rest).map(Socket::Tcp).ok_or_else(|| {
-                Failure::usage(format!("{source}: {text} names no host and port"))
-                    .hint(format!("write it as tcp://10.0.0.1:{TLS_PORT}"))
+                AddressError::new(
+                    format!("{source}: {text} names no host and port"),
+                    format!("write it as tcp://10.0.0.1:{TLS_PORT}"),
+                )
             }),
-            "http" | "https" => Err(Failure::usage(format!(
-                "{source}: addresses with {scheme}:// are not offered"
-            ))
-            .hint("write it as tcp://HOST:PORT; the API over TCP needs mutual TLS")),
-            "fd" => Err(Failure::usage(format!(
-                "{source}: fd:// takes no name, and only `waxseal daemon` serves sockets of systemd"
-            ))
-            .hint(format!(
-                "write -H fd:// there, and -H unix://{DEFAULT} for a client"
-            ))),
-            _ => Err(Failure::usage(format!(
-                "{source}: addresses with {scheme}:// are not offered"
-            ))
-            .hint(format!("use a unix socket, as unix://{DEFAULT}"))),
+            "http" | "https" => Err(AddressError::new(
+                format!("{source}: addresses with {scheme}:// are not offered"),
+                "write it as tcp://HOST:PORT; the API over TCP needs mutual TLS",
+            )),
+            "fd" => Err(AddressError::new(
+                format!(
+                    "{source}: fd:// takes no name, and only `waxseal daemon` serves sockets of systemd"
+                ),
+                format!("write -H fd:// there, and -H unix://{DEFAULT_SOCKET} for a client"),
+            )),
+            _ => Err(AddressError::new(
+                format!("{source}: addresses with {scheme}:// are not offered"),
+                format!("use a unix socket, as unix://{DEFAULT_SOCKET}"),
+            )),
         }
     }
 }
@@ -139,25 +160,6 @@ impl fmt::Display for Socket {
     }
 }
 
-/// The socket for a client: `-H`, else the environment, else the default.
-pub(crate) fn for_client(hosts: Vec<String>) -> Result<Socket, Failure> {
-    let from_environment = |name: &'static str| {
-        std::env::var(name)
-            .ok()
-            .filter(|text| !text.is_empty())
-            .map(|text| (text, name))
-    };
-    match hosts.as_slice() {
-        [] => match from_environment("WAXSEAL_HOST").or_else(|| from_environment("DOCKER_HOST")) {
-            Some((text, name)) => Socket::parse(&text, name),
-            None => Ok(Socket::at(DEFAULT)),
-        },
-        [one] => Socket::parse(one, "-H"),
-        _ => Err(Failure::usage("-H is given more than once")
-            .hint("only `waxseal daemon` serves several sockets; a client speaks to one")),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -179,7 +181,7 @@ mod tests {
             "tcp://::1",
         ] {
             let failure = Socket::parse(text, "-H").unwrap_err();
-            assert!(failure.hint.is_some(), "{text}");
+            assert!(!failure.hint.is_empty(), "{text}");
         }
         let long = format!("unix:///{}", "x".repeat(MAX_PATH_BYTES));
         assert!(Socket::parse(&long, "-H").is_err());

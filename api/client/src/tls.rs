@@ -17,54 +17,39 @@ use waxseal_ca::import::{self, MAX_FILE_BYTES};
 use waxseal_wire::connect_tcp;
 use zeroize::Zeroizing;
 
-use crate::{
-    failure::{Exit, Failure, chain},
-    socket::TcpAddress,
-};
+use crate::{error::Error, socket::TcpAddress};
 
 /// The default directory of the files, below the home directory, without `DOCKER_CERT_PATH`.
 const CERT_DIR: &str = ".docker";
 
 /// Connects to a daemon with mutual TLS.
-pub(crate) async fn connect(address: &TcpAddress) -> Result<TlsStream<TcpStream>, Failure> {
+pub(crate) async fn connect(address: &TcpAddress) -> Result<TlsStream<TcpStream>, Error> {
     let config = config()?;
-    let unreachable = |error: &std::io::Error| {
-        Failure::new(
-            Exit::Unreachable,
-            format!("the daemon on tcp://{address} cannot be reached: {}", chain(error)),
-        )
-        .hint("look at the address, and at the daemon's log there: it says why it refuses a certificate")
-    };
+    let unreachable = |error| Error::ConnectTls(address.clone(), error);
     // The zone of a link-local address only matters on this host.
     let host = address.host.split('%').next().unwrap_or_default();
     let name = ServerName::try_from(host.to_owned())
-        .map_err(|error| Failure::usage(format!("{}: {error}", address.host)))?;
+        .map_err(|error| Error::InvalidRequest(format!("{}: {error}", address.host)))?;
     let stream = connect_tcp(&address.host, address.port)
         .await
-        .map_err(|error| unreachable(&error))?;
+        .map_err(unreachable)?;
     TlsConnector::from(config)
         .connect(name, stream)
         .await
-        .map_err(|error| unreachable(&error))
+        .map_err(unreachable)
 }
 
 /// The configuration by `DOCKER_TLS_VERIFY` and `DOCKER_CERT_PATH`.
-fn config() -> Result<Arc<ClientConfig>, Failure> {
+fn config() -> Result<Arc<ClientConfig>, Error> {
     let variable = |name: &str| std::env::var_os(name).filter(|value| !value.is_empty());
     if variable("DOCKER_TLS_VERIFY").is_none() {
-        return Err(
-            Failure::usage("the API over TCP needs mutual TLS, and DOCKER_TLS_VERIFY is not set")
-                .hint("set DOCKER_TLS_VERIFY=1, and DOCKER_CERT_PATH to the directory with ca.pem, cert.pem and key.pem"),
-        );
+        return Err(Error::TlsDisabled);
     }
     let dir = match variable("DOCKER_CERT_PATH") {
         Some(dir) => PathBuf::from(dir),
         None => PathBuf::from(variable("HOME").unwrap_or_default()).join(CERT_DIR),
     };
-    from_dir(&dir).map_err(|why| {
-        Failure::usage(why)
-            .hint("DOCKER_CERT_PATH names the directory with ca.pem, cert.pem and key.pem")
-    })
+    from_dir(&dir).map_err(Error::TlsFiles)
 }
 
 fn from_dir(dir: &Path) -> Result<Arc<ClientConfig>, String> {

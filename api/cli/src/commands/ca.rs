@@ -3,16 +3,18 @@
 use std::{path::PathBuf, time::Duration};
 
 use clap::{Subcommand, ValueEnum};
-use serde::Deserialize;
-use serde_json::{Value, json};
+use serde_json::Value;
+use waxseal_api_types::{
+    Concealed,
+    ca::{NodeProgress, OpenIssuer, RootStatus, RotateRequest},
+};
+use waxseal_client::Client;
 use waxseal_cluster::counted;
 
 use crate::{
-    client::Client,
     failure::Failure,
     input::signing_pair,
-    output::{self, Format, Table, shown},
-    payload::typed,
+    output::{self, Format, Table, shown, typed},
 };
 
 const ROUTE: &str = "/waxseal/v1/ca";
@@ -93,77 +95,23 @@ pub(crate) struct StatusArgs {
     format: Format,
 }
 
-/// `GET /waxseal/v1/ca`.
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
-struct Status {
-    rotating: bool,
-    signer: String,
-    signer_trouble: Option<Trouble>,
-    root_digest: String,
-    target_digest: Option<String>,
-    root_expires_at: Option<String>,
-    deadline: Option<String>,
-    laggards: String,
-    compromised: bool,
-    nodes_total: usize,
-    nodes_done: usize,
-    waits_for: Option<String>,
-    estimated_end: Option<String>,
-    open_issuers: Vec<OpenIssuer>,
-    nodes: Vec<Node>,
-}
-
-/// A former issuer below the root whose certificates are still valid.
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
-struct OpenIssuer {
-    digest: String,
-    was_target: bool,
-    compromised: bool,
-    closes_at: Option<String>,
-    kept_open_by: Vec<String>,
-}
-
-impl OpenIssuer {
-    fn line(&self) -> String {
-        let what = match (self.was_target, self.compromised) {
-            (true, _) => "a root that was given up",
-            (false, true) => "a compromised issuer",
-            (false, false) => "a former issuer",
-        };
-        let end = match &self.closes_at {
-            Some(at) => format!(" until {}, or", shown(at)),
-            None => String::new(),
-        };
-        let ids: Vec<_> = self.kept_open_by.iter().map(|id| shown(id)).collect();
-        let held_by = match ids.is_empty() {
-            true => "the leader has looked".to_owned(),
-            false => format!("these have renewed: {}", ids.join(" ")),
-        };
-        let digest = shown(&self.digest);
-        format!("Certificates of {what} ({digest}) count{end} until {held_by}")
-    }
-}
-
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
-struct Trouble {
-    since: String,
-    error: String,
-}
-
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
-struct Node {
-    id: String,
-    hostname: String,
-    role: String,
-    kind: String,
-    contact: String,
-    progress: String,
-    reason: String,
-    since: Option<String>,
+fn issuer_line(issuer: &OpenIssuer) -> String {
+    let what = match (issuer.was_target, issuer.compromised) {
+        (true, _) => "a root that was given up",
+        (false, true) => "a compromised issuer",
+        (false, false) => "a former issuer",
+    };
+    let end = match &issuer.closes_at {
+        Some(at) => format!(" until {}, or", shown(at)),
+        None => String::new(),
+    };
+    let ids: Vec<_> = issuer.kept_open_by.iter().map(|id| shown(id)).collect();
+    let held_by = match ids.is_empty() {
+        true => "the leader has looked".to_owned(),
+        false => format!("these have renewed: {}", ids.join(" ")),
+    };
+    let digest = shown(&issuer.digest);
+    format!("Certificates of {what} ({digest}) count{end} until {held_by}")
 }
 
 pub(crate) async fn run(client: &Client, verb: Verb) -> Result<(), Failure> {
@@ -183,24 +131,22 @@ async fn rotate(client: &Client, args: RotateArgs) -> Result<(), Failure> {
             "the present root stays; nodes that had renewed do so once more, see `waxseal ca status`",
         );
     }
-    let mut body = json!({ "running": args.running, "compromised": args.compromised });
-    if let Some(deadline) = args.deadline {
-        body["deadline_secs"] = json!(deadline.as_secs());
-    }
-    if let Some(laggards) = args.laggards {
-        body["laggards"] = json!(match laggards {
-            Laggards::Wait => "wait",
-            Laggards::Quarantine => "quarantine",
-            Laggards::Evict => "evict",
-        });
-    }
-    if let Some(pace) = args.pace {
-        body["pace"] = json!(pace);
-    }
+    let laggards = args.laggards.map(|laggards| match laggards {
+        Laggards::Wait => "wait",
+        Laggards::Quarantine => "quarantine",
+        Laggards::Evict => "evict",
+    });
+    let mut body = RotateRequest {
+        running: args.running,
+        deadline_secs: args.deadline.map(|deadline| deadline.as_secs()),
+        laggards: laggards.map(str::to_owned),
+        pace: args.pace,
+        compromised: args.compromised,
+        ..RotateRequest::default()
+    };
     if let (Some(cert), Some(key)) = (&args.cert, &args.key) {
         let pair = signing_pair(("--cert", cert), ("--key", key))?;
-        body["cert"] = json!(pair.cert_pem);
-        body["key"] = json!(pair.key_pem.as_str());
+        (body.cert, body.key) = (pair.cert_pem, Concealed(pair.key_pem));
     }
     client
         .post_quietly(&format!("{ROUTE}/rotate"), &body)
@@ -218,8 +164,8 @@ async fn plan(client: &Client, format: Format) -> Result<(), Failure> {
     if format == Format::Json {
         return output::json(&raw);
     }
-    let status: Status = typed(raw)?;
-    let trouble = |node: &&Node| node.contact != "here" || node.progress == "silent";
+    let status: RootStatus = typed(raw)?;
+    let trouble = |node: &&NodeProgress| node.contact != "here" || node.progress == "silent";
     let hindered = status.nodes.iter().filter(trouble).count();
     output::line(format!(
         "{} would renew, {hindered} of them cannot now",
@@ -233,7 +179,7 @@ async fn plan(client: &Client, format: Format) -> Result<(), Failure> {
             node.role.clone(),
             node.kind.clone(),
             node.contact.clone(),
-            node.since.clone().unwrap_or_default(),
+            node.since.clone().unwrap_or_default().0,
             node.reason.clone(),
         ]);
     }
@@ -251,7 +197,7 @@ async fn status(client: &Client, args: &StatusArgs) -> Result<(), Failure> {
     show(&typed(raw)?)
 }
 
-fn show(status: &Status) -> Result<(), Failure> {
+fn show(status: &RootStatus) -> Result<(), Failure> {
     output::line(format!("Root: {}", shown(&status.root_digest)))?;
     if let Some(end) = &status.root_expires_at {
         output::line(format!("Expires: {}", shown(end)))?;
@@ -265,7 +211,7 @@ fn show(status: &Status) -> Result<(), Failure> {
         ))?;
     }
     for issuer in &status.open_issuers {
-        output::line(issuer.line())?;
+        output::line(issuer_line(issuer))?;
     }
     if !status.rotating {
         output::line("No rotation runs")?;
@@ -273,12 +219,12 @@ fn show(status: &Status) -> Result<(), Failure> {
             return Ok(());
         }
         // This is shown after an abort, or while another issuer takes over below the same root.
-        output::line(format!("Renewed: {}", status.bar()))?;
+        output::line(format!("Renewed: {}", bar(status)))?;
         return not_done(status);
     }
     let target = status.target_digest.as_deref().unwrap_or_default();
     output::line(format!("Rotates to: {}", shown(target)))?;
-    output::line(format!("Renewed: {}", status.bar()))?;
+    output::line(format!("Renewed: {}", bar(status)))?;
     let deadline = status.deadline.as_deref().unwrap_or("none");
     output::line(format!(
         "Deadline: {} ({})",
@@ -298,7 +244,7 @@ fn show(status: &Status) -> Result<(), Failure> {
 }
 
 /// Lists the nodes without a certificate of the present issuer, and why.
-fn not_done(status: &Status) -> Result<(), Failure> {
+fn not_done(status: &RootStatus) -> Result<(), Failure> {
     let mut table = Table::new(&["ID", "HOSTNAME", "ROLE", "PROGRESS", "SINCE", "REASON"]);
     for node in status.nodes.iter().filter(|node| node.progress != "done") {
         table.row([
@@ -306,7 +252,7 @@ fn not_done(status: &Status) -> Result<(), Failure> {
             node.hostname.clone(),
             node.role.clone(),
             node.progress.clone(),
-            node.since.clone().unwrap_or_default(),
+            node.since.clone().unwrap_or_default().0,
             node.reason.clone(),
         ]);
     }
@@ -317,11 +263,11 @@ fn not_done(status: &Status) -> Result<(), Failure> {
 async fn watch(client: &Client) -> Result<(), Failure> {
     let mut last = String::new();
     loop {
-        let status: Status = client.get(ROUTE).await?;
+        let status: RootStatus = client.get(ROUTE).await?;
         if !status.rotating {
             return output::line(format!("trusted root: {}", shown(&status.root_digest)));
         }
-        let line = status.line();
+        let line = progress_line(&status);
         if line != last {
             output::line(&line)?;
             last = line;
@@ -330,26 +276,24 @@ async fn watch(client: &Client) -> Result<(), Failure> {
     }
 }
 
-impl Status {
-    fn bar(&self) -> String {
-        let filled = match self.nodes_total {
-            0 => 0,
-            all => BAR_WIDTH * self.nodes_done.min(all) / all,
-        };
-        format!(
-            "[{}{}] {}/{}",
-            "#".repeat(filled),
-            ".".repeat(BAR_WIDTH - filled),
-            self.nodes_done,
-            self.nodes_total
-        )
-    }
+fn bar(status: &RootStatus) -> String {
+    let filled = match status.nodes_total {
+        0 => 0,
+        all => BAR_WIDTH * status.nodes_done.min(all) / all,
+    };
+    format!(
+        "[{}{}] {}/{}",
+        "#".repeat(filled),
+        ".".repeat(BAR_WIDTH - filled),
+        status.nodes_done,
+        status.nodes_total
+    )
+}
 
-    fn line(&self) -> String {
-        match &self.waits_for {
-            Some(wait) => format!("{} waits for {}", self.bar(), shown(wait)),
-            None => self.bar(),
-        }
+fn progress_line(status: &RootStatus) -> String {
+    match &status.waits_for {
+        Some(wait) => format!("{} waits for {}", bar(status), shown(wait)),
+        None => bar(status),
     }
 }
 
@@ -390,12 +334,12 @@ mod tests {
     #[test]
     fn the_bar_fills_with_the_nodes() {
         let bar = |done, all| {
-            let status = Status {
+            let status = RootStatus {
                 nodes_done: done,
                 nodes_total: all,
-                ..Status::default()
+                ..RootStatus::default()
             };
-            status.bar()
+            bar(&status)
         };
         assert_eq!(bar(0, 0), format!("[{}] 0/0", ".".repeat(BAR_WIDTH)));
         assert_eq!(bar(3, 3), format!("[{}] 3/3", "#".repeat(BAR_WIDTH)));

@@ -1,14 +1,15 @@
 //! `waxseal cert`.
 
 use clap::Subcommand;
-use serde::Deserialize;
-use serde_json::{Value, json};
+use serde_json::Value;
+use waxseal_api_types::certificates::{Certificate, Certificates, Revocation, RevokeRequest};
+use waxseal_client::Client;
 
 use crate::{
-    client::Client,
+    commands::batch::inspect_each,
     failure::Failure,
-    output::{self, Format, ListFormat, Pairs, Table, ago, shown, until},
-    payload::{filter_query, inspect_each, typed},
+    flags::filter_query,
+    output::{self, Format, ListFormat, Pairs, Table, ago, shown, typed, until},
 };
 
 const ROUTE: &str = "/waxseal/v1/certificates";
@@ -80,50 +81,6 @@ pub(crate) struct RevokeArgs {
     force: bool,
 }
 
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
-struct List {
-    certificates: Vec<Certificate>,
-    total: usize,
-}
-
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
-struct Certificate {
-    serial: String,
-    node_id: String,
-    hostname: String,
-    role: String,
-    standing: String,
-    origin: String,
-    address: Option<String>,
-    token: Option<String>,
-    issuer: Option<String>,
-    public_key: String,
-    requested_at: Option<String>,
-    not_before: Option<String>,
-    not_after: Option<String>,
-    used_at: Option<String>,
-    superseded_at: Option<String>,
-    revoked: Option<Revoked>,
-}
-
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
-struct Revoked {
-    at: Option<String>,
-    by: String,
-    reason: String,
-}
-
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
-struct Revocation {
-    revoked: Vec<String>,
-    cut_off: Vec<String>,
-    managers: Vec<String>,
-}
-
 pub(crate) async fn run(client: &Client, verb: Verb) -> Result<(), Failure> {
     match verb {
         Verb::Ls(args) => list(client, args).await,
@@ -139,7 +96,7 @@ async fn list(client: &Client, args: ListArgs) -> Result<(), Failure> {
     let raw: Value = client
         .get(&format!("{ROUTE}?limit={}&{query}", args.limit))
         .await?;
-    let list = args.shown.print_or_decode(raw, |list: &List| {
+    let list = args.shown.print_or_decode(raw, |list: &Certificates| {
         let certificates = list.certificates.iter();
         certificates.map(|one| one.serial.as_str()).collect()
     });
@@ -175,46 +132,44 @@ async fn list(client: &Client, args: ListArgs) -> Result<(), Failure> {
 
 async fn inspect(client: &Client, args: InspectArgs) -> Result<(), Failure> {
     let read = async |serial: &str| client.get_one(ROUTE, serial).await;
-    let print = |raw| typed::<Certificate>(raw)?.pairs().print();
+    let print = |raw| details(typed(raw)?).print();
     inspect_each(&args.serials, args.format, read, print).await
 }
 
-impl Certificate {
-    fn pairs(self) -> Pairs {
-        let mut pairs = Pairs::default();
+fn details(certificate: Certificate) -> Pairs {
+    let mut pairs = Pairs::default();
+    pairs
+        .add("Serial", certificate.serial)
+        .add("Node", certificate.node_id)
+        .add("Hostname", certificate.hostname)
+        .add("Role", certificate.role)
+        .add("Standing", certificate.standing)
+        .add("Asked by", certificate.origin)
+        .add_all("Address", certificate.address)
+        .add_all("Token", certificate.token)
+        .add_all("Issuer's key", certificate.issuer)
+        .add("Public key", certificate.public_key)
+        .add_all("Requested", certificate.requested_at.as_deref())
+        .add_all("Valid from", certificate.not_before.as_deref())
+        .add_all("Expires", certificate.not_after.as_deref().map(until))
+        .add_all("First session", certificate.used_at.as_deref())
+        .add_all("Superseded", certificate.superseded_at.as_deref());
+    if let Some(revoked) = certificate.revoked {
         pairs
-            .add("Serial", self.serial)
-            .add("Node", self.node_id)
-            .add("Hostname", self.hostname)
-            .add("Role", self.role)
-            .add("Standing", self.standing)
-            .add("Asked by", self.origin)
-            .add_all("Address", self.address)
-            .add_all("Token", self.token)
-            .add_all("Issuer's key", self.issuer)
-            .add("Public key", self.public_key)
-            .add_all("Requested", self.requested_at)
-            .add_all("Valid from", self.not_before)
-            .add_all("Expires", self.not_after.as_deref().map(until))
-            .add_all("First session", self.used_at)
-            .add_all("Superseded", self.superseded_at);
-        if let Some(revoked) = self.revoked {
-            pairs
-                .add_all("Revoked", revoked.at)
-                .add("Revoked by", revoked.by)
-                .add("Reason", revoked.reason);
-        }
-        pairs
+            .add_all("Revoked", revoked.at.as_deref())
+            .add("Revoked by", revoked.by)
+            .add("Reason", revoked.reason);
     }
+    pairs
 }
 
 async fn revoke(client: &Client, args: RevokeArgs) -> Result<(), Failure> {
-    let body = json!({
-        "serials": args.serials,
-        "node": args.node.unwrap_or_default(),
-        "reason": args.reason,
-        "force": args.force,
-    });
+    let body = RevokeRequest {
+        serials: args.serials,
+        node: args.node.unwrap_or_default(),
+        reason: args.reason,
+        force: args.force,
+    };
     let done: Revocation = client.post(&format!("{ROUTE}/revoke"), &body).await?;
     for serial in &done.revoked {
         output::line(shown(serial))?;

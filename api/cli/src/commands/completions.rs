@@ -1,6 +1,5 @@
 //! `waxseal completions`.
 
-use clap::CommandFactory;
 use clap_complete::Shell;
 
 use crate::{failure::Failure, output};
@@ -14,13 +13,8 @@ pub(crate) struct Args {
     shell: Shell,
 }
 
-pub(crate) fn run(args: &Args) -> Result<(), Failure> {
+pub(crate) fn run(args: &Args, mut command: clap::Command) -> Result<(), Failure> {
     let mut script = Vec::new();
-    clap_complete::generate(
-        args.shell,
-        &mut crate::args::Args::command(),
-        "waxseal",
-        &mut script,
-    );
+    clap_complete::generate(args.shell, &mut command, "waxseal", &mut script);
     output::raw(&script)
 }

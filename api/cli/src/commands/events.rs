@@ -1,14 +1,15 @@
 //! `waxseal events`.
 
-use serde::Deserialize;
 use std::collections::BTreeMap;
+
+use serde::Deserialize;
 use time::{OffsetDateTime, format_description::well_known::Rfc3339};
+use waxseal_client::{Client, next_part, segment};
 
 use crate::{
-    client::{Client, next_part, segment},
     failure::Failure,
+    flags::filter_query,
     output::{self, Format},
-    payload::filter_query,
 };
 
 /// Limit for a line of the stream; an event has a few hundred bytes.

@@ -1,18 +1,22 @@
 //! `waxseal join-token`: tokens with limits.
 
-use std::collections::BTreeMap;
-
 use clap::Subcommand;
-use serde::Deserialize;
-use serde_json::{Value, json};
+use serde_json::Value;
+use waxseal_api_types::{
+    Concealed,
+    join_tokens::{JoinToken, JoinTokenRequest, NewJoinToken},
+};
+use waxseal_client::Client;
 
 use crate::{
-    client::Client,
+    commands::{
+        batch::remove_each,
+        swarm::{join_commands, manager_address, own_join_command},
+    },
     failure::Failure,
-    info::SwarmInfo,
-    output::{self, Format, ListFormat, Table, ago, shown, until},
-    payload::{pairs, remove_each, typed},
-    swarm::{join_commands, manager_address, own_join_command},
+    flags::pairs,
+    objects::SwarmInfo,
+    output::{self, Format, ListFormat, Table, ago, shown, typed, until},
 };
 
 const ROUTE: &str = "/waxseal/v1/join-tokens";
@@ -72,27 +76,6 @@ pub(crate) struct RevokeArgs {
     ids: Vec<String>,
 }
 
-#[derive(Deserialize)]
-struct Created {
-    id: String,
-    token: String,
-}
-
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
-struct Token {
-    id: String,
-    role: String,
-    standing: String,
-    created_at: String,
-    expires_at: String,
-    uses: u32,
-    spent: u32,
-    reserved: Vec<Value>,
-    cidrs: Vec<String>,
-    labels: BTreeMap<String, String>,
-}
-
 pub(crate) async fn run(client: &Client, verb: Verb) -> Result<(), Failure> {
     match verb {
         Verb::Create(args) => create(client, args).await,
@@ -102,20 +85,25 @@ pub(crate) async fn run(client: &Client, verb: Verb) -> Result<(), Failure> {
 }
 
 async fn create(client: &Client, args: CreateArgs) -> Result<(), Failure> {
-    let body = json!({
-        "role": args.role,
-        "ttl_secs": args.ttl.as_secs(),
-        "uses": args.uses,
-        "cidrs": args.cidrs,
-        "labels": pairs(&args.labels, "--label")?,
-    });
+    let labels = pairs(&args.labels, "--label")?;
+    let body = JoinTokenRequest {
+        role: args.role,
+        ttl_secs: args.ttl.as_secs().try_into().unwrap_or(i64::MAX),
+        uses: args.uses,
+        cidrs: args.cidrs,
+        labels: typed(labels.into())?,
+    };
     let raw: Value = client.post(ROUTE, &body).await?;
     if args.format == Format::Json && !args.quiet {
         return output::json(&raw);
     }
-    let Created { id, token } = typed(raw)?;
+    let NewJoinToken {
+        id,
+        token: Concealed(token),
+        ..
+    } = typed(raw)?;
     if args.quiet {
-        return output::line(token);
+        return output::line(&*token);
     }
     let local = SwarmInfo::read(client).await?;
     let address = manager_address(client, &local.node_id).await?;
@@ -123,7 +111,7 @@ async fn create(client: &Client, args: CreateArgs) -> Result<(), Failure> {
         "token {}, shown only once; to join a node, run this on it:\n",
         shown(&id)
     ))?;
-    output::line(match args.role.as_str() {
+    output::line(match body.role.as_str() {
         "worker" => join_commands(&token, &address),
         // A Docker Engine can only be a worker.
         _ => own_join_command(&token, &address),
@@ -132,7 +120,7 @@ async fn create(client: &Client, args: CreateArgs) -> Result<(), Failure> {
 
 async fn list(client: &Client, args: ListArgs) -> Result<(), Failure> {
     let raw: Value = client.get(ROUTE).await?;
-    let tokens = args.shown.print_or_decode(raw, |tokens: &Vec<Token>| {
+    let tokens = args.shown.print_or_decode(raw, |tokens: &Vec<JoinToken>| {
         tokens.iter().map(|token| token.id.as_str()).collect()
     });
     let Some(tokens) = tokens? else {

@@ -1,14 +1,13 @@
 //! `waxseal manager`: lists the managers, and tells this node the address of one.
 
 use clap::Subcommand;
-use serde::Deserialize;
-use serde_json::{Value, json};
+use serde_json::Value;
+use waxseal_api_types::managers::{Manager, Managers, PeerRequest, Quorum};
+use waxseal_client::Client;
 
 use crate::{
-    client::Client,
     failure::Failure,
-    output::{self, Format, Table, shown},
-    payload::typed,
+    output::{self, Format, Table, shown, typed},
 };
 
 const ROUTE: &str = "/waxseal/v1/managers";
@@ -37,91 +36,21 @@ pub(crate) struct PeerArgs {
     addr: String,
 }
 
-/// `GET /waxseal/v1/managers`, also part of the status.
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
-pub(crate) struct Group {
-    pub(crate) leader: Option<String>,
-    pub(crate) quorum: Quorum,
-    pub(crate) lag: Option<u64>,
-    /// Only in the status, while there is a leader.
-    pub(crate) managers_up: Option<usize>,
-    pub(crate) autolock: Option<bool>,
-    managers: Vec<Manager>,
-    warnings: Vec<String>,
-    pub(crate) backup_at: Option<String>,
-    pub(crate) last_backup_at: Option<String>,
+/// The leader, or a text that there is none.
+pub(super) fn leader_text(leader: Option<&str>) -> String {
+    leader.map_or_else(|| "none: nothing can be changed".to_owned(), shown)
 }
 
-#[derive(Clone, Copy, Debug, Default, Deserialize)]
-#[serde(default)]
-pub(crate) struct Quorum {
-    voters: usize,
-    needed: usize,
+/// The number of managers for a quorum.
+pub(super) fn quorum_text(quorum: &Quorum) -> String {
+    format!("{} of {} managers must be up", quorum.needed, quorum.voters)
 }
 
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
-struct Manager {
-    node_id: String,
-    hostname: String,
-    addr: String,
-    voter: bool,
-    leader: bool,
-    reachability: String,
-    #[serde(rename = "self")]
-    is_self: bool,
-}
-
-impl Group {
-    /// The number of managers for a quorum, and the number of managers.
-    pub(crate) fn quorum_text(&self) -> String {
-        match self.managers_up {
-            Some(up) => format!("{}, {up} can be reached", self.quorum.text()),
-            None => self.quorum.text(),
-        }
-    }
-
-    /// The effect of autolock on a stolen disk.
-    pub(crate) fn autolock_text(&self) -> &'static str {
-        match self.autolock {
-            None => "",
-            Some(true) => "on",
-            Some(false) => {
-                "off: a copy of a manager's disk holds every key and secret; `waxseal swarm \
-                 update --autolock true` seals it"
-            }
-        }
-    }
-
-    /// The leader, or a text that there is none.
-    pub(crate) fn leader_text(&self) -> String {
-        match &self.leader {
-            Some(node_id) => shown(node_id),
-            None => "none: nothing can be changed".to_owned(),
-        }
-    }
-}
-
-impl Quorum {
-    /// The number of managers for a quorum.
-    pub(crate) fn text(self) -> String {
-        format!("{} of {} managers must be up", self.needed, self.voters)
-    }
-
-    /// Returns true if the cluster is lost with its only manager.
-    pub(crate) fn is_of_one(self) -> bool {
-        self.voters == 1
-    }
-}
-
-impl Manager {
-    fn standing(&self) -> &str {
-        match (self.leader, self.voter) {
-            (true, _) => "leader",
-            (false, false) => "learner",
-            (false, true) => &self.reachability,
-        }
+fn standing(manager: &Manager) -> &str {
+    match (manager.leader, manager.voter) {
+        (true, _) => "leader",
+        (false, false) => "learner",
+        (false, true) => &manager.reachability,
     }
 }
 
@@ -137,7 +66,7 @@ async fn list(client: &Client, args: ListArgs) -> Result<(), Failure> {
     if args.format == Format::Json {
         return output::json(&raw);
     }
-    let group: Group = typed(raw)?;
+    let group: Managers = typed(raw)?;
     let mut table = Table::new(&["ID", "", "HOSTNAME", "ADDRESS", "MANAGER"]);
     for manager in &group.managers {
         table.row([
@@ -145,27 +74,29 @@ async fn list(client: &Client, args: ListArgs) -> Result<(), Failure> {
             if manager.is_self { "*" } else { "" }.to_owned(),
             manager.hostname.clone(),
             manager.addr.clone(),
-            manager.standing().to_owned(),
+            standing(manager).to_owned(),
         ]);
     }
     table.print()?;
-    output::line(format!("Leader: {}", group.leader_text()))?;
-    output::line(format!("Quorum: {}", group.quorum.text()))?;
+    output::line(format!("Leader: {}", leader_text(group.leader.as_deref())))?;
+    output::line(format!("Quorum: {}", quorum_text(&group.quorum)))?;
     let mut warnings = group.warnings.iter();
     warnings.try_for_each(|warning| output::line(format!("Warning: {}", shown(warning))))
 }
 
 async fn peer(client: &Client, args: PeerArgs) -> Result<(), Failure> {
-    let body = json!({ "addr": args.addr });
+    let body = PeerRequest { addr: args.addr };
     client.post_quietly(&format!("{ROUTE}/peer"), &body).await?;
     output::line(format!(
         "this node now connects to the manager at {}; `waxseal status` shows whether it succeeds",
-        shown(&args.addr)
+        shown(&body.addr)
     ))
 }
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
     #[test]
@@ -176,18 +107,21 @@ mod tests {
             reachability: "unreachable".to_owned(),
             ..Manager::default()
         };
-        assert_eq!(manager(true, true).standing(), "leader");
-        assert_eq!(manager(false, false).standing(), "learner");
-        assert_eq!(manager(false, true).standing(), "unreachable");
+        assert_eq!(standing(&manager(true, true)), "leader");
+        assert_eq!(standing(&manager(false, false)), "learner");
+        assert_eq!(standing(&manager(false, true)), "unreachable");
     }
 
     #[test]
     fn a_missing_leader_is_explained() {
-        let group: Group = serde_json::from_value(json!({
+        let group: Managers = serde_json::from_value(json!({
             "leader": null, "quorum": {"voters": 3, "needed": 2}, "lag": null, "managers": []
         }))
         .unwrap();
-        assert_eq!(group.leader_text(), "none: nothing can be changed");
-        assert_eq!(group.quorum.text(), "2 of 3 managers must be up");
+        assert_eq!(
+            leader_text(group.leader.as_deref()),
+            "none: nothing can be changed"
+        );
+        assert_eq!(quorum_text(&group.quorum), "2 of 3 managers must be up");
     }
 }

@@ -2,8 +2,6 @@
 
 use std::path::PathBuf;
 
-use clap::CommandFactory;
-
 use crate::failure::Failure;
 
 /// Write the manual pages of all verbs into a directory
@@ -13,8 +11,8 @@ pub(crate) struct Args {
     dir: PathBuf,
 }
 
-pub(crate) fn run(args: &Args) -> Result<(), Failure> {
-    clap_mangen::generate_to(crate::args::Args::command(), &args.dir).map_err(|error| {
+pub(crate) fn run(args: &Args, command: clap::Command) -> Result<(), Failure> {
+    clap_mangen::generate_to(command, &args.dir).map_err(|error| {
         Failure::refused(format!(
             "the manual pages cannot be written to {}: {error}",
             args.dir.display()

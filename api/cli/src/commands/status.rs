@@ -1,15 +1,19 @@
 //! `waxseal status`.
 
-use serde::Deserialize;
+use waxseal_api_types::{
+    WarningCode,
+    status::{GroupStatus, NodeStatus},
+};
+use waxseal_client::Client;
 use waxseal_cluster::counted;
 
 use crate::{
-    client::Client,
-    engine::Engine,
+    commands::{
+        engine::engine_text,
+        manager::{leader_text, quorum_text},
+    },
     failure::{Exit, Failure},
-    manager::Group,
-    output::{self, Format, Pairs, ago, shown, until},
-    payload::typed,
+    output::{self, Format, Pairs, ago, shown, typed, until},
 };
 
 /// Show the state of the local node and the next steps
@@ -19,51 +23,6 @@ use crate::{
 pub(crate) struct Args {
     #[arg(long, value_enum, default_value_t)]
     format: Format,
-}
-
-/// `GET /waxseal/v1/status`.
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
-struct Status {
-    version: String,
-    state: String,
-    error: String,
-    node_id: Option<String>,
-    node_addr: Option<String>,
-    role: Option<String>,
-    certificate_expires_at: Option<String>,
-    certificate_renews_at: Option<String>,
-    managers: Vec<Manager>,
-    group: Option<Group>,
-    engine: Option<Engine>,
-    unlock_ways: Vec<UnlockWay>,
-    unlock_shares: Option<CollectedShares>,
-    warnings: Vec<String>,
-    next: Vec<String>,
-}
-
-/// The shares that a locked manager has so far.
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
-struct CollectedShares {
-    collected: u8,
-    threshold: u8,
-}
-
-/// A way in which the manager is unlocked without a human.
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
-struct UnlockWay {
-    from: String,
-    protection: String,
-    works: bool,
-}
-
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
-struct Manager {
-    node_id: String,
-    addr: String,
 }
 
 pub(crate) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
@@ -81,13 +40,10 @@ pub(crate) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
 
 /// The state of the local node as a word.
 pub(crate) async fn state(client: &Client) -> Result<String, Failure> {
-    client
-        .get::<Status>("/waxseal/v1/status")
-        .await
-        .map(|status| status.state)
+    Ok(client.get::<NodeStatus>("/waxseal/v1/status").await?.state)
 }
 
-fn print(status: &Status) -> Result<(), Failure> {
+fn print(status: &NodeStatus) -> Result<(), Failure> {
     let mut pairs = Pairs::default();
     let managers = status
         .managers
@@ -113,9 +69,12 @@ fn print(status: &Status) -> Result<(), Failure> {
             status.certificate_renews_at.as_deref().map(until),
         )
         .add_all("Managers", managers)
-        .add_all("Leader", group.map(Group::leader_text))
-        .add_all("Quorum", group.map(Group::quorum_text))
-        .add_all("Autolock", group.map(Group::autolock_text))
+        .add_all(
+            "Leader",
+            group.map(|group| leader_text(group.leader.as_deref())),
+        )
+        .add_all("Quorum", group.map(quorum))
+        .add_all("Autolock", group.map(autolock))
         .add_all("Last backup", group.and_then(last_backup))
         .add_all(
             "Restored",
@@ -144,7 +103,7 @@ fn print(status: &Status) -> Result<(), Failure> {
             }),
         )
         .add_all("Behind", behind.map(|lag| counted(lag, "entry")))
-        .add_all("Docker Engine", status.engine.as_ref().map(Engine::text))
+        .add_all("Docker Engine", status.engine.as_ref().map(engine_text))
         .add("Version", &status.version);
     pairs.print()?;
     for warning in &status.warnings {
@@ -157,26 +116,48 @@ fn print(status: &Status) -> Result<(), Failure> {
         .try_for_each(|step| output::line(format!("  {}", shown(step))))
 }
 
+/// The number of managers for a quorum, and the number of managers.
+fn quorum(group: &GroupStatus) -> String {
+    match group.managers_up {
+        Some(up) => format!("{}, {up} can be reached", quorum_text(&group.quorum)),
+        None => quorum_text(&group.quorum),
+    }
+}
+
+/// The effect of autolock on a stolen disk.
+fn autolock(group: &GroupStatus) -> &'static str {
+    match group.autolock {
+        None => "",
+        Some(true) => "on",
+        Some(false) => {
+            "off: a copy of a manager's disk holds every key and secret; `waxseal swarm \
+             update --autolock true` seals it"
+        }
+    }
+}
+
 /// The age of the last backup. Returns `None` if the manager couldn't read the cluster's state.
-fn last_backup(group: &Group) -> Option<String> {
+fn last_backup(group: &GroupStatus) -> Option<String> {
     let at = group.last_backup_at.as_deref();
     let age = at.map_or_else(|| "none recorded".to_owned(), ago);
     group.managers_up.is_some().then_some(age)
 }
 
 /// The daemon's own hints, or the usual next steps for a healthy member.
-fn next(status: &Status) -> Vec<String> {
+fn next(status: &NodeStatus) -> Vec<String> {
     if !status.next.is_empty() {
         return status.next.clone();
     }
+    // An older daemon sends no codes, so its warning is recognized by the text.
+    let mut codes = status.warning_details.iter().map(|warning| warning.code);
     let is_cut_off = |warning: &String| warning.contains("no session with a manager");
-    if status.warnings.iter().any(is_cut_off) {
+    if codes.any(|code| code == WarningCode::NoSession) || status.warnings.iter().any(is_cut_off) {
         return vec![
             "solve the problem in the warning above; waxseal node ls on a manager shows whether the cluster still has this node".to_owned(),
             "waxseal manager peer HOST:PORT, with the new address of a manager, if their addresses changed".to_owned(),
         ];
     }
-    let is_only = |group: &Group| group.quorum.is_of_one();
+    let is_only = |group: &GroupStatus| group.quorum.voters == 1;
     let usual: &[&str] = match status.role.as_deref() {
         Some("manager") if status.group.as_ref().is_some_and(is_only) => &[
             "waxseal swarm join-token worker, to add a node",
@@ -204,9 +185,9 @@ mod tests {
 
     #[test]
     fn a_disconnected_node_is_not_shown_as_healthy() {
-        let mut status = Status {
+        let mut status = NodeStatus {
             role: Some("worker".to_owned()),
-            ..Status::default()
+            ..NodeStatus::default()
         };
         assert!(next(&status)[0].starts_with("commands about"));
         assert_eq!(next(&status)[1], ATTACH);

@@ -2,11 +2,15 @@
 
 use std::ffi::OsString;
 
-use serde::{Deserialize, Serialize};
-use serde_json::json;
+use serde::Serialize;
+use waxseal_api_types::{
+    Concealed,
+    unlock::{ShareProgress, ShareRequest},
+};
 use waxseal_autolock::EntryKind;
+use waxseal_client::Client;
 
-use crate::{client::Client, failure::Failure, info::SwarmInfo, input::KeyFile, output};
+use crate::{failure::Failure, input::KeyFile, objects::SwarmInfo, output};
 
 /// Unlock a locked manager with the cluster's unlock key
 ///
@@ -28,15 +32,6 @@ pub(crate) struct Args {
 #[serde(rename_all = "PascalCase")]
 struct Body<'a> {
     unlock_key: &'a str,
-}
-
-/// `POST /waxseal/v1/unlock/share`.
-#[derive(Deserialize)]
-struct Progress {
-    number: u8,
-    collected: u8,
-    threshold: u8,
-    unlocked: bool,
 }
 
 pub(crate) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
@@ -91,9 +86,11 @@ pub(crate) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
 
 /// Sends one share. Returns true if it unlocked the manager.
 async fn add_share(client: &Client, share: &str) -> Result<bool, Failure> {
-    let body = json!({"share": share});
-    let progress: Progress = client.post("/waxseal/v1/unlock/share", &body).await?;
-    let Progress {
+    let body = ShareRequest {
+        share: Concealed(share.to_owned().into()),
+    };
+    let progress: ShareProgress = client.post("/waxseal/v1/unlock/share", &body).await?;
+    let ShareProgress {
         number,
         collected,
         threshold,
@@ -114,7 +111,6 @@ async fn add_share(client: &Client, share: &str) -> Result<bool, Failure> {
 
 /// Sends a key.
 pub(crate) async fn with_key(client: &Client, key: &str) -> Result<(), Failure> {
-    client
-        .post_quietly("/swarm/unlock", &Body { unlock_key: key })
-        .await
+    let body = Body { unlock_key: key };
+    Ok(client.post_quietly("/swarm/unlock", &body).await?)
 }

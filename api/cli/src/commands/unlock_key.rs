@@ -3,15 +3,15 @@
 use std::time::Duration;
 
 use clap::Subcommand;
-use serde::Deserialize;
-use serde_json::json;
+use waxseal_api_types::unlock::{
+    PeerUnlock, PeerUnlockRequest, SplitRequest, UnlockShares, Unlocked,
+};
+use waxseal_client::Client;
 
 use crate::{
-    client::Client,
+    commands::swarm::keys::{UnlockKeyArgs, unlock_key, warn_about_unlock},
     failure::Failure,
-    output::{self, Format, Pairs, Table, ago, shown},
-    payload::typed,
-    swarm::keys::{UnlockKeyArgs, unlock_key, warn_about_unlock},
+    output::{self, Format, Pairs, Table, ago, shown, typed},
 };
 
 /// Print, replace or split the unlock key, or let managers unlock each other
@@ -102,14 +102,12 @@ pub(crate) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
     }
 }
 
-#[derive(Deserialize)]
-struct Shares {
-    shares: Vec<String>,
-}
-
 async fn split(client: &Client, args: &SplitArgs) -> Result<(), Failure> {
-    let body = json!({"shares": args.shares, "threshold": args.threshold});
-    let made: Shares = client.post("/waxseal/v1/unlock-key/split", &body).await?;
+    let body = SplitRequest {
+        shares: args.shares,
+        threshold: args.threshold,
+    };
+    let made: UnlockShares = client.post("/waxseal/v1/unlock-key/split", &body).await?;
     if !args.quiet {
         output::line(format!(
             "any {} of these {} shares unlock a manager; give each to another person, and keep them off \
@@ -119,7 +117,7 @@ async fn split(client: &Client, args: &SplitArgs) -> Result<(), Failure> {
     }
     for share in &made.shares {
         let indent = if args.quiet { "" } else { "    " };
-        output::line(format!("{indent}{}", shown(share)))?;
+        output::line(format!("{indent}{}", shown(&share.0)))?;
     }
     match args.quiet {
         true => Ok(()),
@@ -130,49 +128,29 @@ async fn split(client: &Client, args: &SplitArgs) -> Result<(), Failure> {
     }
 }
 
-/// `GET /waxseal/v1/unlock-key/peers`.
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
-struct Policy {
-    enabled: bool,
-    max_absence_secs: u64,
-    per_day: u32,
-    networks: Vec<String>,
-    managers: Vec<Machine>,
-}
-
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
-struct Machine {
-    node_id: String,
-    hostname: String,
-    enrolled_at: String,
-    unlocks: Vec<PeerUnlocked>,
-}
-
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
-struct PeerUnlocked {
-    at: String,
-    addr: String,
-}
-
 async fn peers(client: &Client, args: PeersArgs) -> Result<(), Failure> {
     const ROUTE: &str = "/waxseal/v1/unlock-key/peers";
     if args.enable || args.disable {
         // Changing one limit must not loosen the others.
-        let old: Policy = client.get(ROUTE).await?;
+        let old: PeerUnlock = client.get(ROUTE).await?;
         let (max_absence_secs, per_day, networks) = if old.enabled {
             (old.max_absence_secs, old.per_day, old.networks)
         } else {
             (DEFAULT_MAX_ABSENCE_SECS, DEFAULT_PER_DAY, Vec::new())
         };
-        let body = json!({
-            "enabled": args.enable,
-            "max_absence_secs": args.max_absence.map_or(max_absence_secs, |time| time.as_secs()),
-            "per_day": args.per_day.unwrap_or(per_day),
-            "networks": if args.networks.is_empty() { networks } else { args.networks },
-        });
+        let max_absence_secs = args
+            .max_absence
+            .map_or(max_absence_secs, |time| time.as_secs());
+        let body = PeerUnlockRequest {
+            enabled: args.enable,
+            max_absence_secs: max_absence_secs.try_into().unwrap_or(i64::MAX),
+            per_day: args.per_day.unwrap_or(per_day),
+            networks: if args.networks.is_empty() {
+                networks
+            } else {
+                args.networks
+            },
+        };
         client.post_quietly(ROUTE, &body).await?;
     }
     let raw: serde_json::Value = client.get(ROUTE).await?;
@@ -187,7 +165,7 @@ async fn peers(client: &Client, args: PeersArgs) -> Result<(), Failure> {
     Ok(())
 }
 
-fn print_policy(policy: &Policy) -> Result<(), Failure> {
+fn print_policy(policy: &PeerUnlock) -> Result<(), Failure> {
     if !policy.enabled {
         return output::line(
             "managers do not unlock each other; `waxseal unlock-key peers --enable` lets them",
@@ -220,14 +198,6 @@ fn print_policy(policy: &Policy) -> Result<(), Failure> {
     });
     pairs.add_all("Managers", managers);
     pairs.print()
-}
-
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
-struct Unlocked {
-    at: String,
-    way: String,
-    from: String,
 }
 
 async fn log(client: &Client, args: &LogArgs) -> Result<(), Failure> {

@@ -1,9 +1,9 @@
 //! `waxseal version`.
 
 use serde::{Deserialize, Serialize};
+use waxseal_client::Client;
 
 use crate::{
-    client::Client,
     failure::Failure,
     output::{self, Format, Pairs},
 };
@@ -83,5 +83,6 @@ pub(crate) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
             pairs.print()?;
         }
     }
-    server.map(drop)
+    server?;
+    Ok(())
 }

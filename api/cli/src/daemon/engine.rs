@@ -5,9 +5,10 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use waxseal_client::Socket;
 use waxseal_daemon::{ENGINE_SOCKET_BEHIND as BEHIND, ENGINE_SOCKET_USUAL as USUAL};
 
-use crate::{failure::Failure, socket::Socket};
+use crate::failure::Failure;
 
 /// The setting's default, which `waxseal engine attach` sets. Unlike a flag it does not conflict with the
 /// configuration file.

@@ -56,7 +56,7 @@ pub(super) struct FileSettings {
 }
 
 /// All keys, for the error about an unknown one.
-pub(super) const KEYS: [&str; 27] = [
+pub const KEYS: [&str; 27] = [
     "hosts",
     "data-root",
     "exec-root",
@@ -91,6 +91,12 @@ pub(super) const KEYS: [&str; 27] = [
 pub(super) struct ConfigFile {
     pub(super) settings: FileSettings,
     pub(super) keys: Map<String, Value>,
+}
+
+/// The text of a flag or the file; an empty one counts as unset, as in dockerd.
+pub(super) fn text(flag: &Option<String>, file: &Option<String>) -> Option<String> {
+    let given = flag.as_ref().or(file.as_ref());
+    given.filter(|text| !text.is_empty()).cloned()
 }
 
 /// Reads the file. `None` is the default one, which may be missing; an empty name means no file.

@@ -17,12 +17,12 @@ use tokio::sync::Notify;
 
 use crate::{
     Underlay,
-    client::no_runtime,
-    failure::{Failure, chain},
+    failure::{Failure, chain, no_runtime},
     memory,
 };
 
 pub(crate) use args::Args;
+pub use file::KEYS as CONFIG_KEYS;
 
 /// Threads for disk syncs and file reads; syncs are batched, so few wait at once.
 const MAX_BLOCKING_THREADS: usize = 32;

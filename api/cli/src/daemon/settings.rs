@@ -5,21 +5,18 @@ use std::{path::PathBuf, sync::Arc, time::Duration};
 use serde_json::{Map, Value};
 use tokio::sync::{Notify, watch};
 use waxseal_agent::parse_generic_resources;
+use waxseal_client::{DEFAULT_SOCKET, Socket};
 use waxseal_daemon::{DaemonConfig, LiveConfig, MetricsAddress, NotAnAddress, TlsFiles};
 use waxseal_registry::Registries;
 
 use super::{
     args::{Args, NativeTasks, OrphanTasks},
     engine,
-    file::{self, ConfigFile, FileSettings},
+    file::{self, ConfigFile, FileSettings, text},
     log::{Level, Log},
     unlock,
 };
-use crate::{
-    Underlay,
-    failure::Failure,
-    socket::{self, Socket},
-};
+use crate::{Underlay, failure::Failure};
 
 const DATA_ROOT: &str = "/var/lib/waxseal";
 const EXEC_ROOT: &str = "/run/waxseal/exec";
@@ -108,12 +105,6 @@ impl Settings {
             keys: file.keys,
         })
     }
-}
-
-/// The text of a flag or the file; an empty one counts as unset, as in dockerd.
-pub(super) fn text(flag: &Option<String>, file: &Option<String>) -> Option<String> {
-    let given = flag.as_ref().or(file.as_ref());
-    given.filter(|text| !text.is_empty()).cloned()
 }
 
 fn list<'a>(flags: &'a [String], file: &'a Option<Vec<String>>) -> &'a [String] {
@@ -213,7 +204,7 @@ fn sockets(hosts: &[String]) -> Result<Sockets, Failure> {
         activated: false,
     };
     if hosts.is_empty() {
-        all.hosts.push(PathBuf::from(socket::DEFAULT));
+        all.hosts.push(PathBuf::from(DEFAULT_SOCKET));
     }
     for host in hosts {
         if host.trim() == "fd://" {
@@ -409,7 +400,7 @@ mod tests {
         let own = rustix::process::getegid().as_raw().to_string();
         assert_eq!(settings.daemon.pidfile, None);
         assert_eq!(settings.daemon.group, Some(own));
-        assert_eq!(settings.daemon.hosts, [PathBuf::from(socket::DEFAULT)]);
+        assert_eq!(settings.daemon.hosts, [PathBuf::from(DEFAULT_SOCKET)]);
         assert_eq!(
             settings.live.borrow().shutdown_timeout,
             MAX_SHUTDOWN_TIMEOUT

@@ -4,7 +4,10 @@ use std::{ffi::OsString, path::PathBuf};
 
 use waxseal_daemon::{CommandLine, KeyPlace, UnlockSettings};
 
-use super::{args::Args, file::FileSettings, settings::text};
+use super::{
+    args::Args,
+    file::{FileSettings, text},
+};
 use crate::failure::Failure;
 
 /// Prefix of the name of a systemd credential.

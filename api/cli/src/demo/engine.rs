@@ -1,6 +1,7 @@
 //! The steps of `waxseal demo --engine`: one node and one socket, with this host's Docker Engine.
 
 use serde_json::Value;
+use waxseal_client::{Client, filters, segment};
 
 use super::{
     DemoCluster,
@@ -9,9 +10,8 @@ use super::{
     steps::{self, Workload, poll_until},
 };
 use crate::{
-    client::{Client, filters, segment},
+    commands::{status, swarm},
     failure::Failure,
-    status, swarm,
 };
 
 /// Label of the containers of a service.
@@ -89,8 +89,8 @@ async fn has_image(client: &Client, image: &str) -> Result<Outcome<()>, Failure>
     // The engine answers 200 even if the pull fails, so the image is looked for.
     let pulled = client.post_empty(&pull).await;
     let found = client.get::<Value>(&path).await;
-    pulled.and(found).map_err(|failure| {
-        failure.hint("name an image with sh that the engine has: --image IMAGE")
+    pulled.and(found).map_err(|error| {
+        Failure::from(error).hint("name an image with sh that the engine has: --image IMAGE")
     })?;
     Ok(Outcome::new((), ["the engine has pulled it".to_owned()]))
 }

@@ -14,8 +14,9 @@ use tokio::{
     process::{Child, Command},
     time::{sleep, timeout},
 };
+use waxseal_client::{Client, Socket};
 
-use crate::{client::Client, failure::Failure, socket::Socket, swarm};
+use crate::{commands::swarm, failure::Failure};
 
 /// Timeout for the first response, which takes milliseconds unless the machine is under load.
 const START_TIMEOUT: Duration = Duration::from_secs(10);

@@ -15,17 +15,16 @@ mod steps;
 
 use std::path::{Path, PathBuf};
 
+use leftovers::Leftovers;
+use member::Member;
+use step_log::StepLog;
 use tempfile::TempDir;
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::{
-    client::no_runtime,
-    failure::{Exit, Failure},
+    failure::{Exit, Failure, no_runtime},
     output,
 };
-use leftovers::Leftovers;
-use member::Member;
-use step_log::StepLog;
 
 /// Prefix of the directories.
 const DIR_PREFIX: &str = "waxseal-demo-";

@@ -6,6 +6,7 @@ use http_body_util::BodyExt;
 use serde_json::{Map, Value, json};
 use sha2::{Digest, Sha256};
 use tokio::time::{Instant, sleep};
+use waxseal_client::{Client, filters, segment};
 use waxseal_cluster::counted;
 use zeroize::Zeroizing;
 
@@ -17,14 +18,13 @@ use super::{
     step_log::{Outcome, StepLog},
 };
 use crate::{
-    client::{Client, filters, segment},
+    commands::{
+        secret::{self, SECRET},
+        service::{self, reference::Reference, tasks::Task},
+        status, swarm, unlock,
+    },
     failure::{Exit, Failure},
-    info::Named,
-    node::Node,
-    payload,
-    secret::SECRET,
-    service::{self, reference::Reference, tasks::Task},
-    status, swarm, unlock,
+    objects::{Named, Node},
 };
 
 const SECRET_NAME: &str = "demo_password";
@@ -254,7 +254,7 @@ pub(super) async fn secret_and_task(
 }
 
 async fn create_secret(client: &Client, data: &[u8]) -> Result<Outcome<String>, Failure> {
-    let created = payload::send(client, SECRET, SECRET_NAME, Map::new(), None, data).await?;
+    let created = secret::send(client, SECRET, SECRET_NAME, Map::new(), None, data).await?;
     let told = format!("secret {}; no answer shows its data", created.id);
     Ok(Outcome::new(created.id, [told]))
 }
@@ -308,12 +308,8 @@ async fn create_service(
 }
 
 async fn tasks_of(client: &Client, service_id: &str) -> Result<Vec<Task>, Failure> {
-    client
-        .get(&format!(
-            "/tasks?{}",
-            filters(&[("service", &[service_id])])
-        ))
-        .await
+    let path = format!("/tasks?{}", filters(&[("service", &[service_id])]));
+    Ok(client.get(&path).await?)
 }
 
 /// Follows the log to the task's last line, then compares the digests.
@@ -436,7 +432,11 @@ async fn restart(demo: &mut DemoCluster) -> Result<Outcome<()>, Failure> {
 }
 
 async fn refused_locked(client: &Client) -> Result<Outcome<()>, Failure> {
-    match client.get::<Value>(SECRET.route).await {
+    match client
+        .get::<Value>(SECRET.route)
+        .await
+        .map_err(Failure::from)
+    {
         Err(failure) if failure.exit == Exit::Locked => {
             Ok(Outcome::new((), [format!("refused: {}", failure.message)]))
         }
@@ -463,7 +463,11 @@ async fn wrong_key(client: &Client) -> Result<Outcome<()>, Failure> {
 async fn right_key(client: &Client, key: &str) -> Result<Outcome<()>, Failure> {
     unlock::with_key(client, key).await?;
     poll_until("the manager to answer", async || {
-        match client.get::<Value>(SECRET.route).await {
+        match client
+            .get::<Value>(SECRET.route)
+            .await
+            .map_err(Failure::from)
+        {
             Ok(_) => Ok(Ok(())),
             Err(failure) => Ok(Err(failure.message)),
         }

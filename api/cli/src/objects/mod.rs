@@ -1,11 +1,16 @@
 //! Parts of `GET /info` and of objects that several verbs read.
 
+mod node;
+
 use std::collections::BTreeMap;
 
 use serde::Deserialize;
 use serde_json::{Value, json};
+use waxseal_client::Client;
 
-use crate::{client::Client, failure::Failure};
+use crate::failure::Failure;
+
+pub(crate) use node::Node;
 
 /// The parts of `GET /info` that the verbs use.
 #[derive(Debug, Default, Deserialize)]
@@ -28,7 +33,7 @@ pub(crate) struct SwarmInfo {
 
 impl SwarmInfo {
     pub(crate) async fn read(client: &Client) -> Result<SwarmInfo, Failure> {
-        client.get::<Info>("/info").await.map(|info| info.swarm)
+        Ok(client.get::<Info>("/info").await?.swarm)
     }
 }
 

@@ -9,10 +9,10 @@ use std::{
 };
 
 use serde_json::json;
+use waxseal_client::{Client, next_part};
 
 use super::{folder, new_file::NewFile, openers::SealFlags};
 use crate::{
-    client::{Client, next_part},
     failure::Failure,
     output::{self, Format, now},
 };
@@ -142,10 +142,10 @@ fn remove_old(dir: &Path, written: &Path, keep: u32) -> Result<Vec<PathBuf>, Fai
 
 /// Tells the cluster that the backup is stored. The backup is valid even if this fails.
 async fn record(client: &Client) {
-    if let Err(failure) = client.post_empty("/waxseal/v1/backup/stored").await {
+    if let Err(error) = client.post_empty("/waxseal/v1/backup/stored").await {
         output::note(format!(
             "warning: the backup is complete, but `waxseal status` may not show it: {}",
-            failure.message
+            Failure::from(error).message
         ));
     }
 }

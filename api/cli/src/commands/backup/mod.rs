@@ -8,7 +8,9 @@ mod openers;
 mod restore;
 mod verify;
 
-use crate::{client::Client, failure::Failure};
+use waxseal_client::Client;
+
+use crate::failure::Failure;
 
 /// Back up a cluster, check a backup, restore a cluster from one
 #[derive(Debug, clap::Subcommand)]

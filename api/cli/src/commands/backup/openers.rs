@@ -2,7 +2,7 @@
 
 use std::{io::IsTerminal, path::PathBuf};
 
-use serde_json::{Value, json};
+use waxseal_api_types::backup::{BackupRecipient, BackupRequest};
 use waxseal_autolock::{
     CollectedShares, EntryKind, SavedKeys, Share, ShareProgress, UnlockKey,
     backup::{
@@ -35,7 +35,7 @@ pub(super) struct SealFlags {
 
 impl SealFlags {
     /// The body of the request for a backup.
-    pub(super) fn body(&self) -> Result<Value, Failure> {
+    pub(super) fn body(&self) -> Result<BackupRequest, Failure> {
         let mut recipients = Vec::new();
         for text in &self.recipients {
             recipients.push(recipient(text)?);
@@ -58,9 +58,15 @@ impl SealFlags {
         let is_default = recipients.is_empty();
         let recipients: Vec<_> = recipients
             .iter()
-            .map(|one| json!({"words": one.words(), "key": hex(one.key())}))
+            .map(|one| BackupRecipient {
+                words: one.words().to_vec(),
+                key: hex(one.key()),
+            })
             .collect();
-        Ok(json!({"recipients": recipients, "unlock_key": self.unlock_key || is_default}))
+        Ok(BackupRequest {
+            recipients,
+            unlock_key: self.unlock_key || is_default,
+        })
     }
 }
 

@@ -8,10 +8,14 @@ use std::{
 use bytes::Bytes;
 use http_body_util::StreamBody;
 use hyper::body::Frame;
-use serde::Deserialize;
 use serde_json::json;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
+use waxseal_api_types::{
+    Concealed,
+    backup::{RestoreOptions, Restored},
+};
+use waxseal_client::{Client, LongBody};
 use zeroize::Zeroizing;
 
 use super::{
@@ -19,11 +23,13 @@ use super::{
     openers::{OpenFlags, hex},
 };
 use crate::{
-    client::{Client, LongBody},
+    commands::{
+        secret::versions::restored,
+        swarm::{AddressFlags, keys},
+    },
     failure::Failure,
-    info::SwarmInfo,
+    objects::SwarmInfo,
     output::{self, shown},
-    swarm::{AddressFlags, keys},
 };
 
 const PART_BYTES: usize = 64 * 1024;
@@ -55,20 +61,6 @@ pub(crate) struct Args {
     file: PathBuf,
 }
 
-/// `POST /waxseal/v1/restore`.
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
-struct Restored {
-    node_id: String,
-    backup_at: Option<String>,
-    former_managers: Vec<String>,
-    workers: usize,
-    waiting: usize,
-    root: String,
-    autolock: bool,
-    changes: Vec<String>,
-}
-
 pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
     // Before any key is asked for.
     if SwarmInfo::read(client).await?.state != "inactive" {
@@ -76,15 +68,14 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
             .hint("restore on a host whose daemon is in none, or let this one leave first"));
     }
     let opened = file::open(&args.file, &args.open)?;
-    let options = Zeroizing::new(
-        json!({
-            "listen_addr": args.addresses.listen_addr, "advertise_addr": args.addresses.advertise_addr,
-            "keep_root": args.keep_root, "approve_nodes": args.approve_nodes,
-            "file_key": hex(opened.key.expose_bytes()),
-        })
-        .to_string()
-            + "\n",
-    );
+    let options = RestoreOptions {
+        listen_addr: args.addresses.listen_addr,
+        advertise_addr: args.addresses.advertise_addr,
+        keep_root: args.keep_root,
+        approve_nodes: args.approve_nodes,
+        file_key: Concealed(hex(opened.key.expose_bytes()).into()),
+    };
+    let options = Zeroizing::new(json!(options).to_string() + "\n");
     let answer: Restored = client
         .post_stream("/waxseal/v1/restore", body(&options, opened))
         .await?;
@@ -94,7 +85,7 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
          after\nthe backup stop when their node reconnects. If one has the only copy of a newer secret or \
          config, copy\nthe file first, and save it with `waxseal secret update` or `waxseal config update`.",
     )?;
-    crate::versions::restored::report(client, answer.waiting == 0).await
+    restored::report(client, answer.waiting == 0).await
 }
 
 /// The options in a line, then the sealed content as it is read.

@@ -2,16 +2,11 @@
 
 use std::time::Duration;
 
-use serde::Deserialize;
-use serde_json::json;
 use tokio::time::{Instant, sleep};
+use waxseal_api_types::nodes::EngineHost;
+use waxseal_client::{Client, segment};
 
-use crate::{
-    client::{Client, segment},
-    failure::Failure,
-    node::Node,
-    output,
-};
+use crate::{failure::Failure, objects::Node, output};
 
 /// Time for an engine to move, which takes some seconds.
 const ADOPT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -24,18 +19,11 @@ pub(crate) struct Args {
     node: String,
 }
 
-/// The node that takes an engine over.
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
-struct Host {
-    node_id: String,
-}
-
 /// Has an engine move, and waits until it has.
 pub(super) async fn run(client: &Client, args: &Args) -> Result<(), Failure> {
     let node: Node = client.get_one("/nodes", &args.node).await?;
     let path = format!("/waxseal/v1/nodes/{}/adopt", segment(&node.id));
-    let host: Host = client.post(&path, &json!({})).await?;
+    let host: EngineHost = client.post_for(&path).await?;
     let deadline = Instant::now() + ADOPT_TIMEOUT;
     loop {
         let nodes: Vec<Node> = client.get("/nodes").await?;

@@ -5,6 +5,8 @@ use std::time::Duration;
 use serde::Deserialize;
 use serde_json::Value;
 use tokio::time::{sleep, timeout};
+use waxseal_api_types::status::NodeStatus;
+use waxseal_client::{Client, DEFAULT_SOCKET, Socket};
 use waxseal_daemon::{ENGINE_SOCKET_BEHIND, authorization_warning};
 
 use super::{
@@ -14,10 +16,8 @@ use super::{
     units,
 };
 use crate::{
-    client::Client,
     failure::Failure,
     output::{self, shown},
-    socket::{self, Socket},
 };
 
 /// Time for the engine's first answer through the daemon.
@@ -31,15 +31,6 @@ pub(crate) struct Args {
     /// Only show what would be done
     #[arg(long)]
     dry_run: bool,
-}
-
-/// What matters here of `GET /waxseal/v1/status`.
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct Status {
-    state: String,
-    engine: Option<Value>,
-    group: Value,
 }
 
 pub(super) async fn attach(client: &Client, args: &Args) -> Result<(), Failure> {
@@ -62,7 +53,7 @@ pub(super) async fn attach(client: &Client, args: &Args) -> Result<(), Failure> 
         // What served the usual socket before this command is left as it is.
         Err(failure) if !plan::restarts_daemon(&steps) => return Err(failure),
         Err(failure) => {
-            failure.report();
+            output::report(&failure);
             return Err(go_back(had_engine, args));
         }
     }
@@ -86,9 +77,9 @@ pub(super) async fn detach(client: &Client, args: &Args) -> Result<(), Failure> 
     take(&steps, args)?;
     name_old_mounts(&host, SocketId::at(&host.engine()), "cannot connect").await?;
     // `client` may use the usual socket, which is the engine's now.
-    let after = status(&Client::new(Socket::at(socket::DEFAULT))).await;
+    let after = status(&Client::new(Socket::at(DEFAULT_SOCKET))).await;
     let engine = after.and_then(|status| status.engine).unwrap_or_default();
-    match !args.dry_run && engine["socket"] == ENGINE_SOCKET_BEHIND {
+    match !args.dry_run && engine.socket == ENGINE_SOCKET_BEHIND {
         true => Err(Failure::refused(format!(
             "the engine has its socket back, but the daemon's settings still name {ENGINE_SOCKET_BEHIND}"
         ))
@@ -103,7 +94,7 @@ pub(super) async fn detach(client: &Client, args: &Args) -> Result<(), Failure> 
 fn go_back(had_engine: bool, args: &Args) -> Failure {
     output::note("Going back:");
     if let Err(failure) = take(&plan::detach(&Host::read(), had_engine), args) {
-        failure.report();
+        output::report(&failure);
     }
     match Host::read().is_in_front() {
         true => Failure::refused("the engine has not got its socket back")
@@ -126,12 +117,12 @@ fn this_host(client: &Client) -> Result<Host, Failure> {
 }
 
 /// `None` if the daemon does not answer.
-async fn status(client: &Client) -> Option<Status> {
+async fn status(client: &Client) -> Option<NodeStatus> {
     let status = timeout(STATUS_TIMEOUT, client.get("/waxseal/v1/status"));
     status.await.ok()?.ok()
 }
 
-fn has_engine(host: &Host, status: Option<&Status>) -> bool {
+fn has_engine(host: &Host, status: Option<&NodeStatus>) -> bool {
     match status {
         Some(status) => status.engine.is_some(),
         None => host.unit(units::OWN_SERVICE).exists(),
@@ -145,10 +136,10 @@ async fn warn_of_authorization_plugins(host: &Host) {
             let plugins = Vec::<String>::deserialize(&info["Plugins"]["Authorization"]);
             authorization_warning(&plugins.unwrap_or_default())
         }
-        Err(failure) => Some(format!(
+        Err(error) => Some(format!(
             "can't check whether the Docker Engine has authorization plugins, which don't see \
              cluster requests: {}",
-            failure.message
+            Failure::from(error).message
         )),
     };
     if let Some(warning) = warning {
@@ -156,11 +147,11 @@ async fn warn_of_authorization_plugins(host: &Host) {
     }
 }
 
-fn warn_of_lock(steps: &[Step], status: Option<&Status>) {
+fn warn_of_lock(steps: &[Step], status: Option<&NodeStatus>) {
     let may_lock = match status {
         Some(status) => {
-            plan::restarts_daemon(steps)
-                && (status.group["autolock"] == true || status.state == "locked")
+            let autolock = status.group.as_ref().and_then(|group| group.autolock);
+            plan::restarts_daemon(steps) && (autolock == Some(true) || status.state == "locked")
         }
         None => !steps.is_empty(),
     };

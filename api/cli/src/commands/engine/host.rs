@@ -11,10 +11,11 @@ use std::{
 };
 
 use tokio::net::UnixStream;
+use waxseal_client::{Client, Socket};
 use waxseal_daemon::{ENGINE_SOCKET_BEHIND, ENGINE_SOCKET_USUAL};
 
 use super::{step::systemctl, units};
-use crate::{client::Client, failure::Failure, socket::Socket};
+use crate::failure::Failure;
 
 /// The state of the host that the steps depend on, beside its files.
 #[derive(Clone, Debug)]

@@ -10,9 +10,11 @@ mod step;
 mod units;
 
 use clap::Subcommand;
+use waxseal_client::Client;
 
-pub(crate) use self::status::Engine;
-use crate::{client::Client, failure::Failure};
+use crate::failure::Failure;
+
+pub(crate) use self::status::engine_text;
 
 /// Put this host's Docker Engine behind the daemon, or back
 #[derive(Debug, Subcommand)]

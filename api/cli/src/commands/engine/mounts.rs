@@ -5,9 +5,10 @@ use std::{fs::File, io, path::Path};
 
 use rustix::fs::{Mode, OFlags, ResolveFlags, openat2};
 use serde::Deserialize;
+use waxseal_client::{Client, Socket};
 
 use super::host::SocketId;
-use crate::{client::Client, failure::Failure, socket::Socket};
+use crate::failure::Failure;
 
 /// The usual socket, in both forms.
 const SOURCES: [&str; 2] = ["/run/docker.sock", "/var/run/docker.sock"];

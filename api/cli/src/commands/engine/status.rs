@@ -2,9 +2,10 @@
 
 use std::{path::Path, time::Duration};
 
-use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::time::timeout;
+use waxseal_api_types::status::HostEngine;
+use waxseal_client::Client;
 use waxseal_daemon::authorization_warning;
 
 use super::{
@@ -12,10 +13,8 @@ use super::{
     mounts, plan,
 };
 use crate::{
-    client::Client,
     failure::Failure,
-    output::{self, Format, Pairs},
-    payload::typed,
+    output::{self, Format, Pairs, typed},
 };
 
 /// Time for the engine's list of containers; the status is wanted most when it hangs.
@@ -29,27 +28,14 @@ pub(crate) struct Args {
     format: Format,
 }
 
-/// The engine of a node, in `GET /waxseal/v1/status`.
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
-pub(crate) struct Engine {
-    socket: String,
-    version: Option<String>,
-    connected: bool,
-    problem: Option<String>,
-    authorization_plugins: Vec<String>,
-}
-
-impl Engine {
-    /// Version and socket, or that it is away.
-    pub(crate) fn text(&self) -> String {
-        let state = match (&self.version, self.connected) {
-            (Some(version), true) => version.clone(),
-            (Some(version), false) => format!("{version}, reconnecting"),
-            (None, _) => "runs no containers of this node".to_owned(),
-        };
-        format!("{state} ({})", self.socket)
-    }
+/// Version and socket, or that it is away.
+pub(crate) fn engine_text(engine: &HostEngine) -> String {
+    let state = match (&engine.version, engine.connected) {
+        (Some(version), true) => version.clone(),
+        (Some(version), false) => format!("{version}, reconnecting"),
+        (None, _) => "runs no containers of this node".to_owned(),
+    };
+    format!("{state} ({})", engine.socket)
 }
 
 pub(super) async fn run(client: &Client, args: &Args) -> Result<(), Failure> {
@@ -60,7 +46,7 @@ pub(super) async fn run(client: &Client, args: &Args) -> Result<(), Failure> {
     }
     let mut raw = client.get::<Value>("/waxseal/v1/status").await?;
     let mut raw = raw.get_mut("engine").map(Value::take).unwrap_or_default();
-    let Some(engine) = typed::<Option<Engine>>(raw.clone())? else {
+    let Some(engine) = typed::<Option<HostEngine>>(raw.clone())? else {
         return match args.format {
             Format::Json => output::json(&raw),
             Format::Table => output::line(
@@ -70,7 +56,7 @@ pub(super) async fn run(client: &Client, args: &Args) -> Result<(), Failure> {
         };
     };
     let mut pairs = Pairs::default();
-    pairs.add("Docker Engine", engine.text());
+    pairs.add("Docker Engine", engine_text(&engine));
     if let Some(host) = host.filter(|host| SocketId::at(&host.usual()).is_some()) {
         let to_restart = to_restart(&host, Path::new(&engine.socket)).await;
         raw["is_attached"] = json!(host.is_in_front());

@@ -3,12 +3,11 @@
 
 use std::time::Duration;
 
-use serde::Deserialize;
-use serde_json::json;
 use tokio::time::{sleep, timeout};
+use waxseal_api_types::networks::{NetworkKeyProgress, NetworkKeyRotation};
+use waxseal_client::Client;
 
 use crate::{
-    client::Client,
     failure::Failure,
     output::{self, shown},
 };
@@ -28,23 +27,9 @@ pub(crate) struct RotateArgs {
     timeout: Duration,
 }
 
-#[derive(Deserialize)]
-struct Rotated {
-    /// Absent in responses from older daemons, which rotate once.
-    #[serde(default)]
-    all: bool,
-}
-
-#[derive(Debug, Deserialize)]
-struct Progress {
-    rotations_left: usize,
-    waiting: Vec<String>,
-    offline: Vec<String>,
-}
-
 pub(super) async fn rotate(client: &Client, args: RotateArgs) -> Result<(), Failure> {
     let path = format!("{ROTATE}?all={}", !args.once);
-    let rotated: Rotated = client.post(&path, &json!({})).await?;
+    let rotated: NetworkKeyRotation = client.post_for(&path).await?;
     if !rotated.all {
         if !args.once {
             output::note(
@@ -54,7 +39,7 @@ pub(super) async fn rotate(client: &Client, args: RotateArgs) -> Result<(), Fail
         }
         return output::line("sending new keys to the engines; traffic won't be interrupted");
     }
-    let offline = wait(async || client.get(PROGRESS).await, args.timeout).await?;
+    let offline = wait(async || Ok(client.get(PROGRESS).await?), args.timeout).await?;
     if !offline.is_empty() {
         output::note(format!(
             "warning: these nodes are offline and haven't confirmed the new keys: {}",
@@ -71,7 +56,7 @@ pub(super) async fn rotate(client: &Client, args: RotateArgs) -> Result<(), Fail
 /// Waits until all connected engines hold only new keys, and returns the offline nodes. Failed
 /// checks are repeated, because they are normal during an election or a daemon restart.
 async fn wait(
-    mut check: impl AsyncFnMut() -> Result<Progress, Failure>,
+    mut check: impl AsyncFnMut() -> Result<NetworkKeyProgress, Failure>,
     limit: Duration,
 ) -> Result<Vec<String>, Failure> {
     let mut obstacle = "the daemon didn't respond".to_owned();
@@ -102,8 +87,8 @@ async fn wait(
 mod tests {
     use super::*;
 
-    fn progress(rotations_left: usize, waiting: &[&str]) -> Progress {
-        Progress {
+    fn progress(rotations_left: usize, waiting: &[&str]) -> NetworkKeyProgress {
+        NetworkKeyProgress {
             rotations_left,
             waiting: waiting.iter().map(|name| (*name).to_owned()).collect(),
             offline: vec!["gone".to_owned()],

@@ -6,15 +6,17 @@ use std::collections::BTreeMap;
 
 use clap::Subcommand;
 use serde::Deserialize;
-use serde_json::{Value, json};
+use serde_json::Value;
+use waxseal_api_types::networks::NetworkMtu;
+use waxseal_client::{Client, segment};
 use waxseal_cluster::counted;
 
 use crate::{
-    client::{Client, segment},
+    commands::batch::inspect_each,
     failure::Failure,
-    info::Labels,
-    output::{self, Format, ListFormat, Pairs, Table},
-    payload::{filter_query, inspect_each, typed},
+    flags::filter_query,
+    objects::Labels,
+    output::{self, Format, ListFormat, Pairs, Table, typed},
 };
 
 const ROUTE: &str = "/networks";
@@ -236,12 +238,11 @@ fn print(raw: Value) -> Result<(), Failure> {
 }
 
 async fn show_or_set_mtu(client: &Client, mtu: Option<u32>) -> Result<(), Failure> {
-    if let Some(mtu) = mtu {
-        client.post_quietly(MTU, &json!({"mtu": mtu})).await?;
+    if mtu.is_some() {
+        client.post_quietly(MTU, &NetworkMtu { mtu }).await?;
         return Ok(());
     }
-    let shown: Value = client.get(MTU).await?;
-    match shown["mtu"].as_u64() {
+    match client.get::<NetworkMtu>(MTU).await?.mtu {
         None | Some(0) => output::line("as the engines have it (1500)"),
         Some(mtu) => output::line(mtu.to_string()),
     }
@@ -249,6 +250,8 @@ async fn show_or_set_mtu(client: &Client, mtu: Option<u32>) -> Result<(), Failur
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
     #[test]

@@ -4,16 +4,18 @@ mod renew;
 mod returns;
 
 use clap::Subcommand;
-use serde::Deserialize;
 use serde_json::{Value, json};
+use waxseal_client::{Client, filters, segment};
 
 use crate::{
-    client::{Client, filters, segment},
+    commands::{
+        batch::{inspect_each, remove_each},
+        service::tasks,
+    },
     failure::Failure,
-    info::{Labels, SwarmInfo, Version},
-    output::{self, Format, ListFormat, Pairs, Table, shown},
-    payload::{filter_query, inspect_each, pairs, remove_each, typed},
-    service::tasks,
+    flags::{filter_query, pairs},
+    objects::{Node, SwarmInfo},
+    output::{self, Format, ListFormat, Pairs, Table, shown, typed},
 };
 
 const ROUTE: &str = "/nodes";
@@ -123,110 +125,30 @@ pub(crate) struct PsArgs {
     shown: ListFormat,
 }
 
-/// The displayed fields of a node.
-#[derive(Debug, Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub(crate) struct Node {
-    #[serde(rename = "ID")]
-    pub(crate) id: String,
-    version: Version,
-    created_at: String,
-    spec: Spec,
-    pub(crate) description: Description,
-    pub(crate) status: Status,
-    manager_status: Option<ManagerStatus>,
-    clock: Option<Clock>,
-}
-
-/// A node's clock compared with its manager's.
-#[derive(Debug, Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-struct Clock {
-    ahead_millis: i64,
-}
-
-#[derive(Debug, Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-struct Spec {
-    labels: Labels,
-    role: String,
-    availability: String,
-}
-
-#[derive(Debug, Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub(crate) struct Description {
-    pub(crate) hostname: String,
-    platform: Platform,
-    engine: Engine,
-}
-
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
-struct Platform {
-    #[serde(rename = "Architecture")]
-    architecture: String,
-    #[serde(rename = "OS")]
-    os: String,
-}
-
-#[derive(Debug, Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-struct Engine {
-    engine_version: String,
-    labels: Labels,
-    plugins: Option<Vec<Plugin>>,
-}
-
-#[derive(Debug, Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-struct Plugin {
-    r#type: String,
-    name: String,
-}
-
-#[derive(Debug, Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub(crate) struct Status {
-    pub(crate) state: String,
-    message: String,
-    addr: String,
-}
-
-#[derive(Debug, Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-struct ManagerStatus {
-    leader: bool,
-    reachability: String,
-    addr: String,
-}
-
-impl Node {
-    /// Its state among the managers; empty for a worker.
-    fn manager(&self) -> &str {
-        match &self.manager_status {
-            None => "",
-            Some(status) if status.leader => "leader",
-            Some(status) => &status.reachability,
-        }
+/// Its state among the managers; empty for a worker.
+fn manager_text(node: &Node) -> &str {
+    match &node.manager_status {
+        None => "",
+        Some(status) if status.leader => "leader",
+        Some(status) => &status.reachability,
     }
+}
 
-    /// The difference of its clock, `+` for ahead; `ok` if it is too small to matter.
-    fn clock(&self) -> String {
-        let Some(clock) = &self.clock else {
-            return "unknown".to_owned();
-        };
-        let seconds = clock.ahead_millis.unsigned_abs() / 1000;
-        if seconds < MAX_CLOCK_OFFSET_SECONDS {
-            return "ok".to_owned();
-        }
-        let sign = if clock.ahead_millis < 0 { '-' } else { '+' };
-        match seconds {
-            0..120 => format!("{sign}{seconds} s"),
-            120..7_200 => format!("{sign}{} min", seconds / 60),
-            7_200..172_800 => format!("{sign}{} h", seconds / 3_600),
-            _ => format!("{sign}{} d", seconds / 86_400),
-        }
+/// The difference of its clock, `+` for ahead; `ok` if it is too small to matter.
+fn clock_text(node: &Node) -> String {
+    let Some(clock) = &node.clock else {
+        return "unknown".to_owned();
+    };
+    let seconds = clock.ahead_millis.unsigned_abs() / 1000;
+    if seconds < MAX_CLOCK_OFFSET_SECONDS {
+        return "ok".to_owned();
+    }
+    let sign = if clock.ahead_millis < 0 { '-' } else { '+' };
+    match seconds {
+        0..120 => format!("{sign}{seconds} s"),
+        120..7_200 => format!("{sign}{} min", seconds / 60),
+        7_200..172_800 => format!("{sign}{} h", seconds / 3_600),
+        _ => format!("{sign}{} d", seconds / 86_400),
     }
 }
 
@@ -278,8 +200,8 @@ async fn list(client: &Client, args: ListArgs) -> Result<(), Failure> {
         .collect();
     for node in nodes {
         let own = if node.id == own_id { "*" } else { "" };
-        let manager = node.manager().to_owned();
-        let clock = node.clock();
+        let manager = manager_text(&node).to_owned();
+        let clock = clock_text(&node);
         table.row([
             node.id,
             own.to_owned(),
@@ -312,7 +234,9 @@ async fn resolved(client: &Client, node: &str) -> Result<String, Failure> {
 }
 
 async fn read<T: serde::de::DeserializeOwned>(client: &Client, node: &str) -> Result<T, Failure> {
-    client.get_one(ROUTE, &resolved(client, node).await?).await
+    Ok(client
+        .get_one(ROUTE, &resolved(client, node).await?)
+        .await?)
 }
 
 async fn inspect(client: &Client, args: InspectArgs) -> Result<(), Failure> {
@@ -334,10 +258,10 @@ fn print(node: &Node) -> Result<(), Failure> {
         .add("Message", &node.status.message)
         .add("Availability", &node.spec.availability)
         .add("Role", &node.spec.role)
-        .add("Manager", node.manager())
+        .add("Manager", manager_text(node))
         .add_all("Manager address", manager.map(|status| &status.addr))
         .add("Address", &node.status.addr)
-        .add("Clock", node.clock())
+        .add("Clock", clock_text(node))
         .add("Labels", output::labels(&node.spec.labels.0))
         .add("Engine", &engine.engine_version)
         .add("Engine labels", output::labels(&engine.labels.0))
@@ -362,7 +286,7 @@ async fn read_spec(client: &Client, node: &str) -> Result<(Node, Value), Failure
 async fn replace_spec(client: &Client, node: &Node, spec: &Value) -> Result<(), Failure> {
     let (id, version) = (segment(&node.id), node.version.index);
     let path = format!("{ROUTE}/{id}/update?version={version}");
-    client.post_quietly(&path, spec).await
+    Ok(client.post_quietly(&path, spec).await?)
 }
 
 async fn update(client: &Client, args: UpdateArgs) -> Result<(), Failure> {

@@ -2,13 +2,15 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 use tokio::time::{Instant, sleep};
+use waxseal_api_types::certificates::NodeCertificate;
+use waxseal_client::{Client, segment};
 
 use super::read;
 use crate::{
-    client::{Client, segment},
     failure::Failure,
+    objects::Node,
     output::{self, Format, shown},
 };
 
@@ -36,22 +38,6 @@ pub(crate) struct Args {
     nodes: Vec<String>,
 }
 
-/// `GET /waxseal/v1/nodes/certificates`.
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(default)]
-struct Newest {
-    node_id: String,
-    hostname: String,
-    ready: bool,
-    state: String,
-    serial: String,
-    not_after: String,
-    /// Missing if the manager cannot tell.
-    in_use: Option<bool>,
-    error: String,
-    standing: Option<String>,
-}
-
 /// The result for a node.
 #[derive(Debug, PartialEq, Eq, Serialize)]
 struct Outcome {
@@ -65,14 +51,14 @@ struct Outcome {
 }
 
 impl Outcome {
-    fn renewed(node: &Newest) -> Outcome {
+    fn renewed(node: &NodeCertificate) -> Outcome {
         Outcome {
-            not_after: Some(node.not_after.clone()),
+            not_after: Some(node.not_after.to_string()),
             ..Outcome::not(node, None)
         }
     }
 
-    fn not(node: &Newest, reason: Option<String>) -> Outcome {
+    fn not(node: &NodeCertificate, reason: Option<String>) -> Outcome {
         Outcome {
             node_id: node.node_id.clone(),
             hostname: node.hostname.clone(),
@@ -97,12 +83,12 @@ impl Outcome {
 
 pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
     let known = certificates(client).await?;
-    let wanted: Vec<Newest> = match args.all {
+    let wanted: Vec<NodeCertificate> = match args.all {
         true => known.into_values().collect(),
         false => {
             let mut wanted = Vec::with_capacity(args.nodes.len());
             for node in &args.nodes {
-                let id = read::<super::Node>(client, node).await?.id;
+                let id = read::<Node>(client, node).await?.id;
                 wanted.extend(known.get(&id).cloned());
             }
             wanted
@@ -118,7 +104,7 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
         Ok::<_, Failure>(())
     };
     let mut waiting = wanted.into_iter();
-    let mut under_way: BTreeMap<String, (Newest, Instant)> = BTreeMap::new();
+    let mut under_way: BTreeMap<String, (NodeCertificate, Instant)> = BTreeMap::new();
     loop {
         // 1. Start as many renewals as may run at the same time.
         while under_way.len() < MAX_CONCURRENT
@@ -151,19 +137,23 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
     summary(&outcomes, args.format)
 }
 
-async fn certificates(client: &Client) -> Result<BTreeMap<String, Newest>, Failure> {
-    let listed: Vec<Newest> = client.get("/waxseal/v1/nodes/certificates").await?;
+async fn certificates(client: &Client) -> Result<BTreeMap<String, NodeCertificate>, Failure> {
+    let listed: Vec<NodeCertificate> = client.get("/waxseal/v1/nodes/certificates").await?;
     let by_id = listed.into_iter().map(|node| (node.node_id.clone(), node));
     Ok(by_id.collect())
 }
 
-async fn ask(client: &Client, node: &Newest) -> Result<(), Failure> {
+async fn ask(client: &Client, node: &NodeCertificate) -> Result<(), Failure> {
     let path = format!("/waxseal/v1/nodes/{}/renew", segment(&node.node_id));
-    client.post_empty(&path).await
+    Ok(client.post_empty(&path).await?)
 }
 
 /// The result for a node; `None` while it is open.
-fn outcome_of(before: &Newest, now: Option<&Newest>, is_over: bool) -> Option<Outcome> {
+fn outcome_of(
+    before: &NodeCertificate,
+    now: Option<&NodeCertificate>,
+    is_over: bool,
+) -> Option<Outcome> {
     let Some(now) = now else {
         let reason = "it was removed from the cluster".to_owned();
         return Some(Outcome::not(before, Some(reason)));
@@ -209,13 +199,13 @@ fn summary(outcomes: &[Outcome], format: Format) -> Result<(), Failure> {
 mod tests {
     use super::*;
 
-    fn node(state: &str, serial: &str, ready: bool) -> Newest {
-        Newest {
+    fn node(state: &str, serial: &str, ready: bool) -> NodeCertificate {
+        NodeCertificate {
             node_id: "n1".to_owned(),
             hostname: "host".to_owned(),
             state: state.to_owned(),
             serial: serial.to_owned(),
-            not_after: "2027-02-18T07:00:00Z".to_owned(),
+            not_after: waxseal_api_types::DateTime("2027-02-18T07:00:00Z".to_owned()),
             in_use: None,
             error: "no signer".to_owned(),
             ready,
@@ -237,7 +227,8 @@ mod tests {
     #[test]
     fn nodes_that_cannot_renew_have_a_reason() {
         let before = node("issued", "01", true);
-        let reason = |now: Option<&Newest>| outcome_of(&before, now, false).unwrap().line();
+        let reason =
+            |now: Option<&NodeCertificate>| outcome_of(&before, now, false).unwrap().line();
         assert!(reason(None).contains("removed"));
         assert!(reason(Some(&node("marked", "01", false))).contains("when it is back"));
         assert!(reason(Some(&node("failed", "02", true))).contains("no signer"));

@@ -2,15 +2,17 @@
 
 use std::time::Duration;
 
-use serde::Deserialize;
-use serde_json::{Value, json};
+use serde_json::Value;
+use waxseal_api_types::nodes::{
+    Approval, Approvals, ApproveRequest, PossibleClone, ReturnWindowRequest, Returns, Waiting,
+};
+use waxseal_client::{Client, segment};
 use waxseal_cluster::counted;
 
 use crate::{
-    client::{Client, segment},
+    commands::secret::versions::restored,
     failure::Failure,
-    output::{self, Format, Table, shown},
-    payload::typed,
+    output::{self, Format, Table, shown, typed},
 };
 
 const ROUTE: &str = "/waxseal/v1/returns";
@@ -41,81 +43,29 @@ pub(crate) struct WindowArgs {
     span: Option<Duration>,
 }
 
-/// `GET /waxseal/v1/returns`.
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
-struct Returns {
-    window_secs: u64,
-    nodes: Vec<Returning>,
+fn waiting_text(waiting: &Waiting) -> String {
+    let approved = match waiting.approved {
+        true => "approved, ",
+        false => "",
+    };
+    format!("{approved}key sha256:{}: {}", waiting.key, waiting.reason)
 }
 
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
-struct Returning {
-    node_id: String,
-    hostname: String,
-    waiting: Option<Waiting>,
-    possible_clone: Option<PossibleClone>,
-    restored: bool,
-}
-
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
-struct Waiting {
-    key: String,
-    addr: String,
-    asked_at: String,
-    reason: String,
-    approved: bool,
-}
-
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
-struct PossibleClone {
-    serial: String,
-    addr: String,
-    at: String,
-    count: u32,
-    /// Missing if the managers saw no other host.
-    replaced: Option<bool>,
-}
-
-/// `POST /waxseal/v1/nodes/{id}/approve`.
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
-struct Approved {
-    node_id: String,
-    key: String,
-    addr: String,
-}
-
-impl Waiting {
-    fn text(&self) -> String {
-        let approved = match self.approved {
-            true => "approved, ",
-            false => "",
-        };
-        format!("{approved}key sha256:{}: {}", self.key, self.reason)
-    }
-}
-
-impl PossibleClone {
-    fn text(&self) -> String {
-        let Self { serial, count, .. } = self;
-        match self.replaced {
-            Some(false) => format!(
-                "may have been copied: two hosts have its certificate (serial {serial}); run \
+fn clone_text(clone: &PossibleClone) -> String {
+    let PossibleClone { serial, count, .. } = clone;
+    match clone.replaced {
+        Some(false) => format!(
+            "may have been copied: two hosts have its certificate (serial {serial}); run \
                  `docker swarm leave --force` on the one that is not wanted"
-            ),
-            _ => format!(
-                "may have been copied: a certificate that was replaced (serial {serial}) was \
+        ),
+        _ => format!(
+            "may have been copied: a certificate that was replaced (serial {serial}) was \
                  presented{}",
-                match count {
-                    0 | 1 => String::new(),
-                    count => format!(" {count} times"),
-                }
-            ),
-        }
+            match count {
+                0 | 1 => String::new(),
+                count => format!(" {count} times"),
+            }
+        ),
     }
 }
 
@@ -132,8 +82,8 @@ pub(super) async fn list(client: &Client, args: ListArgs) -> Result<(), Failure>
                 node.node_id.clone(),
                 node.hostname.clone(),
                 waiting.addr.clone(),
-                waiting.asked_at.clone(),
-                waiting.text(),
+                waiting.asked_at.to_string(),
+                waiting_text(waiting),
             ]);
         }
         if node.restored {
@@ -150,8 +100,8 @@ pub(super) async fn list(client: &Client, args: ListArgs) -> Result<(), Failure>
                 node.node_id.clone(),
                 node.hostname.clone(),
                 clone.addr.clone(),
-                clone.at.clone(),
-                clone.text(),
+                clone.at.to_string(),
+                clone_text(clone),
             ]);
         }
     }
@@ -169,22 +119,15 @@ fn window_text(secs: u64) -> String {
     }
 }
 
-/// `POST /waxseal/v1/returns/approve-restored`.
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
-struct Approvals {
-    node_ids: Vec<String>,
-}
-
 pub(super) async fn approve(client: &Client, args: ApproveArgs) -> Result<(), Failure> {
     approve_nodes(client, args).await?;
-    crate::versions::restored::report(client, true).await
+    restored::report(client, true).await
 }
 
 async fn approve_nodes(client: &Client, args: ApproveArgs) -> Result<(), Failure> {
     let Some(node) = args.node else {
         let path = format!("{ROUTE}/approve-restored");
-        let Approvals { node_ids } = client.post(&path, &json!({})).await?;
+        let Approvals { node_ids } = client.post_for(&path).await?;
         return match node_ids.len() {
             0 => output::line("no nodes are waiting for approval after a restore"),
             count => output::line(format!(
@@ -193,9 +136,11 @@ async fn approve_nodes(client: &Client, args: ApproveArgs) -> Result<(), Failure
             )),
         };
     };
-    let body = json!({ "key": args.key.unwrap_or_default() });
+    let body = ApproveRequest {
+        key: args.key.unwrap_or_default(),
+    };
     let path = format!("/waxseal/v1/nodes/{}/approve", segment(&node));
-    let Approved { node_id, key, addr } = client.post(&path, &body).await?;
+    let Approval { node_id, key, addr } = client.post(&path, &body).await?;
     if key.is_empty() {
         return output::line(format!(
             "{} may return; it does within seconds",
@@ -212,7 +157,9 @@ async fn approve_nodes(client: &Client, args: ApproveArgs) -> Result<(), Failure
 
 pub(super) async fn window(client: &Client, args: WindowArgs) -> Result<(), Failure> {
     if let Some(span) = args.span {
-        let body = json!({ "secs": span.as_secs() });
+        let body = ReturnWindowRequest {
+            secs: Some(span.as_secs()),
+        };
         client
             .post_quietly(&format!("{ROUTE}/window"), &body)
             .await?;

@@ -1,27 +1,66 @@
-//! The verbs that `waxseal secret` and `waxseal config` share, and what other commands use as well:
-//! filters, `KEY=VALUE` flags, and loops over the objects that a command names.
+//! `waxseal secret` and `waxseal config`, which have the same commands and differ only by [`Kind`].
+
+mod kind;
+pub(crate) mod versions;
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
-use serde::{Deserialize, Serialize};
+use clap::Subcommand;
+use serde::Serialize;
+use waxseal_api_types::versions::Unused;
+use waxseal_client::Client;
 use zeroize::Zeroizing;
 
+use self::versions::{PruneArgs, RollbackArgs, ShowArgs, UpdateArgs};
 use crate::{
-    client::{Client, filters, segment},
+    commands::batch::{inspect_each, remove_each},
     failure::Failure,
-    info::{Created, Named},
+    flags::{filter_query, pairs},
     input,
-    output::{self, Format, ListFormat, Pairs, Table, ago},
+    objects::{Created, Named},
+    output::{self, Format, ListFormat, Pairs, Table, ago, typed},
 };
 
-/// Secret or config.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Kind {
-    /// The word for one object.
-    pub(crate) noun: &'static str,
-    /// Its route.
-    pub(crate) route: &'static str,
-    /// Limit for the payload, as in the Docker Engine.
-    pub(crate) max_bytes: usize,
+pub(crate) use kind::{CONFIG, Kind, SECRET};
+
+/// Manage secrets, which only the tasks that use them can read
+#[derive(Debug, Subcommand)]
+pub(crate) enum Verb {
+    /// Create a secret from standard input or a file, never from the command line
+    #[command(after_help = "For example: openssl rand -hex 16 | waxseal secret create db_password")]
+    Create(CreateArgs),
+    /// List secrets
+    #[command(visible_alias = "list")]
+    Ls(ListArgs),
+    /// Show details of secrets, but never their data
+    Inspect(InspectArgs),
+    /// Remove secrets that no service refers to
+    #[command(visible_alias = "remove")]
+    Rm(RemoveArgs),
+    /// Give secrets new data; running tasks get it without a restart
+    Update(UpdateArgs),
+    /// List the versions of a secret
+    History(ShowArgs),
+    /// Make an earlier version the present one again
+    Rollback(RollbackArgs),
+    /// Delete the data of old versions
+    Prune(PruneArgs),
+    /// Show which task has which version
+    Ps(ShowArgs),
+}
+
+/// Adapts the help of a [`Verb`], which describes secrets, to `waxseal config`.
+pub(crate) fn config_help(command: clap::Command) -> clap::Command {
+    match command.get_name() {
+        "create" => command
+            .about("Create a config from standard input or a file")
+            .after_help("For example: waxseal config create nginx.conf ./nginx.conf"),
+        "ls" => command.about("List configs"),
+        "inspect" => command.about("Show configs with their data"),
+        "rm" => command.about("Remove configs that no service refers to"),
+        "update" => command.about("Give configs new data; running tasks get it without a restart"),
+        "history" => command.about("List the versions of a config"),
+        _ => command,
+    }
 }
 
 #[derive(Debug, clap::Args)]
@@ -49,16 +88,6 @@ pub(crate) struct ListArgs {
     /// Only those that no service or task has used for this time, such as 90d
     #[arg(long, value_name = "TIME", conflicts_with = "filters", value_parser = humantime::parse_duration)]
     unused_for: Option<std::time::Duration>,
-}
-
-/// A secret or config that nobody uses.
-#[derive(Deserialize)]
-struct Unused {
-    id: String,
-    name: String,
-    created_at: String,
-    last_used: Option<String>,
-    service: String,
 }
 
 #[derive(Debug, clap::Args)]
@@ -94,7 +123,24 @@ struct Driver<'a> {
     name: &'a str,
 }
 
-pub(crate) async fn create(client: &Client, kind: Kind, args: CreateArgs) -> Result<(), Failure> {
+pub(crate) async fn run(client: &Client, kind: Kind, verb: Verb) -> Result<(), Failure> {
+    match verb {
+        Verb::Create(args) => create(client, kind, args).await,
+        Verb::Ls(args) => list(client, kind, args).await,
+        Verb::Inspect(args) => {
+            let read = async |name: &str| client.get_one(kind.route, name).await;
+            inspect_each(&args.names, args.format, read, print).await
+        }
+        Verb::Rm(args) => remove_each(client, kind.route, &args.names, "").await,
+        Verb::Update(args) => versions::update(client, kind, args).await,
+        Verb::History(args) => versions::history(client, kind, args).await,
+        Verb::Rollback(args) => versions::rollback(client, kind, args).await,
+        Verb::Prune(args) => versions::prune(client, kind, args).await,
+        Verb::Ps(args) => versions::tasks(client, kind, args).await,
+    }
+}
+
+async fn create(client: &Client, kind: Kind, args: CreateArgs) -> Result<(), Failure> {
     let labels = pairs(&args.labels, "--label")?;
     let data = input::payload(&args.file, kind.noun, kind.max_bytes)?;
     let driver = args.template_driver.as_deref();
@@ -112,20 +158,18 @@ pub(crate) async fn send(
     data: &[u8],
 ) -> Result<Created, Failure> {
     let data = Zeroizing::new(STANDARD.encode(data));
-    client
-        .post(
-            &format!("{}/create", kind.route),
-            &Spec {
-                name,
-                labels,
-                data: &data,
-                templating: template_driver.map(|name| Driver { name }),
-            },
-        )
-        .await
+    let spec = Spec {
+        name,
+        labels,
+        data: &data,
+        templating: template_driver.map(|name| Driver { name }),
+    };
+    Ok(client
+        .post(&format!("{}/create", kind.route), &spec)
+        .await?)
 }
 
-pub(crate) async fn list(client: &Client, kind: Kind, args: ListArgs) -> Result<(), Failure> {
+async fn list(client: &Client, kind: Kind, args: ListArgs) -> Result<(), Failure> {
     if let Some(time) = args.unused_for {
         return list_unused(client, kind, args.shown, time).await;
     }
@@ -175,11 +219,6 @@ async fn list_unused(
     table.print()
 }
 
-pub(crate) async fn inspect(client: &Client, kind: Kind, args: InspectArgs) -> Result<(), Failure> {
-    let read = async |name: &str| client.get_one(kind.route, name).await;
-    inspect_each(&args.names, args.format, read, print).await
-}
-
 fn print(raw: serde_json::Value) -> Result<(), Failure> {
     let data = raw.pointer("/Spec/Data").and_then(|data| data.as_str());
     let data = data.and_then(|data| STANDARD.decode(data).ok());
@@ -195,124 +234,4 @@ fn print(raw: serde_json::Value) -> Result<(), Failure> {
         pairs.add("Data", String::from_utf8_lossy(&data));
     }
     pairs.print()
-}
-
-pub(crate) async fn remove(client: &Client, kind: Kind, args: RemoveArgs) -> Result<(), Failure> {
-    remove_each(client, kind.route, &args.names, "").await
-}
-
-/// Shows as many objects as possible. Returns the last failure and prints the others.
-pub(crate) async fn inspect_each(
-    names: &[String],
-    format: Format,
-    read: impl AsyncFn(&str) -> Result<serde_json::Value, Failure>,
-    print: impl Fn(serde_json::Value) -> Result<(), Failure>,
-) -> Result<(), Failure> {
-    let mut found = Vec::with_capacity(names.len());
-    let mut outcome = Ok(());
-    for name in names {
-        match read(name).await {
-            Ok(object) => found.push(object),
-            Err(failure) => keep_last(&mut outcome, failure),
-        }
-    }
-    match format {
-        Format::Json => output::json(&found)?,
-        Format::Table => found.into_iter().try_for_each(print)?,
-    }
-    outcome
-}
-
-/// Replaces the failure of an earlier object and prints it.
-fn keep_last(outcome: &mut Result<(), Failure>, failure: Failure) {
-    if let Err(earlier) = std::mem::replace(outcome, Err(failure)) {
-        earlier.report();
-    }
-}
-
-/// Removes as many objects as possible. Returns the last failure and prints the others.
-pub(crate) async fn remove_each(
-    client: &Client,
-    route: &str,
-    names: &[String],
-    query: &str,
-) -> Result<(), Failure> {
-    let mut outcome = Ok(());
-    for name in names {
-        match client
-            .delete(&format!("{route}/{}{query}", segment(name)))
-            .await
-        {
-            Ok(()) => output::line(output::shown(name))?,
-            Err(failure) => keep_last(&mut outcome, failure),
-        }
-    }
-    outcome
-}
-
-/// Decodes a response.
-pub(crate) fn typed<T: serde::de::DeserializeOwned>(raw: serde_json::Value) -> Result<T, Failure> {
-    serde_json::from_value(raw).map_err(|error| {
-        Failure::refused(format!("the daemon's answer is not understood: {error}"))
-    })
-}
-
-/// Parses `KEY=VALUE` texts; one without `=` has an empty value.
-pub(crate) fn pairs(
-    texts: &[String],
-    flag: &str,
-) -> Result<serde_json::Map<String, serde_json::Value>, Failure> {
-    let mut map = serde_json::Map::new();
-    for text in texts {
-        let (key, value) = text.split_once('=').unwrap_or((text, ""));
-        if key.is_empty() {
-            return Err(Failure::usage(format!("{flag} {text}: the key is empty"))
-                .hint(format!("write it as {flag} KEY=VALUE")));
-        }
-        map.insert(key.to_owned(), value.into());
-    }
-    Ok(map)
-}
-
-/// Turns `KEY=VALUE` filters into a query; values of one key are alternatives.
-pub(crate) fn filter_query(texts: &[String]) -> Result<String, Failure> {
-    let mut by_key: std::collections::BTreeMap<&str, Vec<&str>> = std::collections::BTreeMap::new();
-    for text in texts {
-        let Some((key, value)) = text.split_once('=') else {
-            return Err(
-                Failure::usage(format!("--filter {text}: there is no = in it"))
-                    .hint("write it as --filter KEY=VALUE, for example --filter name=db"),
-            );
-        };
-        by_key.entry(key).or_default().push(value);
-    }
-    if by_key.is_empty() {
-        return Ok(String::new());
-    }
-    let pairs: Vec<(&str, &[&str])> = by_key
-        .iter()
-        .map(|(key, values)| (*key, values.as_slice()))
-        .collect();
-    Ok(filters(&pairs))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_label_needs_a_key() {
-        assert!(pairs(&["=x".to_owned()], "--label").is_err());
-        let map = pairs(&["a=b=c".to_owned(), "d".to_owned()], "--label").unwrap();
-        assert_eq!(
-            (map["a"].as_str(), map["d"].as_str()),
-            (Some("b=c"), Some(""))
-        );
-    }
-
-    #[test]
-    fn a_filter_needs_a_value() {
-        assert!(filter_query(&["name".to_owned()]).is_err());
-        assert_eq!(filter_query(&[]).unwrap(), "");
-    }
 }

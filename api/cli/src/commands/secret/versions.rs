@@ -6,17 +6,18 @@ mod wait;
 
 use std::time::Duration;
 
-use base64::{Engine as _, engine::general_purpose::STANDARD};
-use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
-use zeroize::Zeroizing;
+use serde_json::Value;
+use waxseal_api_types::{
+    Base64,
+    versions::{CurrentVersion, TaskVersion, VersionUpdate, Versions, VersionsRequest},
+};
+use waxseal_client::{Client, segment};
 
+use super::kind::Kind;
 use crate::{
-    client::{Client, segment},
     failure::Failure,
     input,
-    output::{self, Format, Table, ago, shown},
-    payload::{Kind, typed},
+    output::{self, Format, Table, ago, shown, typed},
 };
 
 #[derive(Debug, clap::Args)]
@@ -73,68 +74,17 @@ pub(crate) struct ShowArgs {
     format: Format,
 }
 
-/// A change in a request.
-#[derive(Default, Serialize)]
-struct Change<'a> {
-    name: &'a str,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    data: Option<&'a str>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    rollback: Option<u64>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    keep: Option<u32>,
-}
-
-#[derive(Deserialize)]
-struct Present {
-    id: String,
-    name: String,
-    version: u64,
-}
-
-#[derive(Deserialize)]
-struct Versions {
-    version: u64,
-    versions: Vec<Version>,
-    tasks: Vec<Task>,
-}
-
-#[derive(Deserialize)]
-struct Version {
-    version: u64,
-    created_at: String,
-    bytes: u64,
-    tasks: u64,
-    problem: String,
-}
-
-#[derive(Deserialize)]
-struct Task {
-    id: String,
-    name: String,
-    node: String,
-    version: u64,
-    since: String,
-    pending: bool,
-    #[serde(default)]
-    newer: bool,
-    signal: String,
-    problem: String,
-}
-
 pub(crate) async fn update(client: &Client, kind: Kind, args: UpdateArgs) -> Result<(), Failure> {
-    let mut data = Vec::new();
+    let mut updates = Vec::new();
     for (name, file) in pairs(&args.items, kind)? {
-        let bytes = input::payload(file, kind.noun, kind.max_bytes)?;
-        data.push((name, Zeroizing::new(STANDARD.encode(&bytes))));
+        updates.push(VersionUpdate {
+            name: name.to_owned(),
+            data: Some(Base64(input::payload(file, kind.noun, kind.max_bytes)?)),
+            ..VersionUpdate::default()
+        });
     }
-    let changes = data.iter().map(|(name, data)| Change {
-        name,
-        data: Some(data),
-        ..Change::default()
-    });
-    let present = change(client, kind, &changes.collect::<Vec<_>>()).await?;
-    args.wait.after(client, kind, present).await
+    let current = send(client, kind, updates).await?;
+    args.wait.after(client, kind, current).await
 }
 
 /// The names and files of the command line.
@@ -171,22 +121,22 @@ pub(crate) async fn rollback(
     kind: Kind,
     args: RollbackArgs,
 ) -> Result<(), Failure> {
-    let changes = args.names.iter().map(|name| Change {
+    let updates = args.names.into_iter().map(|name| VersionUpdate {
         name,
         rollback: Some(args.to.unwrap_or_default()),
-        ..Change::default()
+        ..VersionUpdate::default()
     });
-    let present = change(client, kind, &changes.collect::<Vec<_>>()).await?;
-    args.wait.after(client, kind, present).await
+    let current = send(client, kind, updates.collect()).await?;
+    args.wait.after(client, kind, current).await
 }
 
 pub(crate) async fn prune(client: &Client, kind: Kind, args: PruneArgs) -> Result<(), Failure> {
-    let changes = args.names.iter().map(|name| Change {
+    let updates = args.names.into_iter().map(|name| VersionUpdate {
         name,
         keep: Some(args.keep),
-        ..Change::default()
+        ..VersionUpdate::default()
     });
-    for Present { id, name, version } in change(client, kind, &changes.collect::<Vec<_>>()).await? {
+    for CurrentVersion { id, name, version } in send(client, kind, updates.collect()).await? {
         // The versions are pruned already, so a failure here only costs the note.
         let Ok(left) = read(client, kind, &id).await.and_then(typed::<Versions>) else {
             continue;
@@ -208,18 +158,18 @@ pub(crate) async fn prune(client: &Client, kind: Kind, args: PruneArgs) -> Resul
     Ok(())
 }
 
-async fn change(
+async fn send(
     client: &Client,
     kind: Kind,
-    changes: &[Change<'_>],
-) -> Result<Vec<Present>, Failure> {
+    changes: Vec<VersionUpdate>,
+) -> Result<Vec<CurrentVersion>, Failure> {
     let path = format!("/waxseal/v1{}/versions", kind.route);
-    client.post(&path, &json!({ "changes": changes })).await
+    Ok(client.post(&path, &VersionsRequest { changes }).await?)
 }
 
 async fn read(client: &Client, kind: Kind, name: &str) -> Result<Value, Failure> {
     let path = format!("/waxseal/v1{}/{}/versions", kind.route, segment(name));
-    client.get(&path).await
+    Ok(client.get(&path).await?)
 }
 
 pub(crate) async fn history(client: &Client, kind: Kind, args: ShowArgs) -> Result<(), Failure> {
@@ -255,9 +205,9 @@ pub(crate) async fn tasks(client: &Client, kind: Kind, args: ShowArgs) -> Result
     let mut table = Table::new(&["TASK", "NODE", "VERSION", "SINCE", "NOTE"]);
     let has_newer_data = versions.tasks.iter().any(|task| task.newer);
     for task in versions.tasks {
-        let note = task.note();
+        let note = task_note(&task);
         let since = ago(&task.since);
-        let version = task.shown_version();
+        let version = shown_version(&task);
         table.row([task.name, task.node, version, since, note]);
     }
     table.print()?;
@@ -267,20 +217,18 @@ pub(crate) async fn tasks(client: &Client, kind: Kind, args: ShowArgs) -> Result
     Ok(())
 }
 
-impl Task {
-    fn note(&self) -> String {
-        match (self.problem.as_str(), self.pending) {
-            ("", true) => "updating".to_owned(),
-            ("", false) => self.signal.clone(),
-            (problem, _) => problem.to_owned(),
-        }
+fn task_note(task: &TaskVersion) -> String {
+    match (task.problem.as_str(), task.pending) {
+        ("", true) => "updating".to_owned(),
+        ("", false) => task.signal.clone(),
+        (problem, _) => problem.to_owned(),
     }
+}
 
-    fn shown_version(&self) -> String {
-        match self.version {
-            0 => "unknown".to_owned(),
-            version => version.to_string(),
-        }
+fn shown_version(task: &TaskVersion) -> String {
+    match task.version {
+        0 => "unknown".to_owned(),
+        version => version.to_string(),
     }
 }
 
@@ -290,13 +238,13 @@ impl WaitArgs {
         self,
         client: &Client,
         kind: Kind,
-        present: Vec<Present>,
+        current: Vec<CurrentVersion>,
     ) -> Result<(), Failure> {
-        for Present { name, version, .. } in &present {
+        for CurrentVersion { name, version, .. } in &current {
             output::line(format!("{}: version {version}", shown(name)))?;
         }
         if self.wait {
-            wait::for_tasks(client, kind, &present, self.timeout).await?;
+            wait::for_tasks(client, kind, &current, self.timeout).await?;
         }
         Ok(())
     }
@@ -305,7 +253,7 @@ impl WaitArgs {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::secret::SECRET;
+    use crate::commands::secret::SECRET;
 
     fn read(items: &[&str]) -> Result<Vec<(String, String)>, String> {
         let items: Vec<String> = items.iter().map(|&item| item.to_owned()).collect();

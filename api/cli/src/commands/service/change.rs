@@ -1,22 +1,21 @@
 //! `waxseal service update` and `scale`.
 
 use serde_json::{Value, json};
+use waxseal_client::Client;
 
 use super::{
     ROUTE, Service, WaitArgs,
+    credentials::Credentials,
     flags::{RegistryFlags, TaskFlags, add_env, list, remove_env},
     progress,
     reference::{name_key, resolve},
 };
 use crate::{
-    client::Client,
-    config::CONFIG,
+    commands::secret::{CONFIG, Kind, SECRET},
     failure::Failure,
-    info::{Created, part},
+    flags::pairs,
+    objects::{Created, part},
     output::{self, note, shown},
-    payload::{Kind, pairs},
-    registry::Credentials,
-    secret::SECRET,
 };
 
 const CONTAINER: [&str; 2] = ["TaskTemplate", "ContainerSpec"];
@@ -155,6 +154,7 @@ async fn replace(
         "{ROUTE}/{}/update?registryAuthFrom=spec&version={}{suffix}",
         service.id, service.version.index
     );
+    let credentials = credentials.map(Credentials::header).transpose()?;
     let answer: Created = client.post_with(&path, spec, credentials).await?;
     for warning in answer.warnings.iter().flatten() {
         note(format!("warning: {}", shown(warning)));

@@ -1,22 +1,21 @@
 //! `waxseal service create`.
 
 use serde_json::{Value, json};
+use waxseal_client::{Client, segment};
 
 use super::{
     HOST_IMAGE, ROUTE, WaitArgs,
+    credentials::Credentials,
     flags::{RegistryFlags, TaskFlags, add_env, list},
     progress,
     reference::resolve,
 };
 use crate::{
-    client::{Client, segment},
-    config::CONFIG,
+    commands::secret::{CONFIG, SECRET},
     failure::Failure,
-    info::{Created, part},
+    flags::pairs,
+    objects::{Created, part},
     output::{self, note, shown},
-    payload::pairs,
-    registry::Credentials,
-    secret::SECRET,
 };
 
 /// Create a service: a command that runs on the nodes themselves, or in an image's containers
@@ -99,6 +98,7 @@ pub(crate) async fn create(
     credentials: Option<&Credentials>,
 ) -> Result<Created, Failure> {
     let path = format!("{ROUTE}/create");
+    let credentials = credentials.map(Credentials::header).transpose()?;
     let created: Created = client.post_with(&path, spec, credentials).await?;
     for warning in created.warnings.iter().flatten() {
         note(format!("warning: {}", shown(warning)));

@@ -293,7 +293,7 @@ async fn answer_of(
             let mut output = output.take(MAX_RESPONSE_BYTES);
             output.read_to_end(&mut answer).await.map_err(failed)?;
         }
-        Ok((helper.wait().await.map_err(failed)?, answer))
+        Ok::<_, Failure>((helper.wait().await.map_err(failed)?, answer))
     };
     let asked = timeout(HELPER_TIMEOUT, asked).await;
     let (status, answer) =

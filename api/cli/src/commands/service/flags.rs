@@ -1,11 +1,10 @@
 //! Parts of a service's specification that `create` and `update` share.
 
 use serde_json::{Value, json};
+use waxseal_client::Client;
 
-use super::HOST_IMAGE;
-use crate::{
-    client::Client, failure::Failure, info::part, input::nanoseconds, registry::Credentials,
-};
+use super::{HOST_IMAGE, credentials::Credentials};
+use crate::{failure::Failure, input::nanoseconds, objects::part};
 
 /// Flags of both verbs; without a flag the value stays the same.
 #[derive(Debug, Default, clap::Args)]

@@ -5,14 +5,14 @@
 
 use serde::Deserialize;
 use serde_json::{Value, json};
+use waxseal_client::Client;
 use waxseal_cluster::{ImageReference, plan::is_host_image};
 
+use super::credentials::Credentials;
 use crate::{
-    client::Client,
     failure::Failure,
-    info::part,
+    objects::part,
     output::{note, shown},
-    registry::Credentials,
 };
 
 /// The manager's description of an image.
@@ -73,5 +73,6 @@ async fn describe(
     credentials: Option<&Credentials>,
 ) -> Result<Description, Failure> {
     let path = format!("/distribution/{image}/json");
-    client.get_with(&path, credentials).await
+    let credentials = credentials.map(Credentials::header).transpose()?;
+    Ok(client.get_with(&path, credentials).await?)
 }

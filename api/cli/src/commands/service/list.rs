@@ -1,14 +1,15 @@
 //! `waxseal service ls`, `ps` and `inspect`.
 
 use serde_json::Value;
+use waxseal_client::{Client, filters};
 use waxseal_cluster::counted;
 
 use super::{ROUTE, Service, tasks};
 use crate::{
-    client::{Client, filters},
+    commands::batch::inspect_each,
     failure::Failure,
-    output::{Format, ListFormat, Pairs, Table, ago},
-    payload::{filter_query, inspect_each, typed},
+    flags::filter_query,
+    output::{Format, ListFormat, Pairs, Table, ago, typed},
 };
 
 /// List services

@@ -6,16 +6,13 @@ use std::{
 };
 
 use hyper::body::Incoming;
+use waxseal_client::{Client, filters, next_part, segment};
 
 use super::{
     ROUTE, Service,
     tasks::{Names, Task},
 };
-use crate::{
-    client::{Client, filters, next_part, segment},
-    failure::Failure,
-    output,
-};
+use crate::{failure::Failure, output};
 
 /// Size of the header before each payload: stream, three zeros, length (u32, big endian).
 const HEAD_BYTES: usize = 8;
@@ -117,12 +114,8 @@ fn incomplete(text: &[u8]) -> Failure {
 
 /// The stream of a service's logs.
 pub(crate) async fn open(client: &Client, service: &str, query: &str) -> Result<Incoming, Failure> {
-    client
-        .stream(&format!(
-            "{ROUTE}/{}/logs?stdout=1&stderr=1{query}",
-            segment(service)
-        ))
-        .await
+    let path = format!("{ROUTE}/{}/logs?stdout=1&stderr=1{query}", segment(service));
+    Ok(client.stream(&path).await?)
 }
 
 pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {

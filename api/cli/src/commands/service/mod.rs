@@ -2,6 +2,7 @@
 
 mod change;
 mod create;
+mod credentials;
 mod flags;
 mod image;
 mod list;
@@ -13,8 +14,9 @@ pub(crate) mod tasks;
 use clap::Subcommand;
 use serde::Deserialize;
 use serde_json::Value;
+use waxseal_client::Client;
 
-use crate::{client::Client, failure::Failure, info::Version, payload::remove_each};
+use crate::{commands::batch::remove_each, failure::Failure, objects::Version};
 
 pub(crate) use create::create;
 
@@ -90,7 +92,7 @@ struct UpdateStatus {
 
 impl Service {
     async fn read(client: &Client, name: &str) -> Result<Service, Failure> {
-        client.get_one(ROUTE, name).await
+        Ok(client.get_one(ROUTE, name).await?)
     }
 
     pub(crate) fn name(&self) -> &str {

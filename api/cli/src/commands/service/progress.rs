@@ -3,11 +3,11 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use tokio::time::{Instant, sleep};
+use waxseal_client::{Client, filters};
 use waxseal_cluster::counted;
 
 use super::{Service, WaitArgs, tasks::Task};
 use crate::{
-    client::{Client, filters},
     failure::Failure,
     output::{note, shown},
 };

@@ -1,13 +1,9 @@
 //! References of services to secrets and configs: `NAME`, or `source=NAME,target=…`.
 
 use serde_json::{Value, json};
+use waxseal_client::{Client, filters};
 
-use crate::{
-    client::{Client, filters},
-    failure::Failure,
-    info::Named,
-    payload::Kind,
-};
+use crate::{commands::secret::Kind, failure::Failure, objects::Named};
 
 /// Default mode of a file in a task: every user in the task can read it.
 const DEFAULT_MODE: u32 = 0o444;
@@ -126,7 +122,7 @@ pub(super) async fn resolve(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::secret::SECRET;
+    use crate::commands::secret::SECRET;
 
     #[test]
     fn empty_and_misspelt_references_are_refused() {

@@ -3,12 +3,12 @@
 use std::{cmp::Reverse, collections::HashMap};
 
 use serde::Deserialize;
+use waxseal_client::Client;
 
 use super::Service;
 use crate::{
-    client::Client,
     failure::Failure,
-    node::Node,
+    objects::Node,
     output::{ListFormat, Table, ago},
 };
 

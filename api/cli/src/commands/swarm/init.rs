@@ -4,14 +4,14 @@ use std::path::PathBuf;
 
 use serde::Serialize;
 use serde_json::{Value, json};
+use waxseal_client::Client;
 
 use super::{AddressFlags, Swarm, settings::SettingFlags};
 use crate::{
-    client::Client,
+    commands::swarm::keys,
     failure::Failure,
     input::signing_pair,
     output::{self, shown},
-    swarm::keys,
 };
 
 /// Create a cluster; this node is its first manager
@@ -55,7 +55,7 @@ pub(crate) struct Init {
 
 /// Creates a cluster. Returns this node's id.
 pub(crate) async fn create(client: &Client, init: &Init) -> Result<String, Failure> {
-    client.post("/swarm/init", init).await
+    Ok(client.post("/swarm/init", init).await?)
 }
 
 pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {

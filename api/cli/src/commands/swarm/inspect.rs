@@ -3,13 +3,12 @@
 use std::time::Duration;
 
 use serde_json::Value;
+use waxseal_client::Client;
 
 use super::Swarm;
 use crate::{
-    client::Client,
     failure::Failure,
-    output::{self, Format, Pairs, exact_span},
-    payload::typed,
+    output::{self, Format, Pairs, exact_span, typed},
 };
 
 /// Show the cluster's settings and root certificate; the JSON also has the join tokens

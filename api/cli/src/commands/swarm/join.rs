@@ -3,14 +3,14 @@
 use std::path::PathBuf;
 
 use serde::Serialize;
+use waxseal_client::Client;
 use zeroize::Zeroizing;
 
 use super::AddressFlags;
 use crate::{
-    client::Client,
     failure::Failure,
-    info::SwarmInfo,
     input::KeyFile,
+    objects::SwarmInfo,
     output::{self, shown},
 };
 
@@ -51,7 +51,7 @@ pub(crate) struct Join<'a> {
 
 /// Joins. Returns when the node has its certificate.
 pub(crate) async fn enter(client: &Client, join: &Join<'_>) -> Result<(), Failure> {
-    client.post_quietly("/swarm/join", join).await
+    Ok(client.post_quietly("/swarm/join", join).await?)
 }
 
 pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {

@@ -2,13 +2,13 @@
 
 use clap::ValueEnum;
 use serde::Deserialize;
+use waxseal_client::Client;
 use zeroize::Zeroizing;
 
 use super::{Rotate, Swarm, init::manager_address, replace};
 use crate::{
-    client::Client,
     failure::Failure,
-    info::SwarmInfo,
+    objects::SwarmInfo,
     output::{self, shown},
 };
 
@@ -150,9 +150,9 @@ pub(crate) async fn warn_about_unlock(client: &Client) {
                 output::note(format!("warning: {}", shown(&warning)));
             }
         }
-        Err(failure) => output::note(format!(
+        Err(error) => output::note(format!(
             "warning: could not check shares and other managers ({}); run `waxseal status`",
-            shown(&failure.message)
+            shown(&Failure::from(error).message)
         )),
     }
 }
@@ -171,8 +171,6 @@ fn print_unlock_key(key: &str, is_new: bool) -> Result<(), Failure> {
 
 /// The cluster's unlock key; empty while autolock is off.
 pub(crate) async fn read_unlock_key(client: &Client) -> Result<Zeroizing<String>, Failure> {
-    client
-        .get::<Shown>("/swarm/unlockkey")
-        .await
-        .map(|shown| Zeroizing::new(shown.unlock_key))
+    let shown: Shown = client.get("/swarm/unlockkey").await?;
+    Ok(Zeroizing::new(shown.unlock_key))
 }

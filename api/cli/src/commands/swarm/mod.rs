@@ -10,8 +10,9 @@ mod update;
 use clap::Subcommand;
 use serde::Deserialize;
 use serde_json::Value;
+use waxseal_client::Client;
 
-use crate::{client::Client, failure::Failure, info::Version, output, unlock};
+use crate::{commands::unlock, failure::Failure, objects::Version, output};
 
 pub(crate) use init::{Init, create, manager_address};
 pub(crate) use join::{Join, enter};
@@ -73,13 +74,8 @@ pub(crate) async fn run(client: &Client, verb: Verb) -> Result<(), Failure> {
 }
 
 pub(crate) async fn leave(client: &Client, force: bool) -> Result<(), Failure> {
-    client
-        .post_empty(if force {
-            "/swarm/leave?force=1"
-        } else {
-            "/swarm/leave"
-        })
-        .await
+    let query = if force { "?force=1" } else { "" };
+    Ok(client.post_empty(&format!("/swarm/leave{query}")).await?)
 }
 
 /// `GET /swarm`. The settings stay as received, as an update sends them back whole.
@@ -116,7 +112,7 @@ impl std::fmt::Debug for JoinTokens {
 
 impl Swarm {
     pub(crate) async fn read(client: &Client) -> Result<Swarm, Failure> {
-        client.get("/swarm").await
+        Ok(client.get("/swarm").await?)
     }
 
     pub(crate) fn is_auto_locked(&self) -> bool {
@@ -142,5 +138,5 @@ async fn replace(client: &Client, swarm: &Swarm, rotate: Rotate) -> Result<(), F
         rotate == Rotate::ManagerToken,
         rotate == Rotate::UnlockKey,
     );
-    client.post_quietly(&path, &swarm.spec).await
+    Ok(client.post_quietly(&path, &swarm.spec).await?)
 }

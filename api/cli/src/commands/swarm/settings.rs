@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use crate::{info::part, input::nanoseconds};
+use crate::{input::nanoseconds, objects::part};
 
 /// Flags of both verbs; without a flag the setting stays the same.
 #[derive(Debug, Default, clap::Args)]

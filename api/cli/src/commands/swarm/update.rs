@@ -1,9 +1,10 @@
 //! `waxseal swarm update`.
 
 use serde_json::json;
+use waxseal_client::Client;
 
 use super::{Rotate, Swarm, keys, replace, settings::SettingFlags};
-use crate::{client::Client, failure::Failure, info::part, output};
+use crate::{failure::Failure, objects::part, output};
 
 /// Change the cluster's settings
 #[derive(Debug, clap::Args)]

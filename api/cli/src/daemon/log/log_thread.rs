@@ -25,15 +25,15 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The thread that writes. A drop waits until the queued lines are written.
 #[derive(Debug)]
-pub(in crate::daemon) struct LogThread(LogQueue);
+pub(crate) struct LogThread(LogQueue);
 
 /// The input of the queue.
 #[derive(Clone, Debug)]
-pub(in crate::daemon) struct LogQueue(Arc<Shared>);
+pub(crate) struct LogQueue(Arc<Shared>);
 
 impl LogQueue {
     /// Closes the log after the queued lines, with a short timeout.
-    pub(in crate::daemon) fn finish(&self) {
+    pub(crate) fn finish(&self) {
         let mut queue = self.0.queue.lock();
         queue.is_closed = true;
         self.0.arrived.notify_one();
@@ -156,7 +156,7 @@ impl LogThread {
         Ok(LogThread(queue))
     }
 
-    pub(in crate::daemon) fn queue(&self) -> LogQueue {
+    pub(crate) fn queue(&self) -> LogQueue {
         self.0.clone()
     }
 }

@@ -2,11 +2,11 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use serde::Deserialize;
 use tokio::time::{Instant, sleep};
+use waxseal_api_types::versions::RestoredTask;
+use waxseal_client::Client;
 
 use crate::{
-    client::Client,
     failure::Failure,
     output::{self, shown},
 };
@@ -16,18 +16,6 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Maximum number of files in a list.
 const MAX_LISTED: usize = 20;
-
-/// An entry of `GET /waxseal/v1/restore/tasks`.
-#[derive(Deserialize)]
-struct RestoredTask {
-    name: String,
-    node: String,
-    kind: String,
-    object: String,
-    version: u64,
-    checked: bool,
-    approved: bool,
-}
 
 /// Prints the tasks whose files are protected. With `waits`, approved nodes first get time to
 /// check them.
@@ -39,10 +27,10 @@ pub(crate) async fn report(client: &Client, waits: bool) -> Result<(), Failure> 
     let tasks = loop {
         let tasks: Vec<RestoredTask> = match client.get("/waxseal/v1/restore/tasks").await {
             Ok(tasks) => tasks,
-            Err(failure) => {
+            Err(error) => {
                 output::note(format!(
                     "can't list tasks with newer data than the backup: {}; run `waxseal secret ps NAME` later",
-                    failure.message
+                    Failure::from(error).message
                 ));
                 return Ok(());
             }

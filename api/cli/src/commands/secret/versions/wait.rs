@@ -3,13 +3,14 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use tokio::time::{Instant, sleep};
+use waxseal_api_types::versions::{CurrentVersion, TaskVersion, Versions};
+use waxseal_client::Client;
 
-use super::{Present, Task, Versions, read};
+use super::{read, shown_version, task_note};
 use crate::{
-    client::Client,
+    commands::secret::Kind,
     failure::Failure,
-    output::{self, shown},
-    payload::{Kind, typed},
+    output::{self, shown, typed},
 };
 
 /// Interval between requests.
@@ -19,7 +20,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 pub(super) async fn for_tasks(
     client: &Client,
     kind: Kind,
-    wanted: &[Present],
+    wanted: &[CurrentVersion],
     timeout: Duration,
 ) -> Result<(), Failure> {
     let started = Instant::now();
@@ -58,7 +59,10 @@ pub(super) async fn for_tasks(
 }
 
 /// Prints each task that has settled, unless its line has been printed already.
-fn print_progress(tasks: &[Task], printed: &mut BTreeMap<String, String>) -> Result<(), Failure> {
+fn print_progress(
+    tasks: &[TaskVersion],
+    printed: &mut BTreeMap<String, String>,
+) -> Result<(), Failure> {
     for task in tasks.iter().filter(|task| !task.pending) {
         let line = progress_line(task);
         if printed.get(&task.id) != Some(&line) {
@@ -69,12 +73,12 @@ fn print_progress(tasks: &[Task], printed: &mut BTreeMap<String, String>) -> Res
     Ok(())
 }
 
-fn progress_line(task: &Task) -> String {
-    let note = match task.note().as_str() {
+fn progress_line(task: &TaskVersion) -> String {
+    let note = match task_note(task).as_str() {
         "" => String::new(),
         note => format!(" ({note})"),
     };
-    let version = task.shown_version();
+    let version = shown_version(task);
     shown(&format!(
         "{} on {}: version {version}{note}",
         task.name, task.node
@@ -82,7 +86,7 @@ fn progress_line(task: &Task) -> String {
 }
 
 /// The result of waiting for one object; `None` means that the wait continues.
-fn verdict(wanted: &Present, found: &Versions, is_late: bool) -> Option<Result<(), String>> {
+fn verdict(wanted: &CurrentVersion, found: &Versions, is_late: bool) -> Option<Result<(), String>> {
     let (version, name, current) = (wanted.version, shown(&wanted.name), found.version);
     let kept = found.versions.iter().find(|kept| kept.version == version);
     if let Some(kept) = kept.filter(|kept| !kept.problem.is_empty()) {
@@ -103,7 +107,7 @@ fn verdict(wanted: &Present, found: &Versions, is_late: bool) -> Option<Result<(
         .tasks
         .iter()
         .filter(|task| task.pending || !task.problem.is_empty());
-    let lacking: Vec<&Task> = lacking.collect();
+    let lacking: Vec<&TaskVersion> = lacking.collect();
     let Some(first) = lacking.first() else {
         return Some(Ok(()));
     };
@@ -112,7 +116,7 @@ fn verdict(wanted: &Present, found: &Versions, is_late: bool) -> Option<Result<(
         lacking.len(),
         found.tasks.len(),
         shown(&first.name),
-        shown(&first.note()),
+        shown(&task_note(first)),
     )))
 }
 
@@ -141,7 +145,7 @@ mod tests {
             json!({ "version": version, "created_at": "", "bytes": 1, "tasks": 0, "problem": problem })
         });
         let found = json!({ "version": current, "versions": versions, "tasks": tasks });
-        let wanted = Present {
+        let wanted = CurrentVersion {
             id: "s1".into(),
             name: "pw".into(),
             version: 2,

@@ -1,0 +1,21 @@
+//! The commands, one module each. `daemon` and `demo` have their own top-level modules.
+
+pub(crate) mod backup;
+mod batch;
+pub(crate) mod ca;
+pub(crate) mod cert;
+pub(crate) mod completions;
+pub(crate) mod engine;
+pub(crate) mod events;
+pub(crate) mod join_token;
+pub(crate) mod manager;
+pub(crate) mod manual;
+pub(crate) mod network;
+pub(crate) mod node;
+pub(crate) mod secret;
+pub(crate) mod service;
+pub(crate) mod status;
+pub(crate) mod swarm;
+pub(crate) mod unlock;
+pub(crate) mod unlock_key;
+pub(crate) mod version;

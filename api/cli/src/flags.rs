@@ -1,0 +1,83 @@
+//! Parses flags that several commands share: `-H`, labels, and filters.
+
+use crate::failure::Failure;
+use waxseal_client::{DEFAULT_SOCKET, Socket, filters};
+
+/// The socket for a client: `-H`, else the environment, else the default.
+pub(crate) fn socket(hosts: Vec<String>) -> Result<Socket, Failure> {
+    let from_environment = |name: &'static str| {
+        std::env::var(name)
+            .ok()
+            .filter(|text| !text.is_empty())
+            .map(|text| (text, name))
+    };
+    match hosts.as_slice() {
+        [] => match from_environment("WAXSEAL_HOST").or_else(|| from_environment("DOCKER_HOST")) {
+            Some((text, name)) => Ok(Socket::parse(&text, name)?),
+            None => Ok(Socket::at(DEFAULT_SOCKET)),
+        },
+        [one] => Ok(Socket::parse(one, "-H")?),
+        _ => Err(Failure::usage("-H is given more than once")
+            .hint("only `waxseal daemon` serves several sockets; a client speaks to one")),
+    }
+}
+
+/// Parses `KEY=VALUE` texts; one without `=` has an empty value.
+pub(crate) fn pairs(
+    texts: &[String],
+    flag: &str,
+) -> Result<serde_json::Map<String, serde_json::Value>, Failure> {
+    let mut map = serde_json::Map::new();
+    for text in texts {
+        let (key, value) = text.split_once('=').unwrap_or((text, ""));
+        if key.is_empty() {
+            return Err(Failure::usage(format!("{flag} {text}: the key is empty"))
+                .hint(format!("write it as {flag} KEY=VALUE")));
+        }
+        map.insert(key.to_owned(), value.into());
+    }
+    Ok(map)
+}
+
+/// Turns `KEY=VALUE` filters into a query; values of one key are alternatives.
+pub(crate) fn filter_query(texts: &[String]) -> Result<String, Failure> {
+    let mut by_key: std::collections::BTreeMap<&str, Vec<&str>> = std::collections::BTreeMap::new();
+    for text in texts {
+        let Some((key, value)) = text.split_once('=') else {
+            return Err(
+                Failure::usage(format!("--filter {text}: there is no = in it"))
+                    .hint("write it as --filter KEY=VALUE, for example --filter name=db"),
+            );
+        };
+        by_key.entry(key).or_default().push(value);
+    }
+    if by_key.is_empty() {
+        return Ok(String::new());
+    }
+    let pairs: Vec<(&str, &[&str])> = by_key
+        .iter()
+        .map(|(key, values)| (*key, values.as_slice()))
+        .collect();
+    Ok(filters(&pairs))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_label_needs_a_key() {
+        assert!(pairs(&["=x".to_owned()], "--label").is_err());
+        let map = pairs(&["a=b=c".to_owned(), "d".to_owned()], "--label").unwrap();
+        assert_eq!(
+            (map["a"].as_str(), map["d"].as_str()),
+            (Some("b=c"), Some(""))
+        );
+    }
+
+    #[test]
+    fn a_filter_needs_a_value() {
+        assert!(filter_query(&["name".to_owned()]).is_err());
+        assert_eq!(filter_query(&[]).unwrap(), "");
+    }
+}

@@ -1,0 +1,53 @@
+//! The ways in which a request can fail.
+
+use std::{io, time::Duration};
+
+use http::StatusCode;
+
+use crate::socket::{Socket, TcpAddress};
+
+/// A request that failed.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    /// The daemon responded with an error.
+    #[error("the daemon responded with {status}: {message}")]
+    Rejected {
+        /// The HTTP status.
+        status: StatusCode,
+        /// The daemon's explanation. Empty if the response has none.
+        message: String,
+    },
+    /// A request for one of Waxseal's own routes went to a Docker Engine.
+    #[error("{0} is the socket of a Docker Engine, not of a Waxseal daemon")]
+    PlainEngine(Socket),
+    /// Connecting to a unix socket failed.
+    #[error("{0} cannot be opened")]
+    Connect(Socket, #[source] io::Error),
+    /// Connecting over TCP, or the TLS handshake, failed.
+    #[error("the daemon on tcp://{0} cannot be reached")]
+    ConnectTls(TcpAddress, #[source] io::Error),
+    /// The address is a TCP address, but TLS isn't enabled.
+    #[error("the API over TCP needs mutual TLS, and DOCKER_TLS_VERIFY is not set")]
+    TlsDisabled,
+    /// A certificate or key file is missing or invalid.
+    #[error("{0}")]
+    TlsFiles(String),
+    /// The daemon didn't accept the connection or respond in time.
+    #[error("the daemon on {0} did not answer within {seconds} s", seconds = .1.as_secs())]
+    Timeout(Socket, Duration),
+    /// The connection was lost during a request.
+    #[error("the connection to the daemon on {0} broke")]
+    Disconnected(Socket, #[source] Box<dyn std::error::Error + Send + Sync>),
+    /// The connection was lost while the named stream was being read.
+    #[error("the stream of {0} broke: {1}")]
+    StreamInterrupted(&'static str, hyper::Error),
+    /// The request is invalid, and wasn't sent.
+    #[error("{0}")]
+    InvalidRequest(String),
+    /// The response from this path doesn't have the expected shape.
+    #[error("the answer to {0} is not understood")]
+    InvalidResponse(String, #[source] serde_json::Error),
+    /// A read failed after the daemon had accepted a change from the same client.
+    #[error("a request failed, but the changes before it took effect")]
+    AfterChange(#[source] Box<Error>),
+}

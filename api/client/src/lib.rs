@@ -1,0 +1,15 @@
+//! A client for a Waxseal daemon's API, over a unix socket or mutual TLS.
+//!
+//! It sends requests and reports failures as [`Error`] values. Printing them, and choosing an exit
+//! code, is up to the caller. The request and response types are in `waxseal_api_types`.
+
+#![deny(clippy::print_stdout, clippy::print_stderr)]
+
+mod client;
+mod error;
+mod socket;
+mod tls;
+
+pub use client::{Client, LongBody, filters, next_part, segment};
+pub use error::Error;
+pub use socket::{AddressError, DEFAULT_SOCKET, Socket, TcpAddress};

@@ -1,0 +1,46 @@
+//! Request and response types of Waxseal's own API, `/waxseal/v1`.
+//!
+//! The server and its clients share these types, and the OpenAPI document is derived from them, so
+//! their doc comments are also the API reference. This crate has no logic and performs no I/O.
+//!
+//! A client and a daemon can have different versions, so the types follow two rules:
+//!
+//! - A response accepts missing and unknown fields. States and kinds are strings, so that a newer
+//!   daemon can add values.
+//! - A request rejects unknown fields. Leave out a new field while it has its default value, or an
+//!   older daemon will reject every request.
+
+#![expect(
+    missing_docs,
+    reason = "a field has a comment only if its name doesn't explain it"
+)]
+
+pub mod backup;
+pub mod ca;
+pub mod certificates;
+pub mod join_tokens;
+pub mod managers;
+pub mod networks;
+pub mod nodes;
+pub mod status;
+pub mod unlock;
+mod values;
+pub mod versions;
+mod warning;
+
+pub use values::{Base64, Concealed, DateTime, LINE_ENDS};
+pub use warning::{Warning, WarningCode};
+
+/// The body of an error response: a problem document (RFC 9457).
+#[derive(Clone, Debug, Default, serde::Serialize, serde::Deserialize, schemars::JsonSchema)]
+#[serde(default)]
+pub struct ProblemDetails {
+    /// Always `about:blank`.
+    pub r#type: String,
+    /// Name of the HTTP status.
+    pub title: String,
+    /// HTTP status code.
+    pub status: u16,
+    /// What went wrong, often followed by the fix.
+    pub detail: String,
+}

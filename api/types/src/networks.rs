@@ -1,0 +1,36 @@
+//! Keys and the default MTU of overlay networks.
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use crate::DateTime;
+
+/// The MTU; 0 leaves it to the engines, which use 1500.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct NetworkMtu {
+    /// Required in a request, so that a missing value does not set 0.
+    pub mtu: Option<u32>,
+}
+
+/// How far the engines are from holding only the newest keys.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct NetworkKeyProgress {
+    /// Rotations until no retired key is in use.
+    pub rotations_left: usize,
+    /// Nodes that the next rotation waits for.
+    pub waiting: Vec<String>,
+    /// Offline nodes that haven't confirmed the newest keys.
+    pub offline: Vec<String>,
+}
+
+/// The result of a rotation.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct NetworkKeyRotation {
+    pub rotated_at: DateTime,
+    /// True if the leader keeps rotating until all keys are replaced.
+    /// Absent in responses from older daemons, which rotate once.
+    pub all: bool,
+}

@@ -1,0 +1,94 @@
+//! Nodes that rejoin the cluster, and Docker Engines that move behind a daemon.
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use crate::DateTime;
+
+/// The nodes that are waiting to rejoin or may have been copied.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct Returns {
+    /// How long after its certificate expires a node can rejoin without approval.
+    pub window_secs: u64,
+    pub nodes: Vec<ReturningNode>,
+}
+
+/// A node that waits for approval, or may have been copied.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct ReturningNode {
+    pub node_id: String,
+    pub hostname: String,
+    pub waiting: Option<Waiting>,
+    pub possible_clone: Option<PossibleClone>,
+    /// True if it waits because its record is from a backup.
+    pub restored: bool,
+}
+
+/// A node's request to rejoin.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct Waiting {
+    /// SHA-256 of the public key that it proved to hold, in hexadecimal.
+    pub key: String,
+    pub addr: String,
+    pub since: DateTime,
+    /// Time of the most recent request.
+    pub asked_at: DateTime,
+    pub reason: String,
+    pub approved: bool,
+}
+
+/// Evidence that a second host is using a node's identity.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct PossibleClone {
+    pub serial: String,
+    pub addr: String,
+    pub at: DateTime,
+    /// Number of times that the certificate was presented.
+    pub count: u32,
+    /// True if the certificate was replaced; otherwise another host has the one that the node uses.
+    pub replaced: Option<bool>,
+}
+
+/// How long after its certificate expires a node can rejoin without approval.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct ReturnWindowRequest {
+    /// Required, so that a missing value does not set the window to 0.
+    pub secs: Option<u64>,
+}
+
+/// Approves a node that is waiting to rejoin.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct ApproveRequest {
+    /// The key from the list, or its start; an empty text accepts any key.
+    pub key: String,
+}
+
+/// A node that may now rejoin.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct Approval {
+    pub node_id: String,
+    /// SHA-256 of the approved key. Empty if the node was waiting because of a restore.
+    pub key: String,
+    pub addr: String,
+}
+
+/// The nodes that may now rejoin after a restore.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct Approvals {
+    pub node_ids: Vec<String>,
+}
+
+/// The node that takes the engine over.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct EngineHost {
+    pub node_id: String,
+}

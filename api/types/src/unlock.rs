@@ -1,0 +1,97 @@
+//! Unlocking managers with shares of the unlock key, or with the help of other managers.
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use crate::{Concealed, DateTime};
+
+/// A time when this manager was unlocked.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct Unlocked {
+    pub at: DateTime,
+    /// The way: `operator`, `key file`, `command`, `shares` or `managers`.
+    pub way: String,
+    /// Where the key came from.
+    pub from: String,
+}
+
+/// One share of the unlock key.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct ShareRequest {
+    pub share: Concealed,
+}
+
+/// The result of entering a share of the unlock key.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct ShareProgress {
+    /// The number of the share.
+    pub number: u8,
+    /// Shares that were entered.
+    pub collected: u8,
+    /// Shares that are needed.
+    pub threshold: u8,
+    /// True if they unlocked the manager.
+    pub unlocked: bool,
+}
+
+/// How many shares to create, and how many of them are needed to unlock a manager.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct SplitRequest {
+    pub shares: u8,
+    pub threshold: u8,
+}
+
+/// The only response with the shares.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct UnlockShares {
+    pub threshold: u8,
+    pub shares: Vec<Concealed>,
+}
+
+/// The peer unlock policy, and the managers that are enrolled.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct PeerUnlock {
+    pub enabled: bool,
+    pub max_absence_secs: u64,
+    pub per_day: u32,
+    pub networks: Vec<String>,
+    pub managers: Vec<EnrolledManager>,
+}
+
+/// A manager that the others may unlock.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct EnrolledManager {
+    pub node_id: String,
+    pub hostname: String,
+    pub enrolled_at: DateTime,
+    /// Those of the last 24 hours.
+    pub unlocks: Vec<PeerUnlocked>,
+}
+
+/// A time when the other managers unlocked a manager.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct PeerUnlocked {
+    pub at: DateTime,
+    pub addr: String,
+}
+
+/// A new peer unlock policy.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct PeerUnlockRequest {
+    pub enabled: bool,
+    /// How long a manager can be offline and still be unlocked.
+    pub max_absence_secs: i64,
+    /// Maximum number of times that a manager is unlocked in 24 hours.
+    pub per_day: u32,
+    /// Networks in which a manager is unlocked. An empty list allows only its previous address.
+    pub networks: Vec<String>,
+}

@@ -1,0 +1,147 @@
+//! Values that need a special encoding or special care: times, bytes, and keys.
+
+use std::{fmt, ops::Deref};
+
+use base64::{DecodeError, Engine, display::Base64Display, engine::general_purpose::STANDARD};
+use schemars::JsonSchema;
+use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
+use zeroize::Zeroizing;
+
+/// A time in RFC 3339 format, in UTC.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(inline, extend("format" = "date-time"))]
+pub struct DateTime(pub String);
+
+impl Deref for DateTime {
+    type Target = str;
+
+    fn deref(&self) -> &str {
+        &self.0
+    }
+}
+
+/// The characters of line ends.
+pub const LINE_ENDS: [char; 2] = ['\r', '\n'];
+
+/// Bytes that are sent as standard base64 with padding. Wiped on drop, decoded in one piece.
+#[derive(Clone, Default, PartialEq, Eq, JsonSchema)]
+#[schemars(inline, description = "", extend("contentEncoding" = "base64"))]
+pub struct Base64(#[schemars(with = "String")] pub Zeroizing<Vec<u8>>);
+
+impl Base64 {
+    /// The bytes.
+    pub fn into_vec(mut self) -> Vec<u8> {
+        std::mem::take(&mut *self.0)
+    }
+}
+
+impl fmt::Debug for Base64 {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Base64({} bytes)", self.0.len())
+    }
+}
+
+impl Serialize for Base64 {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_str(&Base64Display::new(&self.0, &STANDARD))
+    }
+}
+
+impl<'de> Deserialize<'de> for Base64 {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Base64, D::Error> {
+        struct Decode;
+        impl de::Visitor<'_> for Decode {
+            type Value = Base64;
+            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                f.write_str("base64")
+            }
+            fn visit_str<E: de::Error>(self, text: &str) -> Result<Base64, E> {
+                decode(text)
+                    .map(Base64)
+                    .map_err(|at| E::custom(format_args!("illegal base64 data at input byte {at}")))
+            }
+        }
+        deserializer.deserialize_bytes(Decode)
+    }
+}
+
+/// Decodes base64, with or without line ends (the command `base64` writes lines).
+///
+/// # Errors
+/// The position of the first wrong byte.
+fn decode(text: &str) -> Result<Zeroizing<Vec<u8>>, usize> {
+    let joined = text.contains(LINE_ENDS).then(|| {
+        let mut joined = Zeroizing::new(String::with_capacity(text.len()));
+        joined.extend(text.split(LINE_ENDS));
+        joined
+    });
+    let joined = joined.as_ref().map_or(text, |joined| joined);
+    let mut bytes = Zeroizing::new(Vec::with_capacity(joined.len() / 4 * 3 + 3));
+    match STANDARD.decode_vec(joined, &mut bytes) {
+        Ok(()) => Ok(bytes),
+        Err(error) => Err(match error {
+            DecodeError::InvalidByte(at, _) => at,
+            DecodeError::InvalidLastSymbol(at, _) => at / 4 * 4,
+            DecodeError::InvalidLength(_) | DecodeError::InvalidPadding => joined.len() / 4 * 4,
+        }),
+    }
+}
+
+/// A key or token that is wiped on drop and hidden from `Debug`.
+#[derive(Clone, Default, JsonSchema)]
+#[schemars(inline, description = "")]
+pub struct Concealed(#[schemars(with = "String")] pub Zeroizing<String>);
+
+impl Concealed {
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// The text without the line ends that a file may have.
+    pub fn in_one_line(mut self) -> Zeroizing<String> {
+        self.0.retain(|letter| !LINE_ENDS.contains(&letter));
+        self.0
+    }
+}
+
+impl fmt::Debug for Concealed {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Concealed")
+    }
+}
+
+impl Serialize for Concealed {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(&self.0)
+    }
+}
+
+impl<'de> Deserialize<'de> for Concealed {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Concealed, D::Error> {
+        struct Text;
+        impl de::Visitor<'_> for Text {
+            type Value = Concealed;
+            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                f.write_str("a string")
+            }
+            fn visit_str<E: de::Error>(self, text: &str) -> Result<Concealed, E> {
+                Ok(Concealed(Zeroizing::new(text.to_owned())))
+            }
+        }
+        deserializer.deserialize_str(Text)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn secrets_are_sent_but_never_shown_by_debug() {
+        let data = Base64(Zeroizing::new(b"hunter2".to_vec()));
+        let key = Concealed(Zeroizing::new("hunter2".to_owned()));
+        assert_eq!(format!("{data:?} {key:?}"), "Base64(7 bytes) Concealed");
+        let sent = serde_json::to_string(&(data, key)).unwrap();
+        assert_eq!(sent, r#"["aHVudGVyMg==","hunter2"]"#);
+    }
+}
