@@ -23,5 +23,5 @@ mod testing;
 mod waxseal;
 
 pub use self::http::server::listen::Listener;
-pub use self::http::server::{EngineService, Server};
+pub use self::http::server::{EngineService, Server, openapi_document};
 pub use cluster::*;

@@ -13,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 use waxseal_api::{
     ClusterError, DaemonInfo, ImageDescription, InitRequest, JoinRequest, LocalNode, LogLine,
     LogRequest, ManagerGroup, Membership, NodeControl, Registry, RegistryCredentials,
-    RegistryError, RestoreRequest, Restored, ShareProgress, StateReader, Store, Unlocked,
+    RegistryError, RestoreRequest, Restored, ShareProgress, StateReader, Store, Unlocked, Warning,
 };
 use waxseal_ca::rotation::UnsignedRoot;
 use waxseal_cluster::{
@@ -238,7 +238,7 @@ impl Store for DaemonCluster {
         if changes_key {
             // An error would keep the client from printing the new key. The status has a warning.
             let _ = self.0.wait_until_unlockable(None).await;
-            for warning in self.0.unlock_warnings() {
+            for warning in Warning::messages(&self.0.unlock_warnings()) {
                 tracing::warn!("{warning}");
             }
         }

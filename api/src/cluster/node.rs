@@ -5,6 +5,7 @@ use bytes::Bytes;
 use futures::stream::BoxStream;
 use time::OffsetDateTime;
 use tokio_util::sync::CancellationToken;
+pub use waxseal_api_types::{Warning, WarningCode, status::HostEngine, unlock::ShareProgress};
 pub use waxseal_autolock::LocalNodeState;
 use waxseal_autolock::backup::FileKey;
 use waxseal_ca::rotation::UnsignedRoot;
@@ -115,7 +116,7 @@ pub struct LocalNode {
     /// The ways in which this node's manager is unlocked without a human.
     pub unlock_ways: Vec<UnlockWay>,
     /// Operator-facing warnings (TLS 1.2 enabled, no swap exclusion, …).
-    pub warnings: Vec<String>,
+    pub warnings: Vec<Warning>,
     /// The next steps for an operator, where they depend on more than the state.
     pub next: Vec<String>,
 }
@@ -142,34 +143,6 @@ pub struct Unlocked {
     pub way: String,
     /// Where the key came from.
     pub from: String,
-}
-
-/// The result of entering a share of the unlock key.
-#[derive(Clone, Copy, Debug)]
-pub struct ShareProgress {
-    /// The number of the share.
-    pub number: u8,
-    /// Shares that were entered.
-    pub collected: u8,
-    /// Shares that are needed.
-    pub threshold: u8,
-    /// True if they unlocked the manager.
-    pub is_unlocked: bool,
-}
-
-/// The Docker Engine of this host.
-#[derive(Clone, Debug, Default)]
-pub struct HostEngine {
-    /// Path of its socket.
-    pub socket: String,
-    /// Its version; `None` while it runs no containers of this node.
-    pub version: Option<String>,
-    /// True while it is connected.
-    pub connected: bool,
-    /// Why it runs no containers of this node.
-    pub problem: Option<String>,
-    /// Names of its authorization plugins.
-    pub authorization_plugins: Vec<String>,
 }
 
 /// Warns that an engine's authorization plugins don't protect the cluster. Returns `None` if there
@@ -307,5 +280,5 @@ pub struct ManagerGroup {
     /// The number of log entries that are not applied yet, if it is known.
     pub lag: Option<u64>,
     /// Problems with the logs and disks of managers, each with advice.
-    pub warnings: Vec<String>,
+    pub warnings: Vec<Warning>,
 }

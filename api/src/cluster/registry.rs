@@ -6,6 +6,7 @@ use base64::{
     Engine as _, alphabet,
     engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig},
 };
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize, de::IgnoredAny};
 use zeroize::Zeroizing;
 
@@ -72,7 +73,7 @@ pub fn read_json<'de, T: Deserialize<'de>>(text: &'de [u8]) -> Result<T, JsonErr
 
 /// A user of a registry, as `docker login` sends it (`AuthConfig`). The process's allocator
 /// wipes what is freed.
-#[derive(Default, Deserialize)]
+#[derive(Default, Deserialize, JsonSchema)]
 #[serde(default, rename_all = "lowercase")]
 pub struct RegistryCredentials {
     /// Name of the user.
@@ -134,8 +135,9 @@ impl RegistryCredentials {
 }
 
 /// What an image's name stands for (`DistributionInspect`).
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(rename_all = "PascalCase")]
+#[schemars(rename = "Distribution")]
 pub struct ImageDescription {
     /// The manifest.
     pub descriptor: ImageDescriptor,
@@ -144,7 +146,7 @@ pub struct ImageDescription {
 }
 
 /// An OCI descriptor.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct ImageDescriptor {
     /// Media type of the manifest.
@@ -156,8 +158,9 @@ pub struct ImageDescriptor {
 }
 
 /// An OCI platform.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize, JsonSchema)]
 #[serde(default)]
+#[schemars(rename = "ImagePlatform")]
 pub struct Platform {
     /// `amd64`, …
     pub architecture: String,

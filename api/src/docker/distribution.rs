@@ -9,6 +9,7 @@ use axum::{
     response::Response,
 };
 use http::{StatusCode, request::Parts};
+use schemars::JsonSchema;
 use serde::Serialize;
 use waxseal_cluster::{
     ImageReference, MAX_REGISTRY_AUTH_BYTES, objects::ServiceSpec, plan::is_host_image,
@@ -47,12 +48,12 @@ pub(crate) fn routes() -> Routes {
     Routes::new()
         .get(
             "/distribution/{*image}",
-            doc("Look up an image in its registry").answers("Distribution"),
+            doc("Look up an image in its registry").answers::<ImageDescription>(),
             inspect,
         )
         .post(
             "/auth",
-            doc("Check the credentials for a registry").answers("Login"),
+            doc("Check the credentials for a registry").answers::<Login>(),
             log_in,
         )
 }
@@ -164,7 +165,7 @@ fn host() -> ImageDescription {
 }
 
 /// `AuthenticateOKBody`.
-#[derive(Serialize)]
+#[derive(Serialize, JsonSchema)]
 #[serde(rename_all = "PascalCase")]
 struct Login {
     identity_token: String,

@@ -1,10 +1,11 @@
 //! `GET /info`: the daemon, and the state of its node in the swarm.
 
-use std::sync::Arc;
+use std::{collections::BTreeMap, sync::Arc};
 
 use axum::{extract::State, response::Response};
+use schemars::JsonSchema;
 use serde::Serialize;
-use serde_json::{Map, Value, json};
+use serde_json::{Map, Value};
 use waxseal_cluster::objects;
 
 use crate::{
@@ -19,7 +20,7 @@ use crate::{
         version::ApiVersion,
     },
     json::{common::Time, swarm::Swarm},
-    services::generic,
+    services::{GenericResourceJson, generic},
 };
 
 /// Everybody who can write to the socket has these rights.
@@ -34,8 +35,109 @@ const REMOVED_FIELDS: [(ApiVersion, &str); 4] = [
     (ApiVersion::new(52), "KernelMemoryTCP"),
 ];
 
+/// Information about the daemon and its node.
+#[derive(Default, Serialize, JsonSchema)]
+#[serde(rename_all = "PascalCase")]
+pub(crate) struct SystemInfo<'a> {
+    #[serde(rename = "ID")]
+    id: &'a str,
+    name: &'a str,
+    labels: &'a [String],
+    server_version: &'a str,
+    system_time: Time,
+    kernel_version: &'a str,
+    operating_system: &'a str,
+    #[serde(rename = "OSVersion")]
+    os_version: &'a str,
+    #[serde(rename = "OSType")]
+    os_type: &'a str,
+    architecture: &'a str,
+    #[serde(rename = "NCPU")]
+    cpus: usize,
+    mem_total: u64,
+    docker_root_dir: &'a str,
+    debug: bool,
+    n_events_listener: usize,
+    n_fd: i64,
+    n_goroutines: i64,
+    experimental_build: bool,
+    live_restore_enabled: bool,
+    isolation: &'a str,
+    runtimes: BTreeMap<&'a str, Runtime>,
+    default_runtime: &'a str,
+    plugins: Plugins,
+    logging_driver: &'a str,
+    generic_resources: Option<Vec<GenericResourceJson>>,
+    swarm: Option<SwarmInfo<'a>>,
+    warnings: Vec<String>,
+    // Fields about containers, of which there are none.
+    containers: u64,
+    containers_running: u64,
+    containers_paused: u64,
+    containers_stopped: u64,
+    images: u64,
+    driver: &'a str,
+    driver_status: Vec<Value>,
+    init_binary: &'a str,
+    containerd_commit: Commit,
+    runc_commit: Commit,
+    init_commit: Commit,
+    security_options: Vec<String>,
+    #[serde(rename = "CDISpecDirs")]
+    cdi_spec_dirs: Vec<String>,
+    // Fields about registries, which only matter for images.
+    index_server_address: &'a str,
+    registry_config: Option<Map<String, Value>>,
+    http_proxy: &'a str,
+    https_proxy: &'a str,
+    no_proxy: &'a str,
+    // Fields about kernel features for containers. All are true, as clients print a warning for each
+    // that is false.
+    cgroup_driver: &'a str,
+    cgroup_version: String,
+    memory_limit: bool,
+    swap_limit: bool,
+    kernel_memory: bool,
+    #[serde(rename = "KernelMemoryTCP")]
+    kernel_memory_tcp: bool,
+    cpu_cfs_period: bool,
+    cpu_cfs_quota: bool,
+    #[serde(rename = "CPUShares")]
+    cpu_shares: bool,
+    #[serde(rename = "CPUSet")]
+    cpu_set: bool,
+    pids_limit: bool,
+    oom_kill_disable: bool,
+    #[serde(rename = "IPv4Forwarding")]
+    ipv4_forwarding: bool,
+    bridge_nf_iptables: bool,
+    bridge_nf_ip6tables: bool,
+}
+
+#[derive(Serialize, JsonSchema)]
+struct Runtime {
+    path: &'static str,
+}
+
+#[derive(Default, Serialize, JsonSchema)]
+#[serde(rename_all = "PascalCase")]
+struct Plugins {
+    volume: &'static [&'static str],
+    network: &'static [&'static str],
+    authorization: Option<Vec<String>>,
+    log: &'static [&'static str],
+}
+
+#[derive(Default, Serialize, JsonSchema)]
+#[serde(rename_all = "PascalCase")]
+struct Commit {
+    #[serde(rename = "ID")]
+    id: String,
+    expected: String,
+}
+
 /// The `Swarm` section.
-#[derive(Serialize)]
+#[derive(Serialize, JsonSchema)]
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct SwarmInfo<'a> {
     #[serde(rename = "NodeID")]
@@ -55,7 +157,7 @@ pub(crate) struct SwarmInfo<'a> {
     warnings: Vec<&'static str>,
 }
 
-#[derive(Serialize)]
+#[derive(Serialize, JsonSchema)]
 struct RemoteManager<'a> {
     #[serde(rename = "NodeID")]
     node_id: &'a str,
@@ -98,21 +200,31 @@ pub(crate) async fn info(
     let now = api.node.now();
     let swarm = swarm_info(&local, view.as_ref(), now);
     let mut warnings = vec![SOCKET_WARNING.to_owned()];
-    warnings.extend(local.warnings.iter().map(|text| match text.as_str() {
-        text if text.starts_with("WARNING: ") => text.to_owned(),
-        text => format!("WARNING: {text}"),
-    }));
+    warnings.extend(
+        local
+            .warnings
+            .iter()
+            .map(|warning| match warning.message.as_str() {
+                text if text.starts_with("WARNING: ") => text.to_owned(),
+                text => format!("WARNING: {text}"),
+            }),
+    );
     warnings.extend(local.unlock_ways.iter().map(|way| {
         let (from, protection) = (&way.from, way.protection);
         format!("WARNING: a locked manager here opens with {from}, too: {protection}")
     }));
     warnings.extend(swarm.warnings.iter().map(|&text| text.to_owned()));
     warnings.extend(view.as_ref().and_then(signer_warning));
-    let mut answer = engine_facts(&daemon, &api.hub, Time::from(now));
-    answer.insert("Warnings".to_owned(), json!(warnings));
-    let swarm = serde_json::to_value(&swarm)
-        .map_err(|error| ApiError::internal(format!("answer cannot be rendered: {error}")))?;
-    answer.insert("Swarm".to_owned(), swarm);
+    let info = SystemInfo {
+        swarm: Some(swarm),
+        warnings,
+        ..engine_facts(&daemon, &api.hub, Time::from(now))
+    };
+    let Ok(Value::Object(mut answer)) = serde_json::to_value(info) else {
+        return Err(ApiError::internal(
+            "failed to encode the system information",
+        ));
+    };
     for (since, name) in REMOVED_FIELDS {
         if version.is_some_and(|version| version >= since) {
             answer.remove(name);
@@ -193,105 +305,53 @@ pub(crate) fn state_word(state: LocalNodeState) -> &'static str {
 
 /// The fields that are not about the swarm. Everything that an engine answers is included, since
 /// clients print what they find; fields that only apply to engines are empty.
-fn engine_facts(daemon: &DaemonInfo, hub: &Hub, now: Time) -> Map<String, Value> {
+fn engine_facts<'a>(daemon: &'a DaemonInfo, hub: &Hub, now: Time) -> SystemInfo<'a> {
     let offers: Vec<_> = daemon.generic_resources.iter().map(generic).collect();
     // An engine without generic resources answers `null`.
     let offers = (!offers.is_empty()).then_some(offers);
-    let own = json!({
-        "ID": daemon.id,
-        "Name": daemon.name,
-        "Labels": daemon.labels,
-        "ServerVersion": VERSION,
-        "SystemTime": now,
-        "KernelVersion": daemon.kernel_version,
-        "OperatingSystem": daemon.operating_system,
-        "OSVersion": "",
-        "OSType": "linux",
-        "Architecture": daemon.architecture,
-        "NCPU": daemon.cpus,
-        "MemTotal": daemon.memory_bytes,
-        "DockerRootDir": daemon.data_root,
-        "Debug": daemon.debug,
-        "NEventsListener": hub.listeners(),
-        "NFd": -1,
-        "NGoroutines": -1,
-        "ExperimentalBuild": false,
-        "LiveRestoreEnabled": true,
-        "Isolation": "",
-        "Runtimes": {"waxseal": {"path": "waxseal"}},
-        "DefaultRuntime": "waxseal",
-        "Plugins": {
-            "Volume": [],
-            "Network": ["bridge", "host", "null"],
-            "Authorization": null,
-            "Log": ["json-file", "local"],
+    SystemInfo {
+        id: &daemon.id,
+        name: &daemon.name,
+        labels: &daemon.labels,
+        server_version: VERSION,
+        system_time: now,
+        kernel_version: &daemon.kernel_version,
+        operating_system: &daemon.operating_system,
+        os_type: "linux",
+        architecture: &daemon.architecture,
+        cpus: daemon.cpus,
+        mem_total: daemon.memory_bytes,
+        docker_root_dir: &daemon.data_root,
+        debug: daemon.debug,
+        n_events_listener: hub.listeners(),
+        n_fd: -1,
+        n_goroutines: -1,
+        live_restore_enabled: true,
+        runtimes: [("waxseal", Runtime { path: "waxseal" })].into(),
+        default_runtime: "waxseal",
+        plugins: Plugins {
+            network: &["bridge", "host", "null"],
+            log: &["json-file", "local"],
+            ..Plugins::default()
         },
-        "LoggingDriver": "json-file",
-        "GenericResources": offers,
-    });
-    let mut facts = Map::new();
-    for part in [
-        own,
-        container_fields(),
-        registry_fields(),
-        kernel_fields(daemon),
-    ] {
-        if let Value::Object(part) = part {
-            facts.extend(part);
-        }
+        logging_driver: "json-file",
+        generic_resources: offers,
+        driver: "none",
+        cgroup_driver: "none",
+        cgroup_version: daemon.cgroup_version.to_string(),
+        memory_limit: true,
+        swap_limit: true,
+        kernel_memory: true,
+        kernel_memory_tcp: true,
+        cpu_cfs_period: true,
+        cpu_cfs_quota: true,
+        cpu_shares: true,
+        cpu_set: true,
+        pids_limit: true,
+        oom_kill_disable: true,
+        ipv4_forwarding: true,
+        bridge_nf_iptables: true,
+        bridge_nf_ip6tables: true,
+        ..SystemInfo::default()
     }
-    facts
-}
-
-/// Fields about containers, of which there are none.
-fn container_fields() -> Value {
-    let commit = json!({"ID": "", "Expected": ""});
-    json!({
-        "Containers": 0,
-        "ContainersRunning": 0,
-        "ContainersPaused": 0,
-        "ContainersStopped": 0,
-        "Images": 0,
-        "Driver": "none",
-        "DriverStatus": [],
-        "InitBinary": "",
-        "ContainerdCommit": commit,
-        "RuncCommit": commit,
-        "InitCommit": commit,
-        "SecurityOptions": [],
-        "CDISpecDirs": [],
-    })
-}
-
-/// Fields about registries, which only matter for images.
-fn registry_fields() -> Value {
-    json!({
-        "IndexServerAddress": "",
-        "RegistryConfig": null,
-        "HttpProxy": "",
-        "HttpsProxy": "",
-        "NoProxy": "",
-    })
-}
-
-/// Fields about kernel features for containers. All are true, as clients print a warning for each
-/// that is false.
-fn kernel_fields(daemon: &DaemonInfo) -> Value {
-    json!({
-        "CgroupDriver": "none",
-        "CgroupVersion": daemon.cgroup_version.to_string(),
-        "MemoryLimit": true,
-        "SwapLimit": true,
-        "KernelMemory": true,
-        "KernelMemoryTCP": true,
-        "CpuCfsPeriod": true,
-        "CpuCfsQuota": true,
-        "CPUShares": true,
-        "CPUSet": true,
-        "PidsLimit": true,
-        "OomKillDisable": true,
-        "IPv4Forwarding": true,
-        "BridgeNfIptables": true,
-        "BridgeNfIp6tables": true,
-    })
 }

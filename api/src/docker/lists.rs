@@ -5,6 +5,8 @@
 //! all other requests about such objects.
 
 use axum::response::Response;
+use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
+use serde::Serialize;
 use serde_json::{Map, Value, json};
 
 use crate::http::{
@@ -55,35 +57,35 @@ pub(crate) fn routes() -> Routes {
             "/containers/json",
             doc("List containers: there are none")
                 .query(&["filters"])
-                .lists("EngineObject"),
+                .lists::<Value>(),
             async |params: Params| none(&params, CONTAINER_FILTERS),
         )
         .get(
             "/images/json",
             doc("List images: there are none")
                 .query(&["filters"])
-                .lists("EngineObject"),
+                .lists::<Value>(),
             async |params: Params| none(&params, IMAGE_FILTERS),
         )
         .get(
             "/plugins",
             doc("List plugins: there are none")
                 .query(&["filters"])
-                .lists("EngineObject"),
+                .lists::<Value>(),
             async |params: Params| none(&params, PLUGIN_FILTERS),
         )
         .get(
             "/volumes",
             doc("List volumes: there are none")
                 .query(&["filters"])
-                .answers("Volumes"),
+                .answers::<Volumes>(),
             volumes,
         )
         .get(
             "/system/df",
             doc("Show disk usage: always empty, as this node has no images")
                 .query(&["type", "verbose"])
-                .answers("DiskUsage"),
+                .answers_with(disk_usage_schema),
             disk_usage,
         )
 }
@@ -93,9 +95,25 @@ fn none(params: &Params, filters: &[&str]) -> Result<Response, ApiError> {
     respond::list([(); 0])
 }
 
+#[derive(Default, Serialize, JsonSchema)]
+#[serde(rename_all = "PascalCase")]
+struct Volumes {
+    volumes: Vec<Value>,
+    warnings: Option<Vec<String>>,
+}
+
 async fn volumes(params: Params) -> Result<Response, ApiError> {
     params.filters(VOLUME_FILTERS)?;
-    respond::ok(&json!({"Volumes": [], "Warnings": null}))
+    respond::ok(&Volumes::default())
+}
+
+fn disk_usage_schema(_: &mut SchemaGenerator) -> Schema {
+    let mut fields = json!({"LayersSize": {"type": "integer"}});
+    for (_, list, sums) in DISK_USAGE_TYPES {
+        fields[list] = json!({"type": "array"});
+        fields[sums] = json!({"type": "object"});
+    }
+    json_schema!({"type": "object", "properties": fields})
 }
 
 async fn disk_usage(version: ApiVersion, params: Params) -> Result<Response, ApiError> {

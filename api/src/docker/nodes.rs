@@ -37,12 +37,14 @@ pub(crate) fn routes() -> Routes {
     Routes::new()
         .get(
             "/nodes",
-            doc("List nodes").query(&["filters"]).lists("Node"),
+            doc("List nodes")
+                .query(&["filters"])
+                .lists::<crate::json::node::Node>(),
             list,
         )
         .get(
             "/nodes/{id}",
-            doc("Inspect a node").answers("Node"),
+            doc("Inspect a node").answers::<crate::json::node::Node>(),
             inspect,
         )
         .delete(

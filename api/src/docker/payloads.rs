@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use axum::{extract::State, response::Response};
 use http::StatusCode;
-use serde::de::DeserializeOwned;
-use serde_json::json;
+use schemars::JsonSchema;
+use serde::{Serialize, de::DeserializeOwned};
 use waxseal_cluster::{
     Lookup, Refusal, State as ClusterState,
     objects::{
@@ -28,7 +28,7 @@ use crate::{
     },
     json::{
         common::{Labels, new_id, random_bytes},
-        payload::{ConfigSpec, PayloadSpec, PayloadView, VERSION_LABEL},
+        payload::{ConfigSpec, PayloadJson, PayloadSpec, PayloadView, VERSION_LABEL},
     },
 };
 
@@ -40,17 +40,19 @@ pub(crate) fn routes() -> Routes {
     Routes::new()
         .get(
             "/secrets",
-            doc("List secrets").query(&["filters"]).lists("Secret"),
+            doc("List secrets")
+                .query(&["filters"])
+                .lists::<PayloadJson>(),
             list::<Secret>,
         )
         .post(
             "/secrets/create",
-            doc("Create a secret").creates("IdResponse"),
+            doc("Create a secret").creates::<IdResponse>(),
             create::<Secret>,
         )
         .get(
             "/secrets/{id}",
-            doc("Inspect a secret").answers("Secret"),
+            doc("Inspect a secret").answers::<PayloadJson>(),
             inspect::<Secret>,
         )
         .delete(
@@ -67,17 +69,19 @@ pub(crate) fn routes() -> Routes {
         )
         .get(
             "/configs",
-            doc("List configs").query(&["filters"]).lists("Config"),
+            doc("List configs")
+                .query(&["filters"])
+                .lists::<PayloadJson>(),
             list::<Config>,
         )
         .post(
             "/configs/create",
-            doc("Create a config").creates("IdResponse"),
+            doc("Create a config").creates::<IdResponse>(),
             create::<Config>,
         )
         .get(
             "/configs/{id}",
-            doc("Inspect a config").answers("Config"),
+            doc("Inspect a config").answers::<PayloadJson>(),
             inspect::<Config>,
         )
         .delete(
@@ -101,7 +105,7 @@ trait Payload: Send + Sync + Sized + 'static {
     /// The filters of the list.
     const FILTERS: &'static [&'static str];
     /// The body of requests.
-    type Spec: DeserializeOwned + Default + Into<PayloadSpec> + Send;
+    type Spec: DeserializeOwned + JsonSchema + Default + Into<PayloadSpec> + Send;
 
     fn all(state: &ClusterState) -> impl Iterator<Item = &Arc<Self>>;
     fn find(state: &ClusterState, input: &str) -> Lookup<Self>;
@@ -217,6 +221,13 @@ fn passes(payload: &PayloadView<'_>, filters: &Filters) -> bool {
         && filters.annotations("label", payload.annotations)
 }
 
+/// The ID of a new secret or config.
+#[derive(Serialize, JsonSchema)]
+struct IdResponse {
+    #[serde(rename = "ID")]
+    id: String,
+}
+
 async fn create<P: Payload>(
     State(api): State<Shared>,
     version: ApiVersion,
@@ -239,7 +250,7 @@ async fn create<P: Payload>(
             return Err(refusal.into());
         }
     }
-    respond::json(StatusCode::CREATED, &json!({ "ID": id }))
+    respond::json(StatusCode::CREATED, &IdResponse { id })
 }
 
 async fn inspect<P: Payload>(State(api): State<Shared>, Id(id): Id) -> Result<Response, ApiError> {

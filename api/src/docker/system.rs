@@ -2,6 +2,7 @@
 
 use axum::{body::Body, extract::State, response::Response};
 use http::{HeaderValue, header};
+use schemars::JsonSchema;
 use serde::Serialize;
 use time::OffsetDateTime;
 
@@ -29,12 +30,12 @@ pub(crate) fn routes() -> Routes {
         .head("/_ping", doc("Ping the daemon").empty(), head_ping)
         .get(
             "/version",
-            doc("Show the versions of the daemon and of the API").answers("SystemVersion"),
+            doc("Show the versions of the daemon and of the API").answers::<VersionAnswer>(),
             version,
         )
         .get(
             "/info",
-            doc("Show the daemon and the state of its node").answers("SystemInfo"),
+            doc("Show the daemon and the state of its node").answers::<info::SystemInfo>(),
             info::info,
         )
 }
@@ -102,8 +103,9 @@ fn build_time(epoch: Option<&str>) -> String {
     }
 }
 
-#[derive(Serialize)]
+#[derive(Serialize, JsonSchema)]
 #[serde(rename_all = "PascalCase")]
+#[schemars(rename = "SystemVersion")]
 struct VersionAnswer<'a> {
     platform: Platform,
     components: [Component<'a>; 1],
@@ -119,13 +121,14 @@ struct VersionAnswer<'a> {
     build_time: &'a str,
 }
 
-#[derive(Serialize)]
+#[derive(Serialize, JsonSchema)]
 #[serde(rename_all = "PascalCase")]
+#[schemars(rename = "SystemPlatform")]
 struct Platform {
     name: &'static str,
 }
 
-#[derive(Serialize)]
+#[derive(Serialize, JsonSchema)]
 #[serde(rename_all = "PascalCase")]
 struct Component<'a> {
     name: &'a str,
@@ -133,8 +136,9 @@ struct Component<'a> {
     details: Details<'a>,
 }
 
-#[derive(Serialize)]
+#[derive(Serialize, JsonSchema)]
 #[serde(rename_all = "PascalCase")]
+#[schemars(rename = "ComponentDetails")]
 struct Details<'a> {
     api_version: String,
     arch: &'a str,

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use axum::{extract::State as Shares, response::Response};
+use schemars::JsonSchema;
 use serde::Serialize;
 use waxseal_cluster::{
     Lookup, State,
@@ -48,19 +49,20 @@ pub(crate) fn routes() -> Routes {
     Routes::new()
         .get(
             "/tasks",
-            doc("List tasks").query(&["filters"]).lists("Task"),
+            doc("List tasks").query(&["filters"]).lists::<TaskJson>(),
             list,
         )
         .get(
             "/tasks/{id}",
-            doc("Inspect a task").answers("Task"),
+            doc("Inspect a task").answers::<TaskJson>(),
             inspect,
         )
 }
 
 /// `Task`.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Serialize, JsonSchema)]
 #[serde(rename_all = "PascalCase")]
+#[schemars(rename = "Task")]
 struct TaskJson {
     #[serde(rename = "ID")]
     id: String,
@@ -84,12 +86,14 @@ struct TaskJson {
     job_iteration: Option<IterationJson>,
     /// From 1.42 on, always `null`: there are no cluster volumes.
     #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Option<Vec<serde_json::Value>>")]
     volumes: Option<()>,
 }
 
 /// `TaskStatus`.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Serialize, JsonSchema)]
 #[serde(rename_all = "PascalCase")]
+#[schemars(rename = "TaskStatus")]
 struct TaskStatusJson {
     timestamp: Time,
     state: &'static str,
@@ -103,7 +107,8 @@ struct TaskStatusJson {
 }
 
 /// `ContainerStatus`.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Serialize, JsonSchema)]
+#[schemars(rename = "ContainerStatus")]
 struct ContainerStatusJson {
     #[serde(rename = "ContainerID")]
     container_id: String,
@@ -114,16 +119,18 @@ struct ContainerStatusJson {
 }
 
 /// `PortStatus`.
-#[derive(Clone, Debug, Default, Serialize)]
+#[derive(Clone, Debug, Default, Serialize, JsonSchema)]
 #[serde(rename_all = "PascalCase")]
+#[schemars(rename = "PortStatus")]
 struct PortStatusJson {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     ports: Vec<PortConfigJson>,
 }
 
 /// `NetworkAttachment`.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Serialize, JsonSchema)]
 #[serde(rename_all = "PascalCase")]
+#[schemars(rename = "NetworkAttachment")]
 struct NetworkAttachmentJson {
     network: NetworkJson,
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -131,8 +138,9 @@ struct NetworkAttachmentJson {
 }
 
 /// `Network` within a task.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Serialize, JsonSchema)]
 #[serde(rename_all = "PascalCase")]
+#[schemars(rename = "TaskNetwork")]
 struct NetworkJson {
     #[serde(rename = "ID")]
     id: String,
@@ -145,8 +153,9 @@ struct NetworkJson {
 }
 
 /// `NetworkSpec` within a task.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Serialize, JsonSchema)]
 #[serde(rename_all = "PascalCase")]
+#[schemars(rename = "NetworkSpec")]
 struct NetworkSpecJson {
     name: String,
     labels: Labels,
@@ -165,8 +174,9 @@ struct NetworkSpecJson {
 }
 
 /// `IPAMOptions`.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Serialize, JsonSchema)]
 #[serde(rename_all = "PascalCase")]
+#[schemars(rename = "IpamOptions")]
 struct IpamOptionsJson {
     driver: Driver,
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -174,8 +184,9 @@ struct IpamOptionsJson {
 }
 
 /// `IPAMConfig`.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Serialize, JsonSchema)]
 #[serde(rename_all = "PascalCase")]
+#[schemars(rename = "TaskIpamConfig")]
 struct IpamConfigJson {
     #[serde(skip_serializing_if = "String::is_empty")]
     subnet: String,

@@ -10,6 +10,8 @@ use axum::{
 };
 use http::{HeaderValue, StatusCode, header::CONTENT_TYPE};
 use serde::Serialize;
+use serde_json::{Value, json};
+use waxseal_api_types::ProblemDetails;
 use waxseal_cluster::{Lookup, Refusal};
 
 use crate::{cluster::ClusterError, http::APPLICATION_JSON};
@@ -163,23 +165,16 @@ impl IntoResponse for Problem {
 
 /// A problem document (RFC 9457) with `members` beside its own.
 pub(crate) fn problem<M: Serialize>(status: StatusCode, detail: &str, members: &M) -> Response {
-    #[derive(Serialize)]
-    struct Problem<'a, M: Serialize> {
-        r#type: &'a str,
-        title: &'a str,
-        status: u16,
-        detail: &'a str,
-        #[serde(flatten)]
-        members: &'a M,
-    }
-    let problem = Problem {
-        r#type: "about:blank",
-        title: status.canonical_reason().unwrap_or("error"),
+    let mut body = json!(ProblemDetails {
+        r#type: "about:blank".to_owned(),
+        title: status.canonical_reason().unwrap_or("error").to_owned(),
         status: status.as_u16(),
-        detail,
-        members,
-    };
-    let body = serde_json::to_vec(&problem).unwrap_or_default();
+        detail: detail.to_owned(),
+    });
+    if let (Value::Object(body), Value::Object(members)) = (&mut body, json!(members)) {
+        body.extend(members);
+    }
+    let body = body.to_string();
     let mut response = Response::new(Body::from(body));
     *response.status_mut() = status;
     response.headers_mut().insert(

@@ -4,6 +4,7 @@ use std::{collections::VecDeque, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use schemars::JsonSchema;
 use serde::Serialize;
 use time::OffsetDateTime;
 use tokio::sync::broadcast::error::RecvError;
@@ -179,28 +180,33 @@ impl Inner {
     }
 }
 
+/// A change to an object in the cluster.
+#[derive(Serialize, JsonSchema)]
+#[schemars(rename = "Event")]
+pub(crate) struct Line<'a> {
+    #[serde(rename = "Type")]
+    kind: &'a str,
+    #[serde(rename = "Action")]
+    action: &'a str,
+    #[serde(rename = "Actor")]
+    actor: Actor<'a>,
+    scope: &'a str,
+    time: i64,
+    #[serde(rename = "timeNano")]
+    time_nano: i64,
+}
+
+/// The object that an event is about.
+#[derive(Serialize, JsonSchema)]
+struct Actor<'a> {
+    #[serde(rename = "ID")]
+    id: &'a str,
+    #[serde(rename = "Attributes")]
+    attributes: &'a std::collections::BTreeMap<String, String>,
+}
+
 /// The event as the Engine API shows it, with a newline.
 fn line(event: &Event) -> Bytes {
-    #[derive(Serialize)]
-    struct Line<'a> {
-        #[serde(rename = "Type")]
-        kind: &'a str,
-        #[serde(rename = "Action")]
-        action: &'a str,
-        #[serde(rename = "Actor")]
-        actor: Actor<'a>,
-        scope: &'a str,
-        time: i64,
-        #[serde(rename = "timeNano")]
-        time_nano: i64,
-    }
-    #[derive(Serialize)]
-    struct Actor<'a> {
-        #[serde(rename = "ID")]
-        id: &'a str,
-        #[serde(rename = "Attributes")]
-        attributes: &'a std::collections::BTreeMap<String, String>,
-    }
     let time = event.time;
     let shown = Line {
         kind: event.kind,

@@ -10,7 +10,7 @@ pub(crate) mod filters;
 pub(crate) mod openapi;
 pub(crate) mod respond;
 pub(crate) mod routes;
-pub(crate) mod schema;
+
 pub(crate) mod server;
 pub(crate) mod shared;
 pub(crate) mod socket;

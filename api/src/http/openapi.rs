@@ -1,21 +1,21 @@
 //! `GET /waxseal/v1/openapi.json`: the OpenAPI document, made from the table of routes.
 //!
-//! `answers.json` describes the answers, and tests compare every answer with it. In it, a text is a
-//! type (`any` for all, `?` at its end if `null` is allowed) or `@` and the name of another entry;
-//! a list has one item that describes all; an object `{"*": …}` has any keys, and `{"?": …}` may be
-//! `null`.
+//! The schemas are derived from the request and response types, and tests compare every response
+//! with them.
 
 use axum::{extract::State, response::Response};
-use bytes::Bytes;
 use http::{Method, header::CONTENT_TYPE};
+use schemars::{
+    Schema, SchemaGenerator, generate::SchemaSettings, json_schema, transform::RecursiveTransform,
+};
 use serde_json::{Map, Value, json};
+use waxseal_api_types::ProblemDetails;
 
 use crate::{
     docker::system::VERSION,
     http::{
         APPLICATION_JSON,
         routes::{Operation, Routes, doc},
-        schema::nullable,
         shared::Shared,
         version::ApiVersion,
     },
@@ -28,7 +28,7 @@ const WAXSEAL_PREFIX: &str = "/waxseal/";
 pub(crate) fn routes() -> Routes {
     Routes::new().get(
         "/waxseal/v1/openapi.json",
-        doc("This document").answers("Document"),
+        doc("Get the OpenAPI document that describes this API").answers::<Map<String, Value>>(),
         document,
     )
 }
@@ -41,30 +41,24 @@ async fn document(State(api): State<Shared>) -> Response {
     response
 }
 
-/// The document (OpenAPI 3.1), rendered.
-pub(crate) fn render(operations: &[Operation]) -> Bytes {
+/// Builds the document (OpenAPI 3.1).
+pub(crate) fn build(operations: &[Operation]) -> Value {
+    let mut generator = schema_generator();
     let mut paths = Map::new();
     for operation in operations {
         let path = operation.path.replace("{*", "{");
         let methods = paths.entry(path).or_insert_with(|| json!({}));
-        methods[operation.method.as_str().to_lowercase()] = describe(operation);
+        methods[operation.method.as_str().to_lowercase()] = describe(operation, &mut generator);
     }
-    let error = |media_type: &str, field: &str| {
-        json!({
-            "description": "Why it was not done",
-            "content": {media_type: {"schema": {
-                "type": "object",
-                "properties": {field: {"type": "string"}},
-                "required": [field],
-            }}},
-        })
-    };
-    let mut schemas = Map::new();
-    for schema in operations.iter().filter_map(|of| of.takes.body.as_ref()) {
-        schemas.insert(title(schema).to_owned(), schema.clone());
-    }
-    schemas.extend(answers());
-    let document = json!({
+    let error = |media_type: &str, schema: Schema| json!({"description": "Why it was not done", "content": {media_type: {"schema": schema}}});
+    let message = json_schema!({
+        "type": "object",
+        "properties": {"message": {"type": "string"}},
+        "required": ["message"],
+    });
+    let mut problem = generator.subschema_for::<ProblemDetails>();
+    problem.insert("required".to_owned(), json!(["detail"]));
+    json!({
         "openapi": "3.1.0",
         "info": {
             "title": "Waxseal",
@@ -78,16 +72,27 @@ pub(crate) fn render(operations: &[Operation]) -> Bytes {
         "paths": paths,
         "components": {
             "responses": {
-                "Error": error("application/json", "message"),
-                "Problem": error("application/problem+json", "detail"),
+                "Error": error("application/json", message),
+                "Problem": error("application/problem+json", problem),
             },
-            "schemas": schemas,
+            "schemas": generator.take_definitions(true),
         },
-    });
-    document.to_string().into()
+    })
 }
 
-fn describe(operation: &Operation) -> Value {
+/// Named types become components. Their schemas don't list required fields, because an older daemon
+/// omits newer ones, or default values, which are all empty or zero.
+fn schema_generator() -> SchemaGenerator {
+    let settings = SchemaSettings::draft2020_12()
+        .with(|settings| settings.definitions_path = "/components/schemas".into())
+        .with_transform(RecursiveTransform(|schema: &mut Schema| {
+            schema.remove("required");
+            schema.remove("default");
+        }));
+    settings.into_generator()
+}
+
+fn describe(operation: &Operation, generator: &mut SchemaGenerator) -> Value {
     let doc = &operation.doc;
     let names = operation.path.split('/').filter_map(|segment| {
         let name = segment.strip_prefix('{')?.strip_suffix('}')?;
@@ -107,12 +112,8 @@ fn describe(operation: &Operation) -> Value {
     let mut success = json!({"description": doc.summary});
     if let Some(media_type) = doc.media_type.filter(|_| operation.method != Method::HEAD) {
         let mut content = json!({});
-        if let Some(name) = doc.answer {
-            let schema = expand(&json!(format!("@{name}")));
-            content["schema"] = match doc.is_list {
-                true => json!({"type": "array", "items": schema}),
-                false => schema,
-            };
+        if let Some(schema) = doc.answer {
+            content["schema"] = schema(generator).into();
         }
         success["content"] = json!({media_type: content});
     }
@@ -130,48 +131,9 @@ fn describe(operation: &Operation) -> Value {
     if !parameters.is_empty() {
         described["parameters"] = parameters.into();
     }
-    if let Some(schema) = &operation.takes.body {
-        let schema = expand(&json!(format!("@{}", title(schema))));
+    if let Some(schema) = operation.takes.body {
+        let schema = schema(generator);
         described["requestBody"] = json!({"content": {"application/json": {"schema": schema}}});
     }
     described
-}
-
-/// The name of a body's type.
-fn title(schema: &Value) -> &str {
-    schema["title"].as_str().unwrap_or_default()
-}
-
-/// The schemas of all answers, by name.
-fn answers() -> Map<String, Value> {
-    let answers: Map<_, _> = serde_json::from_str(include_str!("answers.json"))
-        .expect("a file of this crate, which each test reads");
-    let expanded = answers.iter();
-    expanded
-        .map(|(name, short)| (name.clone(), expand(short)))
-        .collect()
-}
-
-/// The schema that a short form stands for.
-fn expand(short: &Value) -> Value {
-    match short {
-        Value::String(text) => match (text.strip_suffix('?'), text.strip_prefix('@')) {
-            (Some(rest), _) => nullable(expand(&json!(rest))),
-            (None, Some(name)) => json!({"$ref": format!("#/components/schemas/{name}")}),
-            (None, None) if text == "any" => Value::Bool(true),
-            (None, None) => json!({"type": text}),
-        },
-        Value::Array(items) => json!({"type": "array", "items": items.first().map(expand)}),
-        Value::Object(fields) => match (fields.get("*"), fields.get("?")) {
-            (Some(all), _) => json!({"type": "object", "additionalProperties": expand(all)}),
-            (None, Some(one)) => nullable(expand(one)),
-            (None, None) => {
-                let fields = fields
-                    .iter()
-                    .map(|(name, field)| (name.clone(), expand(field)));
-                json!({"type": "object", "properties": fields.collect::<Map<_, _>>()})
-            }
-        },
-        other => other.clone(),
-    }
 }

@@ -15,15 +15,16 @@ use axum::{
 };
 use futures::future::BoxFuture;
 use http::{Method, StatusCode, Uri};
-use serde::de::DeserializeOwned;
-use serde_json::Value;
+use schemars::{JsonSchema, Schema, SchemaGenerator};
 
 use crate::http::{
     extract::{Caller, Id, Json, NamedVersion, Params},
-    schema::schema_of,
     shared::Shared,
     version::ApiVersion,
 };
+
+/// Returns the schema of a type, and adds the types that it refers to to the generator.
+pub(crate) type DeriveSchema = fn(&mut SchemaGenerator) -> Schema;
 
 /// Routes with their descriptions.
 pub(crate) struct Routes {
@@ -55,10 +56,8 @@ pub(crate) struct Doc {
     pub(crate) success: StatusCode,
     /// Media type of the answer, if there is one.
     pub(crate) media_type: Option<&'static str>,
-    /// Name of the type of JSON answers, in `answers.json`.
-    pub(crate) answer: Option<&'static str>,
-    /// True if answers are lists of it.
-    pub(crate) is_list: bool,
+    /// Schema of a JSON response.
+    pub(crate) answer: Option<DeriveSchema>,
 }
 
 /// The parameters that a handler reads from a request.
@@ -69,7 +68,7 @@ pub(crate) struct Takes {
     /// Names of headers.
     pub(crate) headers: Vec<&'static str>,
     /// The body's schema.
-    pub(crate) body: Option<Value>,
+    pub(crate) body: Option<DeriveSchema>,
 }
 
 /// The description of an operation that answers 200 with JSON by default.
@@ -80,7 +79,6 @@ pub(crate) const fn doc(summary: &'static str) -> Doc {
         success: StatusCode::OK,
         media_type: Some("application/json"),
         answer: None,
-        is_list: false,
     }
 }
 
@@ -97,16 +95,20 @@ impl Doc {
         self
     }
 
-    /// Sets the type of the answer, by its name in `answers.json`.
-    pub(crate) const fn answers(mut self, name: &'static str) -> Doc {
-        self.answer = Some(name);
+    /// Sets the type of the response.
+    pub(crate) const fn answers<T: JsonSchema>(self) -> Doc {
+        self.answers_with(SchemaGenerator::subschema_for::<T>)
+    }
+
+    /// Sets the schema of a response that has no Rust type.
+    pub(crate) const fn answers_with(mut self, schema: DeriveSchema) -> Doc {
+        self.answer = Some(schema);
         self
     }
 
     /// Sets the type of the answer to a list of this type.
-    pub(crate) const fn lists(mut self, name: &'static str) -> Doc {
-        self.is_list = true;
-        self.answers(name)
+    pub(crate) const fn lists<T: JsonSchema>(self) -> Doc {
+        self.answers::<Vec<T>>()
     }
 
     /// The answer has no content.
@@ -116,8 +118,8 @@ impl Doc {
     }
 
     /// The answer is 201 with this type.
-    pub(crate) const fn creates(self, name: &'static str) -> Doc {
-        self.success(StatusCode::CREATED).answers(name)
+    pub(crate) const fn creates<T: JsonSchema>(self) -> Doc {
+        self.success(StatusCode::CREATED).answers::<T>()
     }
 
     /// The answer is 204.
@@ -253,9 +255,9 @@ impl Extracted for Params {
     }
 }
 
-impl<T: DeserializeOwned> Extracted for Json<T> {
+impl<T: JsonSchema> Extracted for Json<T> {
     fn describe(takes: &mut Takes) {
-        takes.body = Some(schema_of::<T>());
+        takes.body = Some(SchemaGenerator::subschema_for::<T>);
     }
 }
 

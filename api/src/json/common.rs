@@ -2,17 +2,20 @@
 
 use std::{collections::BTreeMap, fmt};
 
-use base64::{DecodeError, Engine, engine::general_purpose::STANDARD};
+use base64::engine::general_purpose::STANDARD;
 use prost_types::Timestamp;
-use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize, Serializer};
 use time::OffsetDateTime;
+use waxseal_api_types::DateTime;
 use waxseal_cluster::objects;
-use zeroize::Zeroizing;
 
 use crate::http::error::ApiError;
 
+pub(crate) use waxseal_api_types::{Base64, LINE_ENDS};
+
 /// `{"Index":n}`.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, JsonSchema)]
 pub(crate) struct Version {
     /// The value of the cluster-wide counter.
     #[serde(rename = "Index")]
@@ -20,7 +23,7 @@ pub(crate) struct Version {
 }
 
 /// `Version`, `CreatedAt`, `UpdatedAt`, to be flattened into an object.
-#[derive(Clone, Debug, Default, Serialize)]
+#[derive(Clone, Debug, Default, Serialize, JsonSchema)]
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct Meta {
     /// The object's version.
@@ -49,8 +52,9 @@ impl Meta {
 
 /// A time, rendered as RFC 3339 in UTC with up to 9 fractional digits and no trailing zeros. `None`
 /// is Go's zero time, `0001-01-01T00:00:00Z`.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Time(pub(crate) Option<OffsetDateTime>);
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, JsonSchema)]
+#[schemars(inline, description = "")]
+pub(crate) struct Time(#[schemars(with = "DateTime")] pub(crate) Option<OffsetDateTime>);
 
 impl Time {
     /// Converts a timestamp; one that is absent or outside the years 1 to 9999 is `None`.
@@ -105,6 +109,16 @@ impl Serialize for Time {
     }
 }
 
+/// Formats a time for a `/waxseal/v1` response.
+pub(crate) fn time_text(time: OffsetDateTime) -> DateTime {
+    DateTime(Time::from(time).to_string())
+}
+
+/// Formats a stored timestamp for a `/waxseal/v1` response, in the same way as [`Time::of`].
+pub(crate) fn timestamp_text(timestamp: Option<&Timestamp>) -> DateTime {
+    DateTime(Time::of(timestamp).to_string())
+}
+
 /// Returns true if a value is its type's default, for fields that are omitted then.
 pub(crate) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
@@ -120,7 +134,7 @@ pub(crate) fn no_labels<'a>() -> &'a Labels {
 }
 
 /// `{"Name","Options"}`.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, rename_all = "PascalCase")]
 pub(crate) struct Driver {
     /// Driver name.
@@ -149,69 +163,10 @@ impl From<&objects::Driver> for Driver {
     }
 }
 
-/// The characters of line ends.
-pub(crate) const LINE_ENDS: [char; 2] = ['\r', '\n'];
-
-/// Bytes that are sent as standard base64 with padding. Wiped on drop, decoded in one piece.
-#[derive(Clone, Default, PartialEq, Eq)]
-pub(crate) struct Base64(pub(crate) Zeroizing<Vec<u8>>);
-
-impl Base64 {
-    /// The bytes.
-    pub(crate) fn into_vec(mut self) -> Vec<u8> {
-        std::mem::take(&mut *self.0)
-    }
-}
-
-impl fmt::Debug for Base64 {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Base64({} bytes)", self.0.len())
-    }
-}
-
-impl<'de> Deserialize<'de> for Base64 {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Base64, D::Error> {
-        struct Decode;
-        impl de::Visitor<'_> for Decode {
-            type Value = Base64;
-            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str("base64")
-            }
-            fn visit_str<E: de::Error>(self, text: &str) -> Result<Base64, E> {
-                decode(text)
-                    .map(Base64)
-                    .map_err(|at| E::custom(format_args!("illegal base64 data at input byte {at}")))
-            }
-        }
-        deserializer.deserialize_bytes(Decode)
-    }
-}
-
-/// Decodes base64, with or without line ends (the command `base64` writes lines).
-///
-/// # Errors
-/// The position of the first wrong byte.
-fn decode(text: &str) -> Result<Zeroizing<Vec<u8>>, usize> {
-    let joined = text.contains(LINE_ENDS).then(|| {
-        let mut joined = Zeroizing::new(String::with_capacity(text.len()));
-        joined.extend(text.split(LINE_ENDS));
-        joined
-    });
-    let joined = joined.as_ref().map_or(text, |joined| joined);
-    let mut bytes = Zeroizing::new(Vec::with_capacity(joined.len() / 4 * 3 + 3));
-    match STANDARD.decode_vec(joined, &mut bytes) {
-        Ok(()) => Ok(bytes),
-        Err(error) => Err(match error {
-            DecodeError::InvalidByte(at, _) => at,
-            DecodeError::InvalidLastSymbol(at, _) => at / 4 * 4,
-            DecodeError::InvalidLength(_) | DecodeError::InvalidPadding => joined.len() / 4 * 4,
-        }),
-    }
-}
-
 /// Bytes rendered as standard base64 with padding, without an intermediate copy.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct AsBase64<'a>(pub(crate) &'a [u8]);
+#[derive(Clone, Copy, Debug, JsonSchema)]
+#[schemars(inline, description = "")]
+pub(crate) struct AsBase64<'a>(#[schemars(with = "Base64")] pub(crate) &'a [u8]);
 
 impl Serialize for AsBase64<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {

@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use waxseal_cluster::objects::{self, Availability, NodeRole, NodeState, Reachability};
 
@@ -16,7 +17,7 @@ use crate::{
 };
 
 /// A node.
-#[derive(Serialize)]
+#[derive(Serialize, JsonSchema)]
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct Node<'a> {
     #[serde(rename = "ID")]
@@ -35,7 +36,7 @@ pub(crate) struct Node<'a> {
 }
 
 /// The difference between a node's clock and its manager's.
-#[derive(Serialize)]
+#[derive(Serialize, JsonSchema)]
 #[serde(rename_all = "PascalCase")]
 struct Clock {
     /// Negative: behind.
@@ -44,8 +45,9 @@ struct Clock {
     measured_at: Option<Time>,
 }
 
-#[derive(Serialize)]
+#[derive(Serialize, JsonSchema)]
 #[serde(rename_all = "PascalCase")]
+#[schemars(rename = "StoredNodeSpec")]
 struct ShownSpec<'a> {
     #[serde(skip_serializing_if = "str::is_empty")]
     name: &'a str,
@@ -54,8 +56,9 @@ struct ShownSpec<'a> {
     availability: &'static str,
 }
 
-#[derive(Default, Serialize)]
+#[derive(Default, Serialize, JsonSchema)]
 #[serde(rename_all = "PascalCase")]
+#[schemars(rename = "NodeDescription")]
 struct Description<'a> {
     #[serde(skip_serializing_if = "str::is_empty")]
     hostname: Cow<'a, str>,
@@ -66,7 +69,8 @@ struct Description<'a> {
     tls_info: TlsInfo<'a>,
 }
 
-#[derive(Default, Serialize)]
+#[derive(Default, Serialize, JsonSchema)]
+#[schemars(rename = "NodePlatform")]
 struct Platform<'a> {
     #[serde(rename = "Architecture", skip_serializing_if = "str::is_empty")]
     architecture: Cow<'a, str>,
@@ -74,7 +78,8 @@ struct Platform<'a> {
     os: Cow<'a, str>,
 }
 
-#[derive(Default, Serialize)]
+#[derive(Default, Serialize, JsonSchema)]
+#[schemars(rename = "NodeResources")]
 struct Resources {
     #[serde(rename = "NanoCPUs", skip_serializing_if = "is_default")]
     nano_cpus: i64,
@@ -84,8 +89,9 @@ struct Resources {
     generic: Vec<GenericResourceJson>,
 }
 
-#[derive(Default, Serialize)]
+#[derive(Default, Serialize, JsonSchema)]
 #[serde(rename_all = "PascalCase")]
+#[schemars(rename = "EngineDescription")]
 struct Engine<'a> {
     #[serde(skip_serializing_if = "str::is_empty")]
     engine_version: Cow<'a, str>,
@@ -95,15 +101,16 @@ struct Engine<'a> {
     plugins: Vec<Plugin<'a>>,
 }
 
-#[derive(Serialize)]
+#[derive(Serialize, JsonSchema)]
 #[serde(rename_all = "PascalCase")]
 struct Plugin<'a> {
     r#type: Cow<'a, str>,
     name: Cow<'a, str>,
 }
 
-#[derive(Default, Serialize)]
+#[derive(Default, Serialize, JsonSchema)]
 #[serde(rename_all = "PascalCase")]
+#[schemars(rename = "TLSInfo")]
 struct TlsInfo<'a> {
     #[serde(skip_serializing_if = "str::is_empty")]
     trust_root: Cow<'a, str>,
@@ -113,8 +120,9 @@ struct TlsInfo<'a> {
     cert_issuer_public_key: Option<AsBase64<'a>>,
 }
 
-#[derive(Serialize)]
+#[derive(Serialize, JsonSchema)]
 #[serde(rename_all = "PascalCase")]
+#[schemars(rename = "NodeState")]
 struct Status<'a> {
     state: &'static str,
     #[serde(skip_serializing_if = "str::is_empty")]
@@ -123,7 +131,7 @@ struct Status<'a> {
     addr: &'a str,
 }
 
-#[derive(Serialize)]
+#[derive(Serialize, JsonSchema)]
 #[serde(rename_all = "PascalCase")]
 struct ManagerStatus<'a> {
     #[serde(skip_serializing_if = "std::ops::Not::not")]
@@ -262,7 +270,7 @@ impl<'a> From<Option<&'a objects::NodeStatus>> for Status<'a> {
 }
 
 /// A node's spec as a client sends it, always complete.
-#[derive(Debug, Default, Deserialize)]
+#[derive(Debug, Default, Deserialize, JsonSchema)]
 #[serde(default, rename_all = "PascalCase")]
 pub(crate) struct NodeSpec {
     /// Only shown, not used for lookups.

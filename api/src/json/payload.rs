@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use waxseal_cluster::objects;
 
@@ -74,7 +75,8 @@ impl<'a> PayloadView<'a> {
 }
 
 /// A secret or config in a response.
-#[derive(Serialize)]
+#[derive(Serialize, JsonSchema)]
+#[schemars(rename = "SecretOrConfig")]
 pub(crate) struct PayloadJson<'a> {
     #[serde(rename = "ID")]
     id: &'a str,
@@ -84,8 +86,9 @@ pub(crate) struct PayloadJson<'a> {
     spec: ShownSpec<'a>,
 }
 
-#[derive(Serialize)]
+#[derive(Serialize, JsonSchema)]
 #[serde(rename_all = "PascalCase")]
+#[schemars(rename = "SecretOrConfigSpec")]
 struct ShownSpec<'a> {
     name: &'a str,
     labels: Cow<'a, Labels>,
@@ -98,7 +101,7 @@ struct ShownSpec<'a> {
 }
 
 /// A secret or config as a client sends it.
-#[derive(Debug, Default, Deserialize)]
+#[derive(Debug, Default, Deserialize, JsonSchema)]
 #[serde(default, rename = "SecretSpec", rename_all = "PascalCase")]
 pub(crate) struct PayloadSpec {
     /// Unique without regard to case.
@@ -115,7 +118,7 @@ pub(crate) struct PayloadSpec {
 
 /// A config as a client sends it. It has its own type because decoding errors name the type, and
 /// because `Driver` is ignored.
-#[derive(Debug, Default, Deserialize)]
+#[derive(Debug, Default, Deserialize, JsonSchema)]
 #[serde(default, rename_all = "PascalCase")]
 pub(crate) struct ConfigSpec {
     name: String,

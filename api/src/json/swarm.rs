@@ -2,18 +2,19 @@
 
 use std::{collections::BTreeMap, fmt};
 
-use serde::{Deserialize, Deserializer, Serialize, de};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
 use time::OffsetDateTime;
 use waxseal_cluster::{objects, signing_issuer, url_without_credentials};
-use zeroize::Zeroizing;
 
 use super::common::{
-    AsBase64, Driver, LINE_ENDS, Labels, Meta, Time, annotations, duration_unless_zero, is_default,
-    nanos,
+    Base64, Driver, Labels, Meta, Time, annotations, duration_unless_zero, is_default, nanos,
 };
 
+pub(crate) use waxseal_api_types::Concealed;
+
 /// The cluster, with join tokens only in `GET /swarm`.
-#[derive(Serialize)]
+#[derive(Serialize, JsonSchema)]
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct Swarm<'a> {
     #[serde(rename = "ID")]
@@ -35,7 +36,7 @@ pub(crate) struct Swarm<'a> {
 }
 
 /// The error of the external CA and its time.
-#[derive(Serialize)]
+#[derive(Serialize, JsonSchema)]
 #[serde(rename_all = "PascalCase")]
 struct SignerTrouble<'a> {
     since: Time,
@@ -43,7 +44,7 @@ struct SignerTrouble<'a> {
 }
 
 /// The join tokens.
-#[derive(Serialize)]
+#[derive(Serialize, JsonSchema)]
 #[serde(rename_all = "PascalCase")]
 struct JoinTokens<'a> {
     worker: &'a str,
@@ -103,22 +104,15 @@ fn spec_of(cluster: &objects::Cluster) -> Spec {
 }
 
 /// The root that nodes trust, and the issuer of their certificates.
-#[derive(Serialize)]
+#[derive(Serialize, JsonSchema)]
 #[serde(rename_all = "PascalCase")]
+#[schemars(rename = "ClusterTLSInfo")]
 struct ClusterTlsInfo<'a> {
     trust_root: std::borrow::Cow<'a, str>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    cert_issuer_subject: Option<OwnedBase64>,
+    cert_issuer_subject: Option<Base64>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    cert_issuer_public_key: Option<OwnedBase64>,
-}
-
-struct OwnedBase64(Vec<u8>);
-
-impl Serialize for OwnedBase64 {
-    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        AsBase64(&self.0).serialize(serializer)
-    }
+    cert_issuer_public_key: Option<Base64>,
 }
 
 impl<'a> ClusterTlsInfo<'a> {
@@ -134,14 +128,14 @@ impl<'a> ClusterTlsInfo<'a> {
         };
         ClusterTlsInfo {
             trust_root: String::from_utf8_lossy(ca_cert),
-            cert_issuer_subject: subject.map(OwnedBase64),
-            cert_issuer_public_key: key.map(OwnedBase64),
+            cert_issuer_subject: subject.map(|bytes| Base64(bytes.into())),
+            cert_issuer_public_key: key.map(|bytes| Base64(bytes.into())),
         }
     }
 }
 
 /// The settings of a cluster, which clients read and write as a whole.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default, rename_all = "PascalCase")]
 pub(crate) struct Spec {
     /// Always `default`.
@@ -164,7 +158,7 @@ pub(crate) struct Spec {
 }
 
 /// Part of [`Spec`].
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default, rename_all = "PascalCase")]
 pub(crate) struct OrchestrationConfig {
     /// Finished tasks kept per slot; negative: all.
@@ -173,7 +167,7 @@ pub(crate) struct OrchestrationConfig {
 }
 
 /// Part of [`Spec`].
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default, rename_all = "PascalCase")]
 pub(crate) struct RaftConfig {
     #[serde(skip_serializing_if = "is_default")]
@@ -187,7 +181,7 @@ pub(crate) struct RaftConfig {
 }
 
 /// Part of [`Spec`].
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default, rename_all = "PascalCase")]
 pub(crate) struct DispatcherConfig {
     /// Nanoseconds.
@@ -196,7 +190,7 @@ pub(crate) struct DispatcherConfig {
 }
 
 /// Part of [`Spec`]. Signing certificate and key are never shown.
-#[derive(Clone, Default, Serialize, Deserialize)]
+#[derive(Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default, rename = "CAConfig", rename_all = "PascalCase")]
 pub(crate) struct CaConfig {
     /// Nanoseconds.
@@ -223,7 +217,7 @@ impl fmt::Debug for CaConfig {
 }
 
 /// Part of [`CaConfig`], whose `Debug` hides it because the URL may contain a password.
-#[derive(Clone, Default, Serialize, Deserialize)]
+#[derive(Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default, rename = "ExternalCA", rename_all = "PascalCase")]
 pub(crate) struct ExternalCa {
     /// `cfssl`.
@@ -240,7 +234,7 @@ pub(crate) struct ExternalCa {
 }
 
 /// Part of [`Spec`].
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default, rename_all = "PascalCase")]
 pub(crate) struct TaskDefaults {
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -248,7 +242,7 @@ pub(crate) struct TaskDefaults {
 }
 
 /// Part of [`Spec`].
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default, rename_all = "PascalCase")]
 pub(crate) struct EncryptionConfig {
     /// True if managers lock when they restart.
@@ -403,42 +397,8 @@ fn merge<T: Default + PartialEq>(kept: &mut T, given: T) {
     }
 }
 
-/// A key or token that is wiped on drop and hidden from `Debug`.
-#[derive(Clone, Default)]
-pub(crate) struct Concealed(pub(crate) Zeroizing<String>);
-
-impl Concealed {
-    /// The text without the line ends that a file may have.
-    pub(crate) fn in_one_line(mut self) -> Zeroizing<String> {
-        self.0.retain(|letter| !LINE_ENDS.contains(&letter));
-        self.0
-    }
-}
-
-impl fmt::Debug for Concealed {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Concealed")
-    }
-}
-
-impl<'de> Deserialize<'de> for Concealed {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Concealed, D::Error> {
-        struct Text;
-        impl de::Visitor<'_> for Text {
-            type Value = Concealed;
-            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str("a string")
-            }
-            fn visit_str<E: de::Error>(self, text: &str) -> Result<Concealed, E> {
-                Ok(Concealed(Zeroizing::new(text.to_owned())))
-            }
-        }
-        deserializer.deserialize_str(Text)
-    }
-}
-
 /// `POST /swarm/init`.
-#[derive(Debug, Default, Deserialize)]
+#[derive(Debug, Default, Deserialize, JsonSchema)]
 #[serde(default, rename = "InitRequest", rename_all = "PascalCase")]
 pub(crate) struct InitBody {
     /// Address or interface, with optional port.
@@ -464,7 +424,7 @@ pub(crate) struct InitBody {
 }
 
 /// `POST /swarm/join`.
-#[derive(Debug, Default, Deserialize)]
+#[derive(Debug, Default, Deserialize, JsonSchema)]
 #[serde(default, rename = "JoinRequest", rename_all = "PascalCase")]
 pub(crate) struct JoinBody {
     /// Address or interface, with optional port.
@@ -482,7 +442,7 @@ pub(crate) struct JoinBody {
 }
 
 /// `POST /swarm/unlock`.
-#[derive(Debug, Default, Deserialize)]
+#[derive(Debug, Default, Deserialize, JsonSchema)]
 #[serde(default, rename = "UnlockRequest", rename_all = "PascalCase")]
 pub(crate) struct UnlockBody {
     /// `SWMKEY-1-…`.

@@ -5,12 +5,13 @@
 
 use std::collections::BTreeMap;
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::json::common::{Driver, is_default};
 
 /// `ContainerSpec`.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, rename = "ContainerSpec", rename_all = "PascalCase")]
 pub(crate) struct ContainerSpecJson {
     #[serde(skip_serializing_if = "String::is_empty")]
@@ -72,7 +73,7 @@ pub(crate) struct ContainerSpecJson {
 }
 
 /// `Privileges`. The first two are written even when null.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, rename = "Privileges", rename_all = "PascalCase")]
 pub(crate) struct PrivilegesJson {
     pub(crate) credential_spec: Option<CredentialSpecJson>,
@@ -86,7 +87,7 @@ pub(crate) struct PrivilegesJson {
 }
 
 /// `CredentialSpec`, read only to be refused.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, rename = "CredentialSpec", rename_all = "PascalCase")]
 pub(crate) struct CredentialSpecJson {
     pub(crate) config: String,
@@ -95,7 +96,7 @@ pub(crate) struct CredentialSpecJson {
 }
 
 /// `SELinuxContext`.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, rename = "SELinuxContext", rename_all = "PascalCase")]
 pub(crate) struct SeLinuxContextJson {
     pub(crate) disable: bool,
@@ -106,7 +107,7 @@ pub(crate) struct SeLinuxContextJson {
 }
 
 /// `SeccompOpts`; the profile is base64.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, rename = "SeccompOpts", rename_all = "PascalCase")]
 pub(crate) struct SeccompJson {
     #[serde(skip_serializing_if = "String::is_empty")]
@@ -116,7 +117,7 @@ pub(crate) struct SeccompJson {
 }
 
 /// `AppArmorOpts`.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, rename = "AppArmorOpts", rename_all = "PascalCase")]
 pub(crate) struct AppArmorJson {
     #[serde(skip_serializing_if = "String::is_empty")]
@@ -124,7 +125,7 @@ pub(crate) struct AppArmorJson {
 }
 
 /// `Mount`.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, rename = "Mount", rename_all = "PascalCase")]
 pub(crate) struct MountJson {
     #[serde(skip_serializing_if = "String::is_empty")]
@@ -146,7 +147,7 @@ pub(crate) struct MountJson {
 }
 
 /// `BindOptions`.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, rename = "BindOptions", rename_all = "PascalCase")]
 pub(crate) struct BindOptionsJson {
     #[serde(skip_serializing_if = "String::is_empty")]
@@ -162,7 +163,7 @@ pub(crate) struct BindOptionsJson {
 }
 
 /// `VolumeOptions`.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, rename = "VolumeOptions", rename_all = "PascalCase")]
 pub(crate) struct VolumeOptionsJson {
     #[serde(skip_serializing_if = "is_default")]
@@ -176,7 +177,7 @@ pub(crate) struct VolumeOptionsJson {
 }
 
 /// `TmpfsOptions`; each option is a flag or a key and a value.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, rename = "TmpfsOptions", rename_all = "PascalCase")]
 pub(crate) struct TmpfsOptionsJson {
     #[serde(skip_serializing_if = "is_default")]
@@ -188,7 +189,7 @@ pub(crate) struct TmpfsOptionsJson {
 }
 
 /// `HealthConfig`.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, rename = "HealthConfig", rename_all = "PascalCase")]
 pub(crate) struct HealthcheckJson {
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -206,7 +207,7 @@ pub(crate) struct HealthcheckJson {
 }
 
 /// `DNSConfig`.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, rename = "DNSConfig", rename_all = "PascalCase")]
 pub(crate) struct DnsConfigJson {
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -218,7 +219,7 @@ pub(crate) struct DnsConfigJson {
 }
 
 /// The file in which a secret or config appears: `File` of a reference.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(
     default,
     rename = "SecretReferenceFileTarget",
@@ -235,7 +236,7 @@ pub(crate) struct FileTargetJson {
 }
 
 /// `SecretReference`.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, rename = "SecretReference", rename_all = "PascalCase")]
 pub(crate) struct SecretReferenceJson {
     pub(crate) file: Option<FileTargetJson>,
@@ -245,7 +246,7 @@ pub(crate) struct SecretReferenceJson {
 }
 
 /// `ConfigReference`.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, rename = "ConfigReference", rename_all = "PascalCase")]
 pub(crate) struct ConfigReferenceJson {
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -258,12 +259,12 @@ pub(crate) struct ConfigReferenceJson {
 }
 
 /// `Runtime` of a config reference: for credential specs, without fields.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, rename = "ConfigReferenceRuntimeTarget")]
 pub(crate) struct RuntimeTargetJson {}
 
 /// `Ulimit`.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, rename = "Ulimit", rename_all = "PascalCase")]
 pub(crate) struct UlimitJson {
     pub(crate) name: String,

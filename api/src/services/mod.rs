@@ -20,6 +20,7 @@ use std::sync::Arc;
 
 use axum::{extract::State as Shares, response::Response};
 use http::StatusCode;
+use schemars::JsonSchema;
 use serde::Serialize;
 use time::OffsetDateTime;
 use waxseal_cluster::{
@@ -32,12 +33,6 @@ use waxseal_cluster::{
     service_name, validate_service_spec,
 };
 use zeroize::Zeroizing;
-
-pub(crate) use from_object::{generic, port, task_spec};
-#[cfg(test)]
-pub(crate) use into_object::service_spec;
-pub(crate) use spec::{GenericResourceJson, PortConfigJson, ServiceSpecJson, TaskSpecJson};
-pub(crate) use view::IterationJson;
 
 use crate::{
     cluster::NodeControl,
@@ -57,6 +52,12 @@ use crate::{
     json::common::{new_id, random_bytes},
 };
 
+pub(crate) use from_object::{generic, port, task_spec};
+#[cfg(test)]
+pub(crate) use into_object::service_spec;
+pub(crate) use spec::{GenericResourceJson, PortConfigJson, ServiceSpecJson, TaskSpecJson};
+pub(crate) use view::IterationJson;
+
 /// Filters of the list.
 const FILTERS: [&str; 5] = ["id", "label", "mode", "name", "runtime"];
 
@@ -67,19 +68,19 @@ pub(crate) fn routes() -> Routes {
             "/services",
             doc("List services")
                 .query(&["filters", "status"])
-                .lists("Service"),
+                .lists::<view::ServiceJson>(),
             list,
         )
         .post(
             "/services/create",
-            doc("Make a service").creates("IdResponse"),
+            doc("Make a service").creates::<Created>(),
             create,
         )
         .get(
             "/services/{id}",
             doc("A service")
                 .query(&["insertDefaults"])
-                .answers("Service"),
+                .answers::<view::ServiceJson>(),
             inspect,
         )
         .delete("/services/{id}", doc("Remove a service").empty(), remove)
@@ -87,7 +88,7 @@ pub(crate) fn routes() -> Routes {
             "/services/{id}/update",
             doc("Replace a service's spec, or go back")
                 .query(&["version", "registryAuthFrom", "rollback"])
-                .answers("Warnings"),
+                .answers::<Warnings>(),
             update,
         )
 }
@@ -162,7 +163,8 @@ async fn inspect(
 }
 
 /// `ServiceCreateResponse`; before 1.42 without `Warnings` when there are none.
-#[derive(Serialize)]
+#[derive(Serialize, JsonSchema)]
+#[schemars(rename = "ServiceCreated")]
 struct Created {
     #[serde(rename = "ID")]
     id: String,
@@ -171,7 +173,7 @@ struct Created {
 }
 
 /// `null` when there are none.
-#[derive(Serialize)]
+#[derive(Serialize, JsonSchema)]
 struct Warnings {
     #[serde(rename = "Warnings")]
     warnings: Option<Vec<String>>,

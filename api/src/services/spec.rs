@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize, Serializer};
 use serde_json::Value;
 
@@ -12,7 +13,7 @@ use super::container::ContainerSpecJson;
 use crate::json::common::{Driver, is_default};
 
 /// `ServiceSpec`.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, rename = "ServiceSpec", rename_all = "PascalCase")]
 pub(crate) struct ServiceSpecJson {
     #[serde(skip_serializing_if = "String::is_empty")]
@@ -32,7 +33,7 @@ pub(crate) struct ServiceSpecJson {
 }
 
 /// `TaskSpec`.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, rename = "TaskSpec", rename_all = "PascalCase")]
 pub(crate) struct TaskSpecJson {
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -59,7 +60,7 @@ pub(crate) struct TaskSpecJson {
 }
 
 /// `ServiceMode`: at most one is set.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, rename = "ServiceMode", rename_all = "PascalCase")]
 pub(crate) struct ServiceModeJson {
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -73,7 +74,7 @@ pub(crate) struct ServiceModeJson {
 }
 
 /// `ReplicatedService`.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, rename = "ReplicatedService", rename_all = "PascalCase")]
 pub(crate) struct ReplicatedServiceJson {
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -81,12 +82,12 @@ pub(crate) struct ReplicatedServiceJson {
 }
 
 /// `GlobalService`.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, rename = "GlobalService")]
 pub(crate) struct GlobalServiceJson {}
 
 /// `ReplicatedJob`.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, rename = "ReplicatedJob", rename_all = "PascalCase")]
 pub(crate) struct ReplicatedJobJson {
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -96,7 +97,7 @@ pub(crate) struct ReplicatedJobJson {
 }
 
 /// `UpdateConfig`, for updates and for rollbacks.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, rename = "UpdateConfig", rename_all = "PascalCase")]
 pub(crate) struct UpdateConfigJson {
     pub(crate) parallelism: u64,
@@ -121,7 +122,7 @@ fn ratio<S: Serializer>(ratio: &f32, serializer: S) -> Result<S::Ok, S::Error> {
 }
 
 /// `EndpointSpec`.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, rename = "EndpointSpec", rename_all = "PascalCase")]
 pub(crate) struct EndpointSpecJson {
     #[serde(skip_serializing_if = "String::is_empty")]
@@ -131,7 +132,7 @@ pub(crate) struct EndpointSpecJson {
 }
 
 /// `PortConfig`.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, rename = "PortConfig", rename_all = "PascalCase")]
 pub(crate) struct PortConfigJson {
     #[serde(skip_serializing_if = "String::is_empty")]
@@ -147,7 +148,7 @@ pub(crate) struct PortConfigJson {
 }
 
 /// `ResourceRequirements`.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, rename = "ResourceRequirements", rename_all = "PascalCase")]
 pub(crate) struct ResourceRequirementsJson {
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -161,7 +162,7 @@ pub(crate) struct ResourceRequirementsJson {
 }
 
 /// `Limit`.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, rename = "Limit", rename_all = "PascalCase")]
 pub(crate) struct LimitJson {
     #[serde(rename = "NanoCPUs", skip_serializing_if = "is_default")]
@@ -173,7 +174,7 @@ pub(crate) struct LimitJson {
 }
 
 /// `Resources` of a reservation.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, rename = "Resources", rename_all = "PascalCase")]
 pub(crate) struct ResourcesJson {
     #[serde(rename = "NanoCPUs", skip_serializing_if = "is_default")]
@@ -185,7 +186,7 @@ pub(crate) struct ResourcesJson {
 }
 
 /// `GenericResource`: one of the two is set.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, rename = "GenericResource", rename_all = "PascalCase")]
 pub(crate) struct GenericResourceJson {
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -195,7 +196,7 @@ pub(crate) struct GenericResourceJson {
 }
 
 /// `NamedGenericResource`.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, rename = "NamedGenericResource", rename_all = "PascalCase")]
 pub(crate) struct NamedGenericResourceJson {
     #[serde(skip_serializing_if = "String::is_empty")]
@@ -205,7 +206,7 @@ pub(crate) struct NamedGenericResourceJson {
 }
 
 /// `DiscreteGenericResource`.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, rename = "DiscreteGenericResource", rename_all = "PascalCase")]
 pub(crate) struct DiscreteGenericResourceJson {
     #[serde(skip_serializing_if = "String::is_empty")]
@@ -215,7 +216,7 @@ pub(crate) struct DiscreteGenericResourceJson {
 }
 
 /// `RestartPolicy`.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, rename = "RestartPolicy", rename_all = "PascalCase")]
 pub(crate) struct RestartPolicyJson {
     #[serde(skip_serializing_if = "String::is_empty")]
@@ -229,7 +230,7 @@ pub(crate) struct RestartPolicyJson {
 }
 
 /// `Placement`.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, rename = "Placement", rename_all = "PascalCase")]
 pub(crate) struct PlacementJson {
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -243,21 +244,21 @@ pub(crate) struct PlacementJson {
 }
 
 /// `PlacementPreference`.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, rename = "PlacementPreference", rename_all = "PascalCase")]
 pub(crate) struct PlacementPreferenceJson {
     pub(crate) spread: Option<SpreadOverJson>,
 }
 
 /// `SpreadOver`.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, rename = "SpreadOver", rename_all = "PascalCase")]
 pub(crate) struct SpreadOverJson {
     pub(crate) spread_descriptor: String,
 }
 
 /// `Platform`.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, rename = "Platform", rename_all = "PascalCase")]
 pub(crate) struct PlatformJson {
     #[serde(skip_serializing_if = "String::is_empty")]
@@ -267,7 +268,7 @@ pub(crate) struct PlatformJson {
 }
 
 /// `NetworkAttachmentConfig`.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, rename = "NetworkAttachmentConfig", rename_all = "PascalCase")]
 pub(crate) struct NetworkAttachmentConfigJson {
     #[serde(skip_serializing_if = "String::is_empty")]

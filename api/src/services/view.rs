@@ -1,5 +1,6 @@
 //! The JSON of a service for clients.
 
+use schemars::JsonSchema;
 use serde::Serialize;
 use waxseal_cluster::{
     State,
@@ -22,8 +23,9 @@ use crate::{
 };
 
 /// `Service`.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Serialize, JsonSchema)]
 #[serde(rename_all = "PascalCase")]
+#[schemars(rename = "Service")]
 pub(crate) struct ServiceJson {
     #[serde(rename = "ID")]
     pub(crate) id: String,
@@ -42,8 +44,9 @@ pub(crate) struct ServiceJson {
 }
 
 /// `Endpoint`: the ports and virtual IPs of the service. Empty without either.
-#[derive(Clone, Debug, Default, Serialize)]
+#[derive(Clone, Debug, Default, Serialize, JsonSchema)]
 #[serde(rename_all = "PascalCase")]
+#[schemars(rename = "Endpoint")]
 pub(crate) struct EndpointJson {
     pub(crate) spec: EndpointSpecJson,
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -53,7 +56,8 @@ pub(crate) struct EndpointJson {
 }
 
 /// `EndpointVirtualIP`.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Serialize, JsonSchema)]
+#[schemars(rename = "VirtualIp")]
 pub(crate) struct VirtualIpJson {
     #[serde(rename = "NetworkID")]
     network_id: String,
@@ -74,8 +78,9 @@ pub(crate) fn virtual_ips(state: &State, service: &Service) -> Vec<VirtualIpJson
 }
 
 /// `UpdateStatus`.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Serialize, JsonSchema)]
 #[serde(rename_all = "PascalCase")]
+#[schemars(rename = "UpdateStatus")]
 pub(crate) struct UpdateStatusJson {
     pub(crate) state: &'static str,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -87,8 +92,9 @@ pub(crate) struct UpdateStatusJson {
 }
 
 /// `ServiceStatus`.
-#[derive(Clone, Copy, Debug, Serialize)]
+#[derive(Clone, Copy, Debug, Serialize, JsonSchema)]
 #[serde(rename_all = "PascalCase")]
+#[schemars(rename = "ServiceStatus")]
 pub(crate) struct ServiceStatusJson {
     pub(crate) running_tasks: u64,
     pub(crate) desired_tasks: u64,
@@ -96,7 +102,8 @@ pub(crate) struct ServiceStatusJson {
 }
 
 /// The number of a job's iteration; the first, 0, is omitted as in Docker.
-#[derive(Clone, Copy, Debug, Serialize)]
+#[derive(Clone, Copy, Debug, Serialize, JsonSchema)]
+#[schemars(rename = "Iteration")]
 pub(crate) struct IterationJson {
     #[serde(rename = "Index", skip_serializing_if = "is_default")]
     index: u64,
@@ -111,8 +118,9 @@ impl From<&Version> for IterationJson {
 }
 
 /// `JobStatus`.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Serialize, JsonSchema)]
 #[serde(rename_all = "PascalCase")]
+#[schemars(rename = "JobStatus")]
 pub(crate) struct JobStatusJson {
     pub(crate) job_iteration: IterationJson,
     #[serde(skip_serializing_if = "Option::is_none")]

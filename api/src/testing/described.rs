@@ -5,13 +5,10 @@ use std::sync::LazyLock;
 use http::StatusCode;
 use serde_json::Value;
 
-use crate::http::{openapi, routes::Operation, server::routes, version};
+use crate::http::{routes::Operation, server::routes, version};
 
 static OPERATIONS: LazyLock<Vec<Operation>> = LazyLock::new(|| routes().into_parts().1);
-static DOCUMENT: LazyLock<Value> = LazyLock::new(|| {
-    let rendered = openapi::render(&OPERATIONS);
-    serde_json::from_slice(&rendered).unwrap()
-});
+static DOCUMENT: LazyLock<Value> = LazyLock::new(crate::openapi_document);
 
 /// Panics if a JSON answer has a field that the document lacks or describes with another type.
 pub(crate) fn compare(method: &str, path: &str, status: StatusCode, text: &str) {
@@ -32,10 +29,7 @@ pub(crate) fn compare(method: &str, path: &str, status: StatusCode, text: &str) 
     // Streams have one object per line.
     for value in serde_json::Deserializer::from_str(text).into_iter::<Value>() {
         if let Some(fault) = fault(schema, &value.unwrap()) {
-            panic!(
-                "{method} {}: {fault} (api/src/http/answers.json)",
-                operation.path
-            );
+            panic!("{method} {}: {fault} ", operation.path);
         }
     }
 }
@@ -82,7 +76,10 @@ pub(super) fn fault(schema: &Value, value: &Value) -> Option<String> {
     match value {
         Value::Object(fields) => fields.iter().find_map(|(name, field)| {
             let known = schema["properties"].get(name);
-            let fault = match known.or(schema.get("additionalProperties")) {
+            let fault = match known.or(schema
+                .get("additionalProperties")
+                .filter(|other| **other != false))
+            {
                 Some(schema) => fault(schema, field)?,
                 None => " is not described".to_owned(),
             };

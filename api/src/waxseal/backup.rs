@@ -12,9 +12,9 @@ use axum::{body::Body, extract::State, response::Response};
 use bytes::{Bytes, BytesMut};
 use futures::{StreamExt, stream};
 use http::{HeaderValue, Request, StatusCode, header::CONTENT_TYPE};
-use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc::{self, error::TrySendError};
 use tokio_stream::wrappers::ReceiverStream;
+use waxseal_api_types::backup::{BackupRecipient, BackupRequest, RestoreOptions, Restored};
 use waxseal_autolock::{
     UnlockKey,
     backup::{FileKey, Recipient, SealWriter, check_passphrase_cost, seal_header},
@@ -38,7 +38,7 @@ use crate::{
         routes::{Routes, doc},
         shared::Shared,
     },
-    json::{common::Time, swarm::Concealed},
+    json::common::time_text,
 };
 
 /// Most who can open one backup.
@@ -61,7 +61,8 @@ pub(crate) fn routes() -> Routes {
     Routes::new()
         .post(
             "/waxseal/v1/backup",
-            doc("Back up the whole cluster, sealed for the recipients").accepts(),
+            doc("Back up the whole cluster, sealed for the recipients")
+                .media_type("application/octet-stream"),
             create,
         )
         .post(
@@ -72,26 +73,9 @@ pub(crate) fn routes() -> Routes {
         .post(
             "/waxseal/v1/restore",
             doc("Restore a cluster from a backup, with this node as its only manager")
-                .answers("Restored"),
+                .answers::<Restored>(),
             restore,
         )
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-struct BackupBody {
-    recipients: Vec<RecipientBody>,
-    /// Also seals it for the present unlock key.
-    unlock_key: bool,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-struct RecipientBody {
-    /// Type and arguments of its stanza.
-    words: Vec<String>,
-    /// The public key, in hexadecimal.
-    key: String,
 }
 
 /// What a backup is made of.
@@ -103,7 +87,7 @@ struct Source {
 
 async fn create(
     State(api): State<Shared>,
-    Json(body): Json<BackupBody>,
+    Json(body): Json<BackupRequest>,
 ) -> Result<Response, Problem> {
     if body.recipients.len() > MAX_RECIPIENTS {
         let text = format!("a backup has {MAX_RECIPIENTS} recipients at most; give fewer");
@@ -225,7 +209,7 @@ impl Drop for Answering {
     }
 }
 
-fn recipient(body: RecipientBody) -> Result<Recipient, ApiError> {
+fn recipient(body: BackupRecipient) -> Result<Recipient, ApiError> {
     let malformed = |text: String| ApiError::bad_request(text);
     let mut key = [0; 32];
     hex::decode_to_slice(&body.key, &mut key)
@@ -250,30 +234,6 @@ fn sealed_header(recipients: Vec<Recipient>) -> Result<(Vec<u8>, FileKey, [u8; 1
     }
     let key = FileKey::new(&key);
     Ok((seal_header(&key, &sealed_for), key, salt))
-}
-
-/// The first line of the body; the sealed content follows.
-#[derive(Default, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-struct RestoreOptions {
-    listen_addr: String,
-    advertise_addr: String,
-    keep_root: bool,
-    approve_nodes: bool,
-    /// The key of the content, in hexadecimal.
-    file_key: Concealed,
-}
-
-#[derive(Serialize)]
-struct Answer {
-    node_id: String,
-    backup_at: Option<Time>,
-    former_managers: Vec<String>,
-    workers: usize,
-    waiting: usize,
-    root: &'static str,
-    autolock: bool,
-    changes: Vec<String>,
 }
 
 async fn restore(State(api): State<Shared>, request: Request<Body>) -> Result<Response, Problem> {
@@ -315,13 +275,13 @@ async fn restore(State(api): State<Shared>, request: Request<Body>) -> Result<Re
         content: first.chain(body).boxed(),
     };
     let restored = api.node.restore(request).await.map_err(ApiError::from)?;
-    let answer = Answer {
+    let answer = Restored {
         node_id: restored.node_id,
-        backup_at: restored.backup_at.map(Time::from),
+        backup_at: restored.backup_at.map(time_text),
         former_managers: restored.former_managers,
         workers: restored.workers,
         waiting: restored.waiting,
-        root: restored.root,
+        root: restored.root.to_owned(),
         autolock: restored.autolock,
         changes: restored.changes,
     };

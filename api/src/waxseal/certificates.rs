@@ -3,8 +3,11 @@
 use std::sync::Arc;
 
 use axum::{extract::State, response::Response};
-use serde::{Deserialize, Serialize};
 use time::OffsetDateTime;
+use waxseal_api_types::{
+    DateTime,
+    certificates::{Certificate, Certificates, Revocation, RevokeRequest, Revoked},
+};
 use waxseal_cluster::{
     Lookup, Record, Standing, State as ClusterState, hostname,
     objects::{CertificateOrigin, NodeRole, RevokeCertificates, command::Op},
@@ -19,7 +22,7 @@ use crate::{
         routes::{Routes, doc},
         shared::Shared,
     },
-    json::common::Time,
+    json::common::{hex, time_text},
 };
 
 const KIND: &str = "certificate";
@@ -36,61 +39,19 @@ pub(crate) fn routes() -> Routes {
             "/waxseal/v1/certificates",
             doc("List certificates")
                 .query(&["filters", "limit"])
-                .answers("Certificates"),
+                .answers::<Certificates>(),
             list,
         )
         .post(
             "/waxseal/v1/certificates/revoke",
-            doc("Revoke certificates").answers("Revocation"),
+            doc("Revoke certificates").answers::<Revocation>(),
             revoke,
         )
         .get(
             "/waxseal/v1/certificates/{id}",
-            doc("Inspect a certificate").answers("Certificate"),
+            doc("Inspect a certificate").answers::<Certificate>(),
             inspect,
         )
-}
-
-/// A certificate in a response, without unknown times.
-#[derive(Serialize)]
-struct Certificate {
-    serial: String,
-    node_id: String,
-    /// Empty once the node was removed.
-    hostname: String,
-    role: &'static str,
-    /// `valid`, `revoked`, `superseded`, `expired`, `requested`.
-    standing: &'static str,
-    /// Origin of the request: `join`, `renewal`, `operator`, `rotation`, `return`, `founding`,
-    /// `unknown`.
-    origin: &'static str,
-    address: Option<String>,
-    /// `worker`, `manager`, or the id of a limited token.
-    token: Option<String>,
-    /// SHA-256 of the issuer's SubjectPublicKeyInfo, in hexadecimal.
-    issuer: Option<String>,
-    /// SHA-256 of the certificate's own SubjectPublicKeyInfo.
-    public_key: String,
-    requested_at: Option<Time>,
-    not_before: Option<Time>,
-    not_after: Option<Time>,
-    used_at: Option<Time>,
-    superseded_at: Option<Time>,
-    revoked: Option<Revoked>,
-}
-
-#[derive(Serialize)]
-struct Revoked {
-    at: Option<Time>,
-    by: String,
-    reason: String,
-}
-
-#[derive(Serialize)]
-struct List {
-    certificates: Vec<Certificate>,
-    /// Number of matches; the response has the newest.
-    total: usize,
 }
 
 /// Returns the newest certificates first. `?limit=` bounds the response.
@@ -123,9 +84,9 @@ async fn list(State(api): State<Shared>, params: Params) -> Result<Response, Pro
                 (std::cmp::Reverse(record.requested_at), is_superseded)
             });
             matching.truncate(limit);
-            let shown = |record| Certificate::of(state, record, now);
+            let shown = |record| describe(state, record, now);
             let certificates = matching.into_iter().map(|record| shown(record)).collect();
-            List {
+            Certificates {
                 certificates,
                 total,
             }
@@ -139,7 +100,7 @@ async fn inspect(State(api): State<Shared>, Id(serial): Id) -> Result<Response, 
     let wanted = serial.clone();
     let lookup = api
         .read(move |state| match find(state, &wanted) {
-            Lookup::Found(record) => Lookup::Found(Arc::new(Certificate::of(state, &record, now))),
+            Lookup::Found(record) => Lookup::Found(Arc::new(describe(state, &record, now))),
             Lookup::NotFound => Lookup::NotFound,
             Lookup::Ambiguous(count) => Lookup::Ambiguous(count),
         })
@@ -147,32 +108,12 @@ async fn inspect(State(api): State<Shared>, Id(serial): Id) -> Result<Response, 
     Ok(respond::ok(&*found(lookup, KIND, &serial)?)?)
 }
 
-/// `POST /waxseal/v1/certificates/revoke`: serials (or starts of them), or a node.
-#[derive(Default, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-struct RevokeBody {
-    serials: Vec<String>,
-    node: String,
-    reason: String,
-    force: bool,
-}
-
-#[derive(Serialize)]
-struct Revocation {
-    revoked: Vec<String>,
-    /// Nodes without a valid certificate after the revocation.
-    cut_off: Vec<String>,
-    /// The managers among them, which have to be demoted before they are removed.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    managers: Vec<String>,
-}
-
 async fn revoke(
     State(api): State<Shared>,
     Caller(actor): Caller,
-    Json(body): Json<RevokeBody>,
+    Json(body): Json<RevokeRequest>,
 ) -> Result<Response, Problem> {
-    let RevokeBody {
+    let RevokeRequest {
         serials,
         node,
         reason,
@@ -242,31 +183,29 @@ fn revocation(state: &ClusterState, op: &RevokeCertificates, now: i64) -> Revoca
     }
 }
 
-impl Certificate {
-    fn of(state: &ClusterState, record: &Record, now: i64) -> Certificate {
-        let node = state.node(&record.node_id);
-        Certificate {
-            serial: hex(&record.serial),
-            node_id: record.node_id.to_string(),
-            hostname: node.map_or(String::new(), |node| hostname(node).to_owned()),
-            role: role(record.role),
-            standing: record.standing(now).as_str(),
-            origin: origin(record.origin),
-            address: record.address.map(|address| address.to_string()),
-            token: record.token.as_deref().map(str::to_owned),
-            issuer: record.issuer.as_deref().map(hex),
-            public_key: hex(&record.public_key),
-            requested_at: time(record.requested_at),
-            not_before: time(record.not_before),
-            not_after: time(record.not_after),
-            used_at: time(record.used_at),
-            superseded_at: time(record.superseded_at),
-            revoked: record.revoked.as_ref().map(|revoked| Revoked {
-                at: time(revoked.at),
-                by: revoked.by.clone(),
-                reason: revoked.reason.clone(),
-            }),
-        }
+fn describe(state: &ClusterState, record: &Record, now: i64) -> Certificate {
+    let node = state.node(&record.node_id);
+    Certificate {
+        serial: hex(&record.serial),
+        node_id: record.node_id.to_string(),
+        hostname: node.map_or(String::new(), |node| hostname(node).to_owned()),
+        role: role(record.role).to_owned(),
+        standing: record.standing(now).as_str().to_owned(),
+        origin: origin(record.origin).to_owned(),
+        address: record.address.map(|address| address.to_string()),
+        token: record.token.as_deref().map(str::to_owned),
+        issuer: record.issuer.as_deref().map(hex),
+        public_key: hex(&record.public_key),
+        requested_at: time(record.requested_at),
+        not_before: time(record.not_before),
+        not_after: time(record.not_after),
+        used_at: time(record.used_at),
+        superseded_at: time(record.superseded_at),
+        revoked: record.revoked.as_ref().map(|revoked| Revoked {
+            at: time(revoked.at),
+            by: revoked.by.clone(),
+            reason: revoked.reason.clone(),
+        }),
     }
 }
 
@@ -361,22 +300,11 @@ fn origin(origin: CertificateOrigin) -> &'static str {
     }
 }
 
-fn time(seconds: i64) -> Option<Time> {
+fn time(seconds: i64) -> Option<DateTime> {
     if seconds == 0 {
         return None;
     }
     OffsetDateTime::from_unix_timestamp(seconds)
         .ok()
-        .map(Time::from)
-}
-
-fn hex(bytes: &[u8]) -> String {
-    use std::fmt::Write;
-    bytes
-        .iter()
-        .fold(String::with_capacity(2 * bytes.len()), |mut text, byte| {
-            // Writing to a string does not fail.
-            let _ = write!(text, "{byte:02x}");
-            text
-        })
+        .map(time_text)
 }

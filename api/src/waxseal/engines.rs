@@ -2,8 +2,7 @@
 //! daemon of its host, with its containers running.
 
 use axum::{extract::State, response::Response};
-use http::StatusCode;
-use serde::Serialize;
+use waxseal_api_types::nodes::EngineHost;
 use waxseal_cluster::objects::{MoveEngine, command::Op};
 
 use crate::http::{
@@ -18,17 +17,9 @@ use crate::http::{
 pub(crate) fn routes() -> Routes {
     Routes::new().post(
         "/waxseal/v1/nodes/{id}/adopt",
-        doc("Move a Docker Engine behind the daemon of its host")
-            .success(StatusCode::OK)
-            .answers("EngineHost"),
+        doc("Move a Docker Engine behind the daemon of its host").answers::<EngineHost>(),
         adopt,
     )
-}
-
-/// The node that takes the engine over.
-#[derive(Serialize)]
-struct Host<'a> {
-    node_id: &'a str,
 }
 
 async fn adopt(
@@ -47,5 +38,7 @@ async fn adopt(
         host_node_id: host.id.clone(),
     });
     api.propose(actor, op).await?;
-    Ok(respond::ok(&Host { node_id: &host.id })?)
+    Ok(respond::ok(&EngineHost {
+        node_id: host.id.clone(),
+    })?)
 }

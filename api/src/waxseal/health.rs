@@ -6,7 +6,7 @@
 
 use axum::{extract::State, response::Response};
 use http::StatusCode;
-use serde::Serialize;
+use waxseal_api_types::{Warning, status::Health};
 
 use crate::{
     cluster::{ClusterError, LocalNode, LocalNodeState, NodeControl},
@@ -23,22 +23,9 @@ pub(crate) fn routes() -> Routes {
     Routes::new().get(
         "/waxseal/v1/healthz",
         doc("Check the health of this node: 200, or 503 or 500 with its state and the cause")
-            .answers("Health"),
+            .answers::<Health>(),
         healthz,
     )
-}
-
-#[derive(Serialize)]
-struct Health<'a> {
-    state: &'static str,
-    detail: &'a str,
-    warnings: &'a [String],
-}
-
-#[derive(Serialize)]
-struct Ill<'a> {
-    state: &'static str,
-    warnings: &'a [String],
 }
 
 /// The reason why a node is not healthy.
@@ -62,23 +49,17 @@ impl Cause {
 async fn healthz(State(api): State<Shared>) -> Result<Response, Problem> {
     let mut local = api.node.local();
     let warnings = std::mem::take(&mut local.warnings);
-    let Some(Cause {
-        state,
-        status,
-        detail,
-    }) = cause(&*api.node, local)
-    else {
-        return Ok(respond::ok(&Health {
-            state: "healthy",
-            detail: "",
-            warnings: &warnings,
-        })?);
+    let mut health = Health {
+        state: "healthy".to_owned(),
+        detail: String::new(),
+        warnings: Warning::messages(&warnings),
+        warning_details: warnings,
     };
-    let ill = Ill {
-        state,
-        warnings: &warnings,
+    let Some(cause) = cause(&*api.node, local) else {
+        return Ok(respond::ok(&health)?);
     };
-    Ok(problem(status, &detail, &ill))
+    (health.state, health.detail) = (cause.state.to_owned(), cause.detail);
+    Ok(problem(cause.status, &health.detail, &health))
 }
 
 fn cause(node: &dyn NodeControl, local: LocalNode) -> Option<Cause> {

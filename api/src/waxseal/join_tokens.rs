@@ -1,11 +1,14 @@
 //! `/waxseal/v1/join-tokens`: join tokens with limits, besides the cluster's own two.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::sync::Arc;
 
 use axum::{extract::State, response::Response};
 use http::StatusCode;
 use prost_types::Timestamp;
-use serde::{Deserialize, Serialize};
+use waxseal_api_types::{
+    Concealed,
+    join_tokens::{JoinToken, JoinTokenRequest, NewJoinToken, Reservation},
+};
 use waxseal_ca::{BundleDigest, generate_limited, token::TOKEN_SECRET_BYTES};
 use waxseal_cluster::{
     Lookup, State as ClusterState,
@@ -22,7 +25,7 @@ use crate::{
         routes::{Routes, doc},
         shared::Shared,
     },
-    json::common::{Meta, Time, new_id},
+    json::common::{Meta, new_id, timestamp_text},
 };
 
 const KIND: &str = "join token";
@@ -32,12 +35,12 @@ pub(crate) fn routes() -> Routes {
     Routes::new()
         .get(
             "/waxseal/v1/join-tokens",
-            doc("List join tokens").lists("JoinToken"),
+            doc("List join tokens").lists::<JoinToken>(),
             list,
         )
         .post(
             "/waxseal/v1/join-tokens",
-            doc("Create a join token").creates("NewJoinToken"),
+            doc("Create a join token").creates::<NewJoinToken>(),
             create,
         )
         .delete(
@@ -47,67 +50,24 @@ pub(crate) fn routes() -> Routes {
         )
 }
 
-/// A token in a response, without its secret, which is not stored.
-#[derive(Serialize)]
-struct Token {
-    id: String,
-    role: &'static str,
-    /// `open`, `reserved`, `spent`, `expired`, `revoked`, or `replaced root`.
-    standing: &'static str,
-    created_at: Time,
-    created_by: String,
-    expires_at: Time,
-    uses: u32,
-    spent: u32,
-    /// Uses reserved for joins in progress.
-    reserved: Vec<Reservation>,
-    cidrs: Vec<String>,
-    labels: BTreeMap<String, String>,
-}
-
-#[derive(Serialize)]
-struct Reservation {
-    node_id: String,
-    address: String,
-    reserved_at: Time,
-}
-
 async fn list(State(api): State<Shared>) -> Result<Response, Problem> {
     let now = api.node.now().unix_timestamp();
     let tokens = api
         .read(move |state| {
-            let shown = |token: &Arc<LimitedToken>| Token::of(state, token, now);
-            let mut tokens: Vec<Token> = state.join_tokens().map(shown).collect();
-            tokens.sort_by_key(|token| token.created_at.0);
-            tokens
+            let created_at = |token: &LimitedToken| Meta::of(token.meta.as_ref()).created_at.0;
+            let mut tokens: Vec<_> = state.join_tokens().collect();
+            tokens.sort_by_key(|token| created_at(token));
+            let shown = tokens.into_iter().map(|token| describe(state, token, now));
+            shown.collect::<Vec<_>>()
         })
         .await?;
     Ok(respond::ok(&tokens)?)
 }
 
-/// `POST /waxseal/v1/join-tokens`.
-#[derive(Default, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-struct CreateBody {
-    role: String,
-    ttl_secs: i64,
-    uses: u32,
-    cidrs: Vec<String>,
-    labels: BTreeMap<String, String>,
-}
-
-/// The only response with the token itself.
-#[derive(Serialize)]
-struct Created<'a> {
-    id: &'a str,
-    token: &'a str,
-    expires_at: Time,
-}
-
 async fn create(
     State(api): State<Shared>,
     Caller(actor): Caller,
-    Json(body): Json<CreateBody>,
+    Json(body): Json<JoinTokenRequest>,
 ) -> Result<Response, Problem> {
     let role = match body.role.as_str() {
         "worker" => NodeRole::Worker,
@@ -152,10 +112,10 @@ async fn create(
     // 3. Record the token before the caller gets it.
     let op = Op::CreateJoinToken(CreateJoinToken { token: Some(kept) });
     api.propose(actor, op).await?;
-    let created = Created {
-        id: &id,
-        token: token.expose_text(),
-        expires_at: Time::of(Some(&expires_at)),
+    let created = NewJoinToken {
+        id,
+        token: Concealed(token.expose_text().to_owned().into()),
+        expires_at: timestamp_text(Some(&expires_at)),
     };
     Ok(respond::json(StatusCode::CREATED, &created)?)
 }
@@ -184,33 +144,33 @@ fn find(state: &ClusterState, text: &str) -> Lookup<LimitedToken> {
     }
 }
 
-impl Token {
-    fn of(state: &ClusterState, token: &LimitedToken, now: i64) -> Token {
-        let root = state.cluster().and_then(|cluster| cluster.root_ca.as_ref());
-        let is_current = root.is_some_and(|root| root.ca_cert_hash == token.root_hash);
-        let reserved = token.reservations.iter().map(|one| Reservation {
-            node_id: one.node_id.clone(),
-            address: one.address.clone(),
-            reserved_at: Time::of(one.reserved_at.as_ref()),
-        });
-        Token {
-            id: token.id.clone(),
-            role: match token.role() {
-                NodeRole::Worker => "worker",
-                NodeRole::Manager => "manager",
-            },
-            standing: match token.standing(now) {
-                standing if is_current || !standing.is_live() => standing.as_str(),
-                _ => "replaced root",
-            },
-            created_at: Meta::of(token.meta.as_ref()).created_at,
-            created_by: token.created_by.clone(),
-            expires_at: Time::of(token.expires_at.as_ref()),
-            uses: token.uses,
-            spent: token.spent,
-            reserved: reserved.collect(),
-            cidrs: token.cidrs.clone(),
-            labels: token.labels.clone(),
+fn describe(state: &ClusterState, token: &LimitedToken, now: i64) -> JoinToken {
+    let root = state.cluster().and_then(|cluster| cluster.root_ca.as_ref());
+    let is_current = root.is_some_and(|root| root.ca_cert_hash == token.root_hash);
+    let reserved = token.reservations.iter().map(|one| Reservation {
+        node_id: one.node_id.clone(),
+        address: one.address.clone(),
+        reserved_at: timestamp_text(one.reserved_at.as_ref()),
+    });
+    JoinToken {
+        id: token.id.clone(),
+        role: match token.role() {
+            NodeRole::Worker => "worker",
+            NodeRole::Manager => "manager",
         }
+        .to_owned(),
+        standing: match token.standing(now) {
+            standing if is_current || !standing.is_live() => standing.as_str(),
+            _ => "replaced root",
+        }
+        .to_owned(),
+        created_at: timestamp_text(token.meta.and_then(|meta| meta.created_at).as_ref()),
+        created_by: token.created_by.clone(),
+        expires_at: timestamp_text(token.expires_at.as_ref()),
+        uses: token.uses,
+        spent: token.spent,
+        reserved: reserved.collect(),
+        cidrs: token.cidrs.clone(),
+        labels: token.labels.clone(),
     }
 }

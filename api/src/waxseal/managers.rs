@@ -7,7 +7,10 @@ use std::collections::BTreeMap;
 
 use axum::{extract::State, response::Response};
 use http::StatusCode;
-use serde::{Deserialize, Serialize};
+use waxseal_api_types::{
+    Warning,
+    managers::{Manager, Managers, PeerRequest, Quorum},
+};
 use waxseal_cluster::{
     hostname,
     objects::{ManagerStatus, Reachability},
@@ -30,7 +33,7 @@ pub(crate) fn routes() -> Routes {
     Routes::new()
         .get(
             "/waxseal/v1/managers",
-            doc("List managers, with the leader and the quorum").answers("Managers"),
+            doc("List managers, with the leader and the quorum").answers::<Managers>(),
             list,
         )
         .post(
@@ -40,48 +43,12 @@ pub(crate) fn routes() -> Routes {
         )
 }
 
-/// The group in the response.
-#[derive(Serialize)]
-struct Group {
-    /// Node id of the leader, if there is one.
-    leader: Option<String>,
-    quorum: Quorum,
-    /// Entries of the log that this manager has not applied yet.
-    lag: Option<u64>,
-    managers: Vec<Manager>,
-    /// Faults of the managers' logs and disks.
-    warnings: Vec<String>,
-}
-
-/// The number of voters, and how many of them a change needs.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
-pub(crate) struct Quorum {
-    pub(crate) voters: usize,
-    pub(crate) needed: usize,
-}
-
-impl Quorum {
-    pub(crate) fn of(group: &ManagerGroup) -> Quorum {
-        let voters = group.members.iter().filter(|member| member.voter).count();
-        Quorum {
-            voters,
-            needed: voters / 2 + 1,
-        }
+pub(super) fn quorum(group: &ManagerGroup) -> Quorum {
+    let voters = group.members.iter().filter(|member| member.voter).count();
+    Quorum {
+        voters,
+        needed: voters / 2 + 1,
     }
-}
-
-#[derive(Serialize)]
-struct Manager {
-    node_id: String,
-    hostname: String,
-    /// In hexadecimal, as JSON has no 64-bit integers.
-    raft_id: String,
-    addr: String,
-    voter: bool,
-    leader: bool,
-    reachability: &'static str,
-    #[serde(rename = "self")]
-    is_self: bool,
 }
 
 /// Host name and status of managers in the state, which the leader writes.
@@ -99,7 +66,7 @@ async fn list(State(api): State<Shared>) -> Result<Response, Problem> {
         None => Known::new(),
     };
     let own_id = api.node.local().node_id;
-    let quorum = Quorum::of(&group);
+    let quorum = quorum(&group);
     let managers = group
         .members
         .into_iter()
@@ -112,19 +79,20 @@ async fn list(State(api): State<Shared>) -> Result<Response, Problem> {
                 raft_id: format!("{:016x}", member.raft_id),
                 voter: member.voter,
                 leader: is_leader,
-                reachability: reachability(is_leader || is_self, status.as_ref()),
+                reachability: reachability(is_leader || is_self, status.as_ref()).to_owned(),
                 addr: member.addr,
                 node_id: member.node_id,
                 is_self,
             }
         })
         .collect();
-    Ok(respond::ok(&Group {
+    Ok(respond::ok(&Managers {
         leader: group.leader,
         quorum,
         lag: group.lag,
         managers,
-        warnings: group.warnings,
+        warnings: Warning::messages(&group.warnings),
+        warning_details: group.warnings,
     })?)
 }
 
@@ -148,16 +116,12 @@ fn reachability(certain: bool, status: Option<&ManagerStatus>) -> &'static str {
     }
 }
 
-/// `POST /waxseal/v1/managers/peer`.
-#[derive(Default, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-struct PeerBody {
-    addr: String,
-}
-
 /// Adds the address of another manager, if the known addresses no longer work. Returns 202, and the
 /// manager connects to it from now on.
-async fn peer(State(api): State<Shared>, Json(body): Json<PeerBody>) -> Result<Response, Problem> {
+async fn peer(
+    State(api): State<Shared>,
+    Json(body): Json<PeerRequest>,
+) -> Result<Response, Problem> {
     let addr = remote(&body.addr)?;
     api.node
         .contact_manager(addr)

@@ -2,7 +2,6 @@
 
 pub(crate) mod backup;
 pub(crate) mod certificates;
-pub(crate) mod contents;
 pub(crate) mod engines;
 pub(crate) mod health;
 pub(crate) mod join_tokens;
@@ -14,3 +13,4 @@ pub(crate) mod root_ca;
 pub(crate) mod status;
 mod task_versions;
 pub(crate) mod unlock;
+pub(crate) mod versions;

@@ -3,7 +3,7 @@
 
 use axum::{extract::State, response::Response};
 use http::StatusCode;
-use serde::{Deserialize, Serialize};
+use waxseal_api_types::networks::{NetworkKeyProgress, NetworkKeyRotation, NetworkMtu};
 use waxseal_cluster::{
     Refusal,
     objects::{RetireNetworkKeys, SetNetworkMtu, command::Op},
@@ -18,7 +18,7 @@ use crate::{
         routes::{Routes, doc},
         shared::Shared,
     },
-    json::common::{Time, random_bytes},
+    json::common::{random_bytes, time_text},
 };
 
 /// Bytes of a key.
@@ -29,20 +29,19 @@ pub(crate) fn routes() -> Routes {
     Routes::new()
         .get(
             "/waxseal/v1/networks/keys",
-            doc("Show the progress of a network key rotation").answers("NetworkKeyProgress"),
+            doc("Show the progress of a network key rotation").answers::<NetworkKeyProgress>(),
             progress,
         )
         .post(
             "/waxseal/v1/networks/keys/rotate",
             doc("Give the engines new keys for overlay networks")
                 .query(&["all"])
-                .success(StatusCode::OK)
-                .answers("NetworkKeys"),
+                .answers::<NetworkKeyRotation>(),
             rotate,
         )
         .get(
             "/waxseal/v1/networks/mtu",
-            doc("The MTU between nodes, for new overlay networks").answers("NetworkMtu"),
+            doc("The MTU between nodes, for new overlay networks").answers::<NetworkMtu>(),
             mtu,
         )
         .post(
@@ -52,24 +51,16 @@ pub(crate) fn routes() -> Routes {
         )
 }
 
-/// The MTU; 0 leaves it to the engines, which use 1500.
-#[derive(Default, Deserialize, Serialize)]
-#[serde(default, deny_unknown_fields)]
-struct Mtu {
-    /// Required in a request, so that a missing value does not set 0.
-    mtu: Option<u32>,
-}
-
 async fn mtu(State(api): State<Shared>) -> Result<Response, Problem> {
     let mtu = api.read(|state| state.cluster().map_or(0, |cluster| cluster.network_mtu));
     let mtu = Some(mtu.await?);
-    Ok(respond::ok(&Mtu { mtu })?)
+    Ok(respond::ok(&NetworkMtu { mtu })?)
 }
 
 async fn set_mtu(
     State(api): State<Shared>,
     Caller(actor): Caller,
-    Json(body): Json<Mtu>,
+    Json(body): Json<NetworkMtu>,
 ) -> Result<Response, Problem> {
     let mtu = body.mtu;
     let mtu = mtu.ok_or_else(|| ApiError::bad_request("mtu is missing; give a number"))?;
@@ -81,37 +72,18 @@ async fn set_mtu(
     Ok(respond::empty(StatusCode::OK))
 }
 
-/// How far the engines are from holding only the newest keys.
-#[derive(Serialize)]
-struct KeyProgress {
-    /// Rotations until no retired key is in use.
-    rotations_left: usize,
-    /// Nodes that the next rotation waits for.
-    waiting: Vec<String>,
-    /// Offline nodes that haven't confirmed the newest keys.
-    offline: Vec<String>,
-}
-
 async fn progress(State(api): State<Shared>) -> Result<Response, Problem> {
     let progress = api.read(|state| {
         let cluster = state.cluster();
         let keys = cluster.and_then(|cluster| cluster.network_keys.as_ref());
         let owned = |names: Vec<&str>| names.into_iter().map(str::to_owned).collect();
-        KeyProgress {
+        NetworkKeyProgress {
             rotations_left: keys.map_or(0, |keys| keys.rotations_left()),
             waiting: owned(nodes_without_newest_keys(state)),
             offline: owned(offline_nodes_with_old_keys(state)),
         }
     });
     Ok(respond::ok(&progress.await?)?)
-}
-
-/// The result of a rotation.
-#[derive(Serialize)]
-struct Rotated {
-    rotated_at: Time,
-    /// True if the leader keeps rotating until all keys are replaced.
-    all: bool,
 }
 
 /// Rotates once, or with `all` retires every key in use. A cluster whose feature level doesn't
@@ -128,8 +100,8 @@ async fn rotate(
         single_rotation(&api).await?
     };
     api.propose(actor, op).await?;
-    let rotated = Rotated {
-        rotated_at: api.node.now().into(),
+    let rotated = NetworkKeyRotation {
+        rotated_at: time_text(api.node.now()),
         all,
     };
     Ok(respond::ok(&rotated)?)

@@ -7,7 +7,10 @@ use std::time::Duration;
 
 use axum::{extract::State, response::Response};
 use http::StatusCode;
-use serde::{Deserialize, Serialize};
+use waxseal_api_types::nodes::{
+    Approval, Approvals, ApproveRequest, PossibleClone, ReturnWindowRequest, ReturningNode,
+    Returns, Waiting,
+};
 use waxseal_cluster::{
     awaits_approval, hostname,
     objects::{ApproveRestored, ApproveReturn, Node, SetReturnWindow, command::Op},
@@ -23,7 +26,7 @@ use crate::{
         routes::{Routes, doc},
         shared::Shared,
     },
-    json::common::{Time, hex},
+    json::common::{hex, timestamp_text},
 };
 
 /// The routes of this module.
@@ -31,7 +34,7 @@ pub(crate) fn routes() -> Routes {
     Routes::new()
         .get(
             "/waxseal/v1/returns",
-            doc("List nodes that wait to rejoin, or may have been copied").answers("Returns"),
+            doc("List nodes that wait to rejoin, or may have been copied").answers::<Returns>(),
             list,
         )
         .post(
@@ -41,53 +44,15 @@ pub(crate) fn routes() -> Routes {
         )
         .post(
             "/waxseal/v1/nodes/{id}/approve",
-            doc("Approve a node that waits to rejoin").answers("Approval"),
+            doc("Approve a node that waits to rejoin").answers::<Approval>(),
             approve,
         )
         .post(
             "/waxseal/v1/returns/approve-restored",
             doc("Let all nodes back in that wait since the cluster was restored")
-                .answers("Approvals"),
+                .answers::<Approvals>(),
             approve_restored,
         )
-}
-
-#[derive(Serialize)]
-struct Returns {
-    window_secs: u64,
-    nodes: Vec<Returning>,
-}
-
-/// A node that waits for approval, or may have been copied.
-#[derive(Serialize)]
-struct Returning {
-    node_id: String,
-    hostname: String,
-    waiting: Option<Waiting>,
-    possible_clone: Option<PossibleClone>,
-    /// True if it waits because its record is from a backup.
-    restored: bool,
-}
-
-#[derive(Serialize)]
-struct Waiting {
-    /// SHA-256 of the public key that it proved to hold, in hexadecimal.
-    key: String,
-    addr: String,
-    since: Time,
-    asked_at: Time,
-    reason: String,
-    approved: bool,
-}
-
-#[derive(Serialize)]
-struct PossibleClone {
-    serial: String,
-    addr: String,
-    at: Time,
-    count: u32,
-    /// True if the certificate was replaced; otherwise another host has the one that the node uses.
-    replaced: bool,
 }
 
 async fn list(State(api): State<Shared>) -> Result<Response, Problem> {
@@ -109,25 +74,25 @@ async fn list(State(api): State<Shared>) -> Result<Response, Problem> {
     Ok(respond::ok(&listed)?)
 }
 
-fn returning(node: &Node, now: &prost_types::Timestamp) -> Option<Returning> {
+fn returning(node: &Node, now: &prost_types::Timestamp) -> Option<ReturningNode> {
     let waiting = reclaim::pending_return(node, now).map(|pending| Waiting {
         key: hex(&pending.public_key_digest),
         addr: pending.addr.clone(),
-        since: Time::of(pending.since.as_ref()),
-        asked_at: Time::of(pending.asked_at.as_ref()),
+        since: timestamp_text(pending.since.as_ref()),
+        asked_at: timestamp_text(pending.asked_at.as_ref()),
         reason: pending.reason.clone(),
         approved: reclaim::is_approved(node, &pending.public_key_digest, now),
     });
     let possible_clone = reclaim::possible_clone(node, now).map(|clone| PossibleClone {
         serial: hex(&clone.serial),
         addr: clone.addr.clone(),
-        at: Time::of(clone.at.as_ref()),
+        at: timestamp_text(clone.at.as_ref()),
         count: clone.count,
-        replaced: !reclaim::may_return_with(node, &clone.serial),
+        replaced: Some(!reclaim::may_return_with(node, &clone.serial)),
     });
     let restored = awaits_approval(node);
     let shown = waiting.is_some() || possible_clone.is_some() || restored;
-    shown.then(|| Returning {
+    shown.then(|| ReturningNode {
         node_id: node.id.clone(),
         hostname: hostname(node).to_owned(),
         waiting,
@@ -136,18 +101,10 @@ fn returning(node: &Node, now: &prost_types::Timestamp) -> Option<Returning> {
     })
 }
 
-/// `POST /waxseal/v1/returns/window`.
-#[derive(Default, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-struct WindowBody {
-    /// Required, so that a missing value does not set the window to 0.
-    secs: Option<u64>,
-}
-
 async fn set_window(
     State(api): State<Shared>,
     Caller(actor): Caller,
-    Json(body): Json<WindowBody>,
+    Json(body): Json<ReturnWindowRequest>,
 ) -> Result<Response, Problem> {
     check_level(&api).await?;
     let secs = body
@@ -161,27 +118,12 @@ async fn set_window(
     Ok(respond::empty(StatusCode::OK))
 }
 
-/// `POST /waxseal/v1/nodes/{id}/approve`.
-#[derive(Default, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-struct ApproveBody {
-    /// The key from the list, or its start; an empty text accepts any key.
-    key: String,
-}
-
-#[derive(Serialize)]
-struct Approved {
-    node_id: String,
-    key: String,
-    addr: String,
-}
-
 /// Approves a node that waits; it asks again within seconds.
 async fn approve(
     State(api): State<Shared>,
     Id(id): Id,
     Caller(actor): Caller,
-    Json(body): Json<ApproveBody>,
+    Json(body): Json<ApproveRequest>,
 ) -> Result<Response, Problem> {
     check_level(&api).await?;
     let node = api
@@ -192,7 +134,7 @@ async fn approve(
         let op = Op::ApproveRestored(ApproveRestored { node_ids });
         api.propose(actor, op).await?;
         let status = node.status.as_ref();
-        let approved = Approved {
+        let approved = Approval {
             node_id: node.id.clone(),
             key: String::new(),
             addr: status.map_or_else(String::new, |status| status.addr.clone()),
@@ -223,18 +165,13 @@ async fn approve(
         public_key_digest: pending.public_key_digest.clone(),
         until: Some(timestamp(now + reclaim::APPROVAL_LIFE)),
     });
-    let approved = Approved {
+    let approved = Approval {
         node_id: node.id.clone(),
         addr: pending.addr.clone(),
         key,
     };
     api.propose(actor, op).await?;
     Ok(respond::ok(&approved)?)
-}
-
-#[derive(Serialize)]
-struct Approvals {
-    node_ids: Vec<String>,
 }
 
 async fn approve_restored(

@@ -6,7 +6,7 @@
 
 use axum::{extract::State, response::Response};
 use http::StatusCode;
-use serde::Serialize;
+use waxseal_api_types::certificates::NodeCertificate;
 use waxseal_cluster::{
     hostname, is_ours,
     objects::{
@@ -25,7 +25,7 @@ use crate::{
         routes::{Routes, doc},
         shared::Shared,
     },
-    json::common::{Time, hex},
+    json::common::{hex, timestamp_text},
 };
 
 /// The routes of this module.
@@ -38,31 +38,9 @@ pub(crate) fn routes() -> Routes {
         )
         .get(
             "/waxseal/v1/nodes/certificates",
-            doc("List the newest certificate of each node").lists("NodeCertificate"),
+            doc("List the newest certificate of each node").lists::<NodeCertificate>(),
             list,
         )
-}
-
-/// The newest certificate of a node, or its request for one.
-#[derive(Serialize)]
-struct Newest {
-    node_id: String,
-    hostname: String,
-    /// True if the node has a session.
-    ready: bool,
-    state: &'static str,
-    serial: String,
-    not_after: Time,
-    /// True if the node has connected with it. A Docker Engine does so a minute later, which
-    /// callers do not wait for.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    in_use: Option<bool>,
-    /// The reason why it was not signed.
-    #[serde(skip_serializing_if = "String::is_empty")]
-    error: String,
-    /// The obstacle to a renewal, with what helps.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    standing: Option<String>,
 }
 
 async fn list(State(api): State<Shared>) -> Result<Response, Problem> {
@@ -79,12 +57,12 @@ async fn list(State(api): State<Shared>) -> Result<Response, Problem> {
     Ok(respond::ok(&listed)?)
 }
 
-fn newest(node: &Node, standing: Option<String>) -> Newest {
+fn newest(node: &Node, standing: Option<String>) -> NodeCertificate {
     let none = Certificate::default();
     let certificate = node.certificate.as_ref().unwrap_or(&none);
     let status = certificate.status.as_ref();
     let node_state = node.status.as_ref().map(|status| status.state());
-    Newest {
+    NodeCertificate {
         node_id: node.id.clone(),
         hostname: hostname(node).to_owned(),
         ready: node_state == Some(NodeState::Ready),
@@ -94,9 +72,10 @@ fn newest(node: &Node, standing: Option<String>) -> Newest {
             IssuanceState::Issued => "issued",
             IssuanceState::Failed => "failed",
             IssuanceState::Rotate => "marked",
-        },
+        }
+        .to_owned(),
         serial: hex(&certificate.serial),
-        not_after: Time::of(certificate.not_after.as_ref()),
+        not_after: timestamp_text(certificate.not_after.as_ref()),
         in_use: node
             .in_use
             .as_ref()

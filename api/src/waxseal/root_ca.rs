@@ -5,8 +5,10 @@
 
 use axum::{extract::State, response::Response};
 use http::StatusCode;
-use serde::{Deserialize, Serialize};
 use time::{Duration, OffsetDateTime};
+use waxseal_api_types::ca::{
+    NodeProgress, OpenIssuer, PastRoot, RootStatus, RotateRequest, SignerError,
+};
 use waxseal_ca::{
     BundleDigest, Role, TrustBundle,
     rotation::{self, Contact, Kind, Member, Plan, Progress, Wait},
@@ -28,7 +30,10 @@ use crate::{
         routes::{Routes, doc},
         shared::Shared,
     },
-    json::{common::Time, swarm::Concealed},
+    json::{
+        common::{time_text, timestamp_text},
+        swarm::Concealed,
+    },
 };
 
 /// Default deadline of a rotation, after which it ends without the remaining nodes.
@@ -43,7 +48,7 @@ pub(crate) fn routes() -> Routes {
     Routes::new()
         .get(
             "/waxseal/v1/ca",
-            doc("Show the root certificate and the progress of a rotation").answers("Root"),
+            doc("Show the root certificate and the progress of a rotation").answers::<RootStatus>(),
             status,
         )
         .post(
@@ -58,92 +63,6 @@ pub(crate) fn routes() -> Routes {
         )
 }
 
-/// Status of the root.
-#[derive(Serialize)]
-struct Status {
-    rotating: bool,
-    /// The present issuer: `root`, `intermediate`, or an `external CA`.
-    signer: &'static str,
-    /// The error of that external CA.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    signer_trouble: Option<Trouble>,
-    /// SHA-256 of the trusted root's PEM.
-    root_digest: String,
-    /// SHA-256 of the next root's PEM.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    target_digest: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    root_expires_at: Option<Time>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    started_at: Option<Time>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    deadline: Option<Time>,
-    laggards: &'static str,
-    /// Limit on simultaneous renewals; missing if the leader decides.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pace: Option<u32>,
-    compromised: bool,
-    nodes_total: usize,
-    nodes_done: usize,
-    /// The condition that the rotation waits for.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    waits_for: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    estimated_end: Option<Time>,
-    past_roots: Vec<PastRoot>,
-    /// Former issuers below the root whose certificates are still valid.
-    open_issuers: Vec<OpenIssuer>,
-    nodes: Vec<Node>,
-}
-
-#[derive(Serialize)]
-struct OpenIssuer {
-    /// SHA-256 of its PEM.
-    digest: String,
-    /// True if it should have become the root, and its rotation was aborted.
-    was_target: bool,
-    compromised: bool,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    retired_at: Option<Time>,
-    /// Time at which they become invalid, even for nodes that have not renewed; missing if that
-    /// only happens once all have.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    closes_at: Option<Time>,
-    /// Ids of the nodes that keep them valid.
-    kept_open_by: Vec<String>,
-}
-
-#[derive(Serialize)]
-struct Trouble {
-    since: Time,
-    error: String,
-}
-
-#[derive(Serialize)]
-struct PastRoot {
-    digest: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    retired_at: Option<Time>,
-    compromised: bool,
-    /// True if nodes that only trust that root can still verify the present one.
-    way_kept: bool,
-}
-
-#[derive(Serialize)]
-struct Node {
-    id: String,
-    hostname: String,
-    role: &'static str,
-    kind: &'static str,
-    /// Contact with the node: `here`, `away`, `never seen`.
-    contact: &'static str,
-    progress: &'static str,
-    #[serde(skip_serializing_if = "String::is_empty")]
-    reason: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    since: Option<Time>,
-}
-
 async fn status(State(api): State<Shared>) -> Result<Response, Problem> {
     let now = api.node.now();
     let status = api.read(move |state| status_of(state, now)).await?;
@@ -151,7 +70,7 @@ async fn status(State(api): State<Shared>) -> Result<Response, Problem> {
     Ok(respond::ok(&status)?)
 }
 
-fn status_of(state: &waxseal_cluster::State, now: OffsetDateTime) -> Option<Status> {
+fn status_of(state: &waxseal_cluster::State, now: OffsetDateTime) -> Option<RootStatus> {
     let cluster = state.cluster()?;
     let root = cluster.root_ca.as_ref()?;
     let target = signing_issuer(cluster, now)?;
@@ -201,39 +120,40 @@ fn summary(
     root: &RootCa,
     plan: &Plan,
     done: usize,
-    nodes: Vec<Node>,
+    nodes: Vec<NodeProgress>,
     now: OffsetDateTime,
-) -> Status {
+) -> RootStatus {
     let rotation = root.root_rotation.as_ref();
     let time = |at: Option<&_>| at.and_then(date_time);
     let started_at = time(rotation.and_then(|r| r.started_at.as_ref()));
     let digest = |pem: &[u8]| BundleDigest::of(pem).to_string();
     let past_roots = cluster.past_roots.iter().map(|past| PastRoot {
         digest: digest(&past.ca_cert),
-        retired_at: time(past.retired_at.as_ref()).map(|at| Time(Some(at))),
+        retired_at: time(past.retired_at.as_ref()).map(time_text),
         compromised: past.compromised,
         way_kept: !past.cross_signed.is_empty(),
     });
-    let trouble = cluster.signer_trouble.as_ref().map(|trouble| Trouble {
-        since: Time::of(trouble.since.as_ref()),
+    let trouble = cluster.signer_trouble.as_ref().map(|trouble| SignerError {
+        since: timestamp_text(trouble.since.as_ref()),
         error: trouble.error.clone(),
     });
-    Status {
+    RootStatus {
         rotating: rotation.is_some(),
-        signer: signer(cluster, root),
+        signer: signer(cluster, root).to_owned(),
         signer_trouble: trouble,
         root_digest: digest(&root.ca_cert),
         target_digest: rotation.map(|rotation| digest(&rotation.ca_cert)),
         root_expires_at: TrustBundle::from_pem(&root.ca_cert, now)
             .ok()
-            .map(|root| Time(Some(root.not_after()))),
-        started_at: started_at.map(|at| Time(Some(at))),
-        deadline: time(rotation.and_then(|r| r.deadline.as_ref())).map(|at| Time(Some(at))),
+            .map(|root| time_text(root.not_after())),
+        started_at: started_at.map(time_text),
+        deadline: time(rotation.and_then(|r| r.deadline.as_ref())).map(time_text),
         laggards: match rotation.map(RootRotation::laggards).unwrap_or_default() {
             Laggards::Wait => "wait",
             Laggards::Quarantine => "quarantine",
             Laggards::Evict => "evict",
-        },
+        }
+        .to_owned(),
         pace: rotation.map(|r| r.pace).filter(|pace| *pace > 0),
         compromised: rotation.is_some_and(|rotation| rotation.compromised),
         nodes_total: nodes.len(),
@@ -242,7 +162,7 @@ fn summary(
         estimated_end: started_at
             .filter(|_| matches!(plan.wait, Some(Wait::Members { .. })))
             .and_then(|start| estimate(start, now, done, nodes.len()))
-            .map(|at| Time(Some(at))),
+            .map(time_text),
         past_roots: past_roots.collect(),
         open_issuers: cluster
             .past_issuers
@@ -255,9 +175,10 @@ fn summary(
 }
 
 /// After a leak of its key, an issuer does not stay valid for nodes that are away.
-fn open_issuer(past: &PastIssuer, nodes: &[Node]) -> OpenIssuer {
-    let holds_open = |node: &&Node| {
-        let waits = !past.compromised || !matches!(node.progress, AWAY | NEVER_SEEN | QUARANTINED);
+fn open_issuer(past: &PastIssuer, nodes: &[NodeProgress]) -> OpenIssuer {
+    let holds_open = |node: &&NodeProgress| {
+        let waits =
+            !past.compromised || !matches!(&*node.progress, AWAY | NEVER_SEEN | QUARANTINED);
         node.progress != DONE && waits
     };
     let holders = nodes.iter().filter(holds_open);
@@ -265,12 +186,8 @@ fn open_issuer(past: &PastIssuer, nodes: &[Node]) -> OpenIssuer {
         digest: BundleDigest::of(&past.cert).to_string(),
         was_target: past.target,
         compromised: past.compromised,
-        retired_at: past
-            .retired_at
-            .as_ref()
-            .and_then(date_time)
-            .map(|at| Time(Some(at))),
-        closes_at: closing_time(past).map(|at| Time(Some(at))),
+        retired_at: past.retired_at.as_ref().and_then(date_time).map(time_text),
+        closes_at: closing_time(past).map(time_text),
         kept_open_by: holders.map(|node| node.id.clone()).collect(),
     }
 }
@@ -341,7 +258,7 @@ struct NodeContext<'a> {
     now: OffsetDateTime,
 }
 
-fn node_of(member: &Member<'_>, context: &NodeContext<'_>, hostname: String) -> Node {
+fn node_of(member: &Member<'_>, context: &NodeContext<'_>, hostname: String) -> NodeProgress {
     // Before a rotation, a node that is away is shown as a future obstacle.
     let matters = match (context.rotating, context.progress, member.contact) {
         (false, Progress::Done | Progress::Queued, Contact::Away(_)) => Progress::Away,
@@ -354,26 +271,29 @@ fn node_of(member: &Member<'_>, context: &NodeContext<'_>, hostname: String) -> 
         (Progress::Asked | Progress::Silent | Progress::Renewing, _) => member.asked_at,
         _ => None,
     };
-    Node {
+    NodeProgress {
         id: member.node_id.to_owned(),
         hostname,
         role: match member.role {
             Role::Worker => "worker",
             Role::Manager => "manager",
-        },
+        }
+        .to_owned(),
         kind: match member.kind {
             Kind::Waxseal => "waxseal",
             Kind::Engine => "docker engine",
             Kind::Unknown => "unknown",
-        },
+        }
+        .to_owned(),
         contact: match member.contact {
             Contact::Here => "here",
             Contact::Away(_) => "away",
             Contact::Never => "never seen",
-        },
-        progress: word(context.progress),
+        }
+        .to_owned(),
+        progress: word(context.progress).to_owned(),
         reason: reason(member, matters, context.error, context.now),
-        since: since.map(|at| Time(Some(at))),
+        since: since.map(time_text),
     }
 }
 
@@ -435,66 +355,48 @@ fn reason(member: &Member<'_>, progress: Progress, error: &str, now: OffsetDateT
     }
 }
 
-/// `POST /waxseal/v1/ca/rotate`.
-#[derive(Debug, Default, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-struct RotateBody {
-    /// True to change the deadline or limits of the running rotation without a new one.
-    running: bool,
-    deadline_secs: Option<u64>,
-    /// `wait`, `quarantine` or `evict`.
-    laggards: Option<String>,
-    pace: Option<u32>,
-    compromised: bool,
-    /// A root of the operator in PEM, with `key`.
-    cert: String,
-    key: Concealed,
-}
-
-impl RotateBody {
-    fn options(&self, now: OffsetDateTime) -> Result<RotationOptions, ApiError> {
-        let bad = |text: &str| ApiError::invalid_argument(text);
-        let laggards = match (self.laggards.as_deref(), self.deadline_secs) {
-            (Some("wait"), Some(_)) => {
-                return Err(bad(
-                    "a deadline ends nothing under `wait`; say --laggards quarantine or evict",
-                ));
-            }
-            // After a leak of the key there is a deadline by default.
-            (None, None) if self.compromised => Laggards::Quarantine,
-            (Some("wait") | None, None) => Laggards::Wait,
-            (Some("quarantine"), _) | (None, Some(_)) => Laggards::Quarantine,
-            (Some("evict"), _) => Laggards::Evict,
-            (Some(_), _) => {
-                return Err(bad("laggards are one of wait, quarantine and evict"));
-            }
-        };
-        let deadline = match laggards {
-            Laggards::Wait => None,
-            _ => Some(self.deadline_secs.unwrap_or(DEFAULT_DEADLINE_SECS)),
-        };
-        if deadline.is_some_and(|secs| secs > MAX_DEADLINE_SECS) {
-            return Err(bad("a deadline is a year away at most"));
+fn options(body: &RotateRequest, now: OffsetDateTime) -> Result<RotationOptions, ApiError> {
+    let bad = |text: &str| ApiError::invalid_argument(text);
+    let laggards = match (body.laggards.as_deref(), body.deadline_secs) {
+        (Some("wait"), Some(_)) => {
+            return Err(bad(
+                "a deadline ends nothing under `wait`; say --laggards quarantine or evict",
+            ));
         }
-        let deadline = deadline
-            .and_then(|secs| i64::try_from(secs).ok())
-            .map(|secs| timestamp(now + Duration::seconds(secs)));
-        Ok(RotationOptions {
-            laggards,
-            deadline,
-            pace: self.pace.unwrap_or(0),
-            compromised: self.compromised,
-        })
+        // After a leak of the key there is a deadline by default.
+        (None, None) if body.compromised => Laggards::Quarantine,
+        (Some("wait") | None, None) => Laggards::Wait,
+        (Some("quarantine"), _) | (None, Some(_)) => Laggards::Quarantine,
+        (Some("evict"), _) => Laggards::Evict,
+        (Some(_), _) => {
+            return Err(bad("laggards are one of wait, quarantine and evict"));
+        }
+    };
+    let deadline = match laggards {
+        Laggards::Wait => None,
+        _ => Some(body.deadline_secs.unwrap_or(DEFAULT_DEADLINE_SECS)),
+    };
+    if deadline.is_some_and(|secs| secs > MAX_DEADLINE_SECS) {
+        return Err(bad("a deadline is a year away at most"));
     }
+    let deadline = deadline
+        .and_then(|secs| i64::try_from(secs).ok())
+        .map(|secs| timestamp(now + Duration::seconds(secs)));
+    Ok(RotationOptions {
+        laggards,
+        deadline,
+        pace: body.pace.unwrap_or(0),
+        compromised: body.compromised,
+    })
 }
 
 /// Starts a rotation, or changes the deadline of the running one. Returns 202.
 async fn rotate(
     State(api): State<Shared>,
     Caller(actor): Caller,
-    Json(body): Json<RotateBody>,
+    Json(body): Json<RotateRequest>,
 ) -> Result<Response, Problem> {
-    let options = body.options(api.node.now())?;
+    let options = options(&body, api.node.now())?;
     let edit = match body.running {
         true => Edit::End(options),
         false => Edit::Rotate {

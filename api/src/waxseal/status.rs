@@ -8,7 +8,10 @@ mod concerns;
 use std::time::Duration;
 
 use axum::{extract::State, response::Response};
-use serde::Serialize;
+use waxseal_api_types::{
+    Warning, WarningCode,
+    status::{CollectedShares, GroupStatus, ManagerAddress, NodeStatus, UnlockMethod},
+};
 
 use self::concerns::Health;
 use crate::{
@@ -20,8 +23,8 @@ use crate::{
         routes::{Routes, doc},
         shared::Shared,
     },
-    json::common::Time,
-    waxseal::managers::Quorum,
+    json::common::time_text,
+    waxseal::managers::quorum,
 };
 
 /// Timeout for reading the cluster's state; after that the response only covers this node.
@@ -31,85 +34,9 @@ const STATE_TIMEOUT: Duration = Duration::from_secs(2);
 pub(crate) fn routes() -> Routes {
     Routes::new().get(
         "/waxseal/v1/status",
-        doc("Show the status of this node and the next steps").answers("OwnStatus"),
+        doc("Show the status of this node and the next steps").answers::<NodeStatus>(),
         status,
     )
-}
-
-#[derive(Serialize)]
-struct Status<'a> {
-    version: &'a str,
-    state: &'a str,
-    #[serde(skip_serializing_if = "str::is_empty")]
-    error: &'a str,
-    node_id: Option<&'a str>,
-    node_addr: Option<&'a str>,
-    role: Option<&'static str>,
-    certificate_expires_at: Option<Time>,
-    certificate_renews_at: Option<Time>,
-    managers: Vec<Manager<'a>>,
-    /// On a manager: the leader, the quorum, and how far behind this manager is.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    group: Option<Group>,
-    /// The Docker Engine of this host, if the daemon has one.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    engine: Option<Engine<'a>>,
-    /// The ways in which this manager is unlocked without a human.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    unlock_ways: Vec<Way<'a>>,
-    /// On a locked manager: the shares that were entered so far.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    unlock_shares: Option<CollectedShares>,
-    warnings: &'a [String],
-    next: Vec<String>,
-}
-
-#[derive(Serialize)]
-struct Group {
-    leader: Option<String>,
-    quorum: Quorum,
-    lag: Option<u64>,
-    /// The number of managers that the leader reaches, and whether they are sealed with an unlock
-    /// key; missing without a leader.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    managers_up: Option<usize>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    autolock: Option<bool>,
-    /// When the backup was made that the cluster was restored from, if it was.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    backup_at: Option<Time>,
-    /// When the last complete backup was stored, if one is recorded.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    last_backup_at: Option<Time>,
-}
-
-#[derive(Serialize)]
-struct Engine<'a> {
-    socket: &'a str,
-    version: Option<&'a str>,
-    connected: bool,
-    problem: Option<&'a str>,
-    authorization_plugins: &'a [String],
-}
-
-#[derive(Serialize)]
-struct CollectedShares {
-    collected: u8,
-    threshold: u8,
-}
-
-#[derive(Serialize)]
-struct Way<'a> {
-    way: &'a str,
-    from: &'a str,
-    protection: &'a str,
-    works: bool,
-}
-
-#[derive(Serialize)]
-struct Manager<'a> {
-    node_id: &'a str,
-    addr: &'a str,
 }
 
 async fn status(State(api): State<Shared>) -> Result<Response, Problem> {
@@ -120,17 +47,19 @@ async fn status(State(api): State<Shared>) -> Result<Response, Problem> {
     let group = api.node.managers();
     // Without a leader the state may be old, and a read would wait in vain.
     let health = match group.as_ref().and_then(|group| group.leader.as_ref()) {
-        Some(_) => health(&api, has_two_swarms(&local)).await,
+        Some(_) => health(&api, has_warning(&local, WarningCode::SplitCluster)).await,
         None => None,
     };
-    let group = group.map(|group| Group {
-        quorum: Quorum::of(&group),
+    let group = group.map(|group| GroupStatus {
+        quorum: quorum(&group),
         leader: group.leader,
         lag: group.lag,
         managers_up: health.as_ref().map(|health| health.managers_up),
         autolock: health.as_ref().map(|health| health.autolock),
-        backup_at: health.as_ref().and_then(|health| health.backup_at),
-        last_backup_at: health.as_ref().and_then(|health| health.last_backup_at),
+        backup_at: health.as_ref().and_then(|health| health.backup_at.clone()),
+        last_backup_at: health
+            .as_ref()
+            .and_then(|health| health.last_backup_at.clone()),
     });
     let steps = next_steps(&local, group.as_ref()).into_iter();
     let steps = warned_steps(&local).into_iter().chain(steps);
@@ -142,47 +71,40 @@ async fn status(State(api): State<Shared>) -> Result<Response, Problem> {
             "waxseal unlock --share, to enter another share".to_owned(),
         );
     }
-    next.extend(health.into_iter().flat_map(|health| health.steps));
-    let some = |text: &str| -> Option<String> { (!text.is_empty()).then(|| text.to_owned()) };
-    let (node_id, node_addr) = (some(&local.node_id), some(&local.node_addr));
-    Ok(respond::ok(&Status {
-        version: VERSION,
-        state: state_word(local.state),
-        error: &local.error,
-        node_id: node_id.as_deref(),
-        node_addr: node_addr.as_deref(),
-        role: role(&local),
-        certificate_expires_at: api.node.certificate_expiry().map(Time::from),
-        certificate_renews_at: api.node.certificate_renewal().map(Time::from),
-        managers: local
-            .remote_managers
-            .iter()
-            .map(|(node_id, addr)| Manager { node_id, addr })
+    let concerns = health.map_or_else(Vec::new, |health| health.steps);
+    next.extend(Warning::messages(&concerns));
+    let some = |text: String| (!text.is_empty()).then_some(text);
+    let role = role(&local).map(str::to_owned);
+    let managers = local.remote_managers.into_iter();
+    let unlock_ways = local.unlock_ways.into_iter().map(|way| UnlockMethod {
+        way: way.way.to_owned(),
+        from: way.from,
+        protection: way.protection.to_owned(),
+        works: way.problem.is_none(),
+    });
+    Ok(respond::ok(&NodeStatus {
+        version: VERSION.to_owned(),
+        state: state_word(local.state).to_owned(),
+        error: local.error,
+        node_id: some(local.node_id),
+        node_addr: some(local.node_addr),
+        role,
+        certificate_expires_at: api.node.certificate_expiry().map(time_text),
+        certificate_renews_at: api.node.certificate_renewal().map(time_text),
+        managers: managers
+            .map(|(node_id, addr)| ManagerAddress { node_id, addr })
             .collect(),
         group,
-        engine: local.engine.as_ref().map(|engine| Engine {
-            socket: &engine.socket,
-            version: engine.version.as_deref(),
-            connected: engine.connected,
-            problem: engine.problem.as_deref(),
-            authorization_plugins: &engine.authorization_plugins,
-        }),
-        unlock_ways: local
-            .unlock_ways
-            .iter()
-            .map(|way| Way {
-                way: way.way,
-                from: &way.from,
-                protection: way.protection,
-                works: way.problem.is_none(),
-            })
-            .collect(),
+        engine: local.engine,
+        unlock_ways: unlock_ways.collect(),
         unlock_shares: shares.map(|shares| CollectedShares {
             collected: shares.collected,
             threshold: shares.threshold,
         }),
-        warnings: &local.warnings,
+        warnings: Warning::messages(&local.warnings),
+        warning_details: local.warnings,
         next,
+        concerns,
     })?)
 }
 
@@ -206,27 +128,26 @@ fn role(local: &LocalNode) -> Option<&'static str> {
 
 /// Steps for warnings that have to be solved first.
 fn warned_steps(local: &LocalNode) -> Vec<&'static str> {
-    let is_full = |text: &String| text.starts_with("the disk of ") && text.contains(" is full");
     let mut steps = Vec::new();
-    if has_two_swarms(local) {
+    if has_warning(local, WarningCode::SplitCluster) {
         steps.push(
             "decide which of the two swarms to keep; the warning above says how, and what is lost",
         );
     }
-    if local.warnings.iter().any(is_full) {
+    if has_warning(local, WarningCode::LowDiskSpace)
+        || has_warning(local, WarningCode::RaftDiskFull)
+    {
         steps.push("free space on the disk that the warning above names; no restart is needed");
     }
     steps
 }
 
-/// Returns true if a warning says that both a forced new cluster and the former one are running.
-fn has_two_swarms(local: &LocalNode) -> bool {
-    let mut warnings = local.warnings.iter();
-    warnings.any(|text| text.starts_with("there are two swarms"))
+fn has_warning(local: &LocalNode, code: WarningCode) -> bool {
+    local.warnings.iter().any(|warning| warning.code == code)
 }
 
 /// Commands for the next steps in a state.
-fn next_steps<'a>(local: &'a LocalNode, group: Option<&Group>) -> Vec<&'a str> {
+fn next_steps<'a>(local: &'a LocalNode, group: Option<&GroupStatus>) -> Vec<&'a str> {
     match local.state {
         _ if !local.next.is_empty() => local.next.iter().map(String::as_str).collect(),
         LocalNodeState::Inactive => vec![
@@ -261,7 +182,36 @@ fn next_steps<'a>(local: &'a LocalNode, group: Option<&Group>) -> Vec<&'a str> {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+    use waxseal_cluster::objects::NodeState;
+
+    use super::*;
     use crate::testing::{Client, FakeCluster};
+
+    #[tokio::test]
+    async fn warnings_and_concerns_have_codes_and_keep_their_strings() {
+        let cluster = FakeCluster::manager().await;
+        let id = cluster.add_worker("w1", true);
+        cluster.edit(|snapshot| {
+            let node = snapshot
+                .nodes
+                .iter_mut()
+                .find(|node| node.id == id)
+                .unwrap();
+            node.status.as_mut().unwrap().set_state(NodeState::Down);
+        });
+        cluster.set_local(|local| local.warnings = vec![WarningCode::Tls12Allowed.warning("old")]);
+        let client = Client::of(&cluster);
+        for path in ["/waxseal/v1/status", "/waxseal/v1/healthz"] {
+            let body = client.get(path).await.json();
+            assert_eq!(body["warnings"], json!(["old"]), "{path}");
+            let coded = json!([{"code": "tls12_allowed", "message": "old"}]);
+            assert_eq!(body["warning_details"], coded, "{path}");
+        }
+        let now = crate::cluster::NodeControl::now(&*cluster);
+        let concerns = cluster.look(|state| Health::of(state, now, false).steps);
+        assert_eq!(concerns[0].code, WarningCode::NodeDown);
+    }
 
     #[tokio::test]
     async fn steps_of_warnings_come_first() {
@@ -271,21 +221,24 @@ mod tests {
             status["next"].to_string()
         };
         assert_eq!(next().await, "[]");
-        for (warning, step) in [
+        for (code, warning, step) in [
             (
+                WarningCode::LowDiskSpace,
                 "the disk of /var/lib/waxseal is full or nearly so, with 4 KiB left",
                 "free space",
             ),
             (
+                WarningCode::RaftDiskFull,
                 "the disk of this manager's Raft log is full: nothing can be changed",
                 "free space",
             ),
             (
+                WarningCode::SplitCluster,
                 "there are two swarms: one is here",
                 "decide which of the two swarms",
             ),
         ] {
-            cluster.set_local(|local| local.warnings = vec![warning.to_owned()]);
+            cluster.set_local(|local| local.warnings = vec![code.warning(warning)]);
             let next = next().await;
             assert!(next.starts_with(&format!("[\"{step}")), "{next}");
         }

@@ -1,6 +1,6 @@
 //! Describes which versions of secrets and configs tasks hold, and why some lack the current one.
 
-use serde::Serialize;
+use waxseal_api_types::versions::{RestoredTask, TaskVersion};
 use waxseal_cluster::{
     State, awaits_approval, held_version, node_name,
     objects::Task,
@@ -10,54 +10,30 @@ use waxseal_cluster::{
 };
 use waxseal_secrets::Kind;
 
-use crate::json::common::Time;
+use crate::json::common::timestamp_text;
 
-/// What one task holds of one secret or config.
-#[derive(Serialize)]
-pub(super) struct TaskVersion {
-    id: String,
-    pub(super) name: String,
-    service: String,
-    node_id: String,
-    node: String,
-    /// The version in its files; 0 if the managers don't have that data.
-    pub(super) version: u64,
-    /// When its files last changed, or else when it started or was created.
-    since: Time,
-    /// True if it will run with the current version, or end, without any action by an operator.
-    pending: bool,
-    /// Whether the reload signal was sent.
-    signal: String,
-    /// Why it lacks the current version.
-    problem: String,
-    /// True if it holds newer data than the managers, which it keeps until an operator decides.
-    newer: bool,
-}
-
-impl TaskVersion {
-    pub(super) fn new(state: &State, kind: Kind, id: &str, task: &Task) -> TaskVersion {
-        let service = state.service(&task.service_id);
-        let report = report_of(task).filter(|_| is_confirmed(task));
-        let changed_at = task.contents.as_ref().and_then(|order| order.confirmed_at);
-        let since = changed_at.or_else(|| report?.at).or(task.running_since);
-        let since = since.or_else(|| task.meta?.created_at);
-        let outlook = outlook(state, task, kind, id);
-        let doubts = state.doubts(task);
-        TaskVersion {
-            id: task.id.clone(),
-            name: task_name(task),
-            service: service
-                .map_or("", |service| service_name(service))
-                .to_owned(),
-            node_id: task.node_id.clone(),
-            node: node_of(state, task),
-            version: held_version(task, id),
-            since: Time::of(since.as_ref()),
-            pending: outlook.is_pending(),
-            signal: report.map_or("", |report| &report.signal).to_owned(),
-            problem: explain(state, task, id, outlook),
-            newer: doubts.contains(&(kind, id, Doubt::Newer)),
-        }
+pub(super) fn task_version(state: &State, kind: Kind, id: &str, task: &Task) -> TaskVersion {
+    let service = state.service(&task.service_id);
+    let report = report_of(task).filter(|_| is_confirmed(task));
+    let changed_at = task.contents.as_ref().and_then(|order| order.confirmed_at);
+    let since = changed_at.or_else(|| report?.at).or(task.running_since);
+    let since = since.or_else(|| task.meta?.created_at);
+    let outlook = outlook(state, task, kind, id);
+    let doubts = state.doubts(task);
+    TaskVersion {
+        id: task.id.clone(),
+        name: task_name(task),
+        service: service
+            .map_or("", |service| service_name(service))
+            .to_owned(),
+        node_id: task.node_id.clone(),
+        node: node_of(state, task),
+        version: held_version(task, id),
+        since: timestamp_text(since.as_ref()),
+        pending: outlook.is_pending(),
+        signal: report.map_or("", |report| &report.signal).to_owned(),
+        problem: explain(state, task, id, outlook),
+        newer: doubts.contains(&(kind, id, Doubt::Newer)),
     }
 }
 
@@ -128,25 +104,6 @@ fn explain_pause(state: &State, task: &Task) -> String {
     rejected.take(1).collect()
 }
 
-/// One secret or config of a task that may hold newer data than the restored backup.
-#[derive(Serialize)]
-pub(super) struct RestoredTask {
-    id: String,
-    name: String,
-    node_id: String,
-    node: String,
-    /// `secret` or `config`.
-    kind: &'static str,
-    /// The name of the secret or config.
-    object: String,
-    /// Its current version on the managers.
-    version: u64,
-    /// True if the node has compared the file and found different data.
-    checked: bool,
-    /// False while the node waits for `waxseal node approve`.
-    approved: bool,
-}
-
 /// Lists the files that are protected because they may be newer than the backup.
 pub(super) fn restored_tasks(state: &State) -> Vec<RestoredTask> {
     let live = state
@@ -161,7 +118,7 @@ pub(super) fn restored_tasks(state: &State) -> Vec<RestoredTask> {
                 name: task_name(task),
                 node_id: task.node_id.clone(),
                 node: node_of(state, task),
-                kind: kind.as_str(),
+                kind: kind.as_str().to_owned(),
                 object: name_of(state, kind, id),
                 version: state.current_version(kind, id),
                 checked: doubt == Doubt::Newer,

@@ -6,7 +6,10 @@ use std::time::Duration;
 
 use axum::{extract::State, response::Response};
 use http::StatusCode;
-use serde::{Deserialize, Serialize};
+use waxseal_api_types::unlock::{
+    EnrolledManager, PeerUnlock, PeerUnlockRequest, PeerUnlocked, ShareProgress, ShareRequest,
+    SplitRequest, UnlockShares, Unlocked,
+};
 use waxseal_autolock::{ShareOwner, UnlockKey, split};
 use waxseal_cluster::{
     hostname,
@@ -17,7 +20,6 @@ use waxseal_cluster::{
     timestamp,
     trust::peer_unlock::{self, recent_unlocks},
 };
-use zeroize::Zeroizing;
 
 use crate::{
     http::{
@@ -27,7 +29,10 @@ use crate::{
         routes::{Routes, doc},
         shared::Shared,
     },
-    json::{common::Time, swarm::Concealed},
+    json::{
+        common::{time_text, timestamp_text},
+        swarm::Concealed,
+    },
 };
 
 /// The routes of this module.
@@ -35,29 +40,29 @@ pub(crate) fn routes() -> Routes {
     Routes::new()
         .get(
             "/waxseal/v1/unlocks",
-            doc("List when and how this manager was unlocked").answers("Unlocks"),
+            doc("List when and how this manager was unlocked").answers::<Vec<Unlocked>>(),
             unlocks,
         )
         .post(
             "/waxseal/v1/unlock/share",
             doc("Add a share of the unlock key; enough of them unlock this manager")
-                .answers("ShareProgress"),
+                .answers::<ShareProgress>(),
             add_share,
         )
         .post(
             "/waxseal/v1/unlock-key/split",
-            doc("Split the unlock key into shares").answers("UnlockShares"),
+            doc("Split the unlock key into shares").answers::<UnlockShares>(),
             split_key,
         )
         .get(
             "/waxseal/v1/unlock-key/warnings",
             doc("List invalid shares, and managers that won't be unlocked as configured")
-                .answers("UnlockWarnings"),
+                .answers::<Vec<String>>(),
             warnings,
         )
         .get(
             "/waxseal/v1/unlock-key/peers",
-            doc("Show when managers unlock each other").answers("PeerUnlock"),
+            doc("Show when managers unlock each other").answers::<PeerUnlock>(),
             peers,
         )
         .post(
@@ -67,70 +72,27 @@ pub(crate) fn routes() -> Routes {
         )
 }
 
-#[derive(Serialize)]
-struct Entry {
-    at: Time,
-    way: String,
-    from: String,
-}
-
 async fn unlocks(State(api): State<Shared>) -> Result<Response, Problem> {
-    let entries = api.node.unlocks().into_iter().map(|entry| Entry {
-        at: Time::from(entry.at),
+    let entries = api.node.unlocks().into_iter().map(|entry| Unlocked {
+        at: time_text(entry.at),
         way: entry.way,
         from: entry.from,
     });
     Ok(respond::ok(&entries.collect::<Vec<_>>())?)
 }
 
-/// `POST /waxseal/v1/unlock/share`.
-#[derive(Default, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-struct ShareBody {
-    share: Concealed,
-}
-
-#[derive(Serialize)]
-struct Progress {
-    number: u8,
-    collected: u8,
-    threshold: u8,
-    unlocked: bool,
-}
-
 async fn add_share(
     State(api): State<Shared>,
-    Json(body): Json<ShareBody>,
+    Json(body): Json<ShareRequest>,
 ) -> Result<Response, Problem> {
     let added = api.node.unlock_with_share(body.share.in_one_line()).await;
-    let progress = added.map_err(ApiError::from)?;
-    Ok(respond::ok(&Progress {
-        number: progress.number,
-        collected: progress.collected,
-        threshold: progress.threshold,
-        unlocked: progress.is_unlocked,
-    })?)
-}
-
-/// `POST /waxseal/v1/unlock-key/split`.
-#[derive(Default, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-struct SplitBody {
-    shares: u8,
-    threshold: u8,
-}
-
-/// The only response with the shares.
-#[derive(Serialize)]
-struct Split<'a> {
-    threshold: u8,
-    shares: Vec<&'a str>,
+    Ok(respond::ok(&added.map_err(ApiError::from)?)?)
 }
 
 async fn split_key(
     State(api): State<Shared>,
     Caller(actor): Caller,
-    Json(body): Json<SplitBody>,
+    Json(body): Json<SplitRequest>,
 ) -> Result<Response, Problem> {
     let cluster = api.cluster_object().await?;
     let (key, epoch) = unlock_key(&cluster)?;
@@ -138,7 +100,7 @@ async fn split_key(
         cluster_id: &cluster.id,
         epoch,
     };
-    let SplitBody { shares, threshold } = body;
+    let SplitRequest { shares, threshold } = body;
     let made = split(&key, owner, (shares, threshold), |bytes| {
         getrandom::fill(bytes)
     })
@@ -149,11 +111,9 @@ async fn split_key(
         threshold: threshold.into(),
     });
     api.propose(actor, op).await?;
-    let texts: Vec<Zeroizing<String>> = made.iter().map(|share| share.to_text()).collect();
-    Ok(respond::ok(&Split {
-        threshold,
-        shares: texts.iter().map(|text| text.as_str()).collect(),
-    })?)
+    let shares = made.iter().map(|share| Concealed(share.to_text()));
+    let shares = shares.collect();
+    Ok(respond::ok(&UnlockShares { threshold, shares })?)
 }
 
 fn unlock_key(cluster: &ClusterObject) -> Result<(UnlockKey, u64), ApiError> {
@@ -177,31 +137,6 @@ async fn warnings(State(api): State<Shared>) -> Result<Response, Problem> {
     Ok(respond::ok(&warnings)?)
 }
 
-#[derive(Serialize)]
-struct Peers {
-    enabled: bool,
-    max_absence_secs: u64,
-    per_day: u32,
-    networks: Vec<String>,
-    managers: Vec<Machine>,
-}
-
-/// A manager that the others may unlock.
-#[derive(Serialize)]
-struct Machine {
-    node_id: String,
-    hostname: String,
-    enrolled_at: Time,
-    /// Those of the last 24 hours.
-    unlocks: Vec<PeerUnlocked>,
-}
-
-#[derive(Serialize)]
-struct PeerUnlocked {
-    at: Time,
-    addr: String,
-}
-
 async fn peers(State(api): State<Shared>) -> Result<Response, Problem> {
     let now = timestamp(api.node.now());
     let shown = api.read(move |state| {
@@ -214,17 +149,17 @@ async fn peers(State(api): State<Shared>) -> Result<Response, Problem> {
         let machine = |node: &std::sync::Arc<Node>| {
             let machine = peer_unlock::enrollment(node)?;
             let unlocks = recent_unlocks(machine, &now).map(|unlock| PeerUnlocked {
-                at: Time::of(unlock.at.as_ref()),
+                at: timestamp_text(unlock.at.as_ref()),
                 addr: unlock.addr.clone(),
             });
-            Some(Machine {
+            Some(EnrolledManager {
                 node_id: node.id.clone(),
                 hostname: hostname(node).to_owned(),
-                enrolled_at: Time::of(machine.enrolled_at.as_ref()),
+                enrolled_at: timestamp_text(machine.enrolled_at.as_ref()),
                 unlocks: unlocks.collect(),
             })
         };
-        Peers {
+        PeerUnlock {
             enabled: cluster.is_some_and(|cluster| peer_unlock::is_on(cluster)),
             max_absence_secs: absence.unwrap_or_default().as_secs(),
             per_day: policy.per_day,
@@ -235,20 +170,10 @@ async fn peers(State(api): State<Shared>) -> Result<Response, Problem> {
     Ok(respond::ok(&shown.await?)?)
 }
 
-/// `POST /waxseal/v1/unlock-key/peers`.
-#[derive(Default, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-struct PeersBody {
-    enabled: bool,
-    max_absence_secs: i64,
-    per_day: u32,
-    networks: Vec<String>,
-}
-
 async fn set_peers(
     State(api): State<Shared>,
     Caller(actor): Caller,
-    Json(body): Json<PeersBody>,
+    Json(body): Json<PeerUnlockRequest>,
 ) -> Result<Response, Problem> {
     if body.enabled {
         unlock_key(&*api.cluster_object().await?)?;

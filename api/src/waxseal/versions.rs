@@ -2,10 +2,12 @@
 //! `/waxseal/v1/secrets/…`, `/waxseal/v1/configs/…`.
 
 use axum::{extract::State, response::Response};
-use serde::{Deserialize, Serialize};
+use waxseal_api_types::versions::{
+    CurrentVersion, RestoredTask, StoredVersion, Unused, Versions, VersionsRequest,
+};
 use waxseal_cluster::{
     State as ClusterState,
-    objects::{Actor, ChangeVersions, Meta, VersionChange, command::Op, version_change::Change},
+    objects::{ChangeVersions, Meta, VersionChange, command::Op, version_change::Change},
     plan::pending_rejection,
 };
 use waxseal_secrets::Kind;
@@ -18,8 +20,8 @@ use crate::{
         routes::{Routes, doc},
         shared::Shared,
     },
-    json::common::{Base64, Time, random_bytes},
-    waxseal::task_versions::{TaskVersion, name_of, restored_tasks},
+    json::common::{random_bytes, timestamp_text},
+    waxseal::task_versions::{name_of, restored_tasks, task_version},
 };
 
 /// The routes of this module.
@@ -27,72 +29,52 @@ pub(crate) fn routes() -> Routes {
     Routes::new()
         .post(
             "/waxseal/v1/secrets/versions",
-            doc("Change the data of secrets, all of them or none")
-                .success(http::StatusCode::OK)
-                .lists("PresentVersion"),
-            change_secrets,
+            doc("Change the data of secrets, all of them or none").lists::<CurrentVersion>(),
+            async |api, caller, body| update(Kind::Secret, api, caller, body).await,
         )
         .post(
             "/waxseal/v1/configs/versions",
-            doc("Change the data of configs, all of them or none")
-                .success(http::StatusCode::OK)
-                .lists("PresentVersion"),
-            change_configs,
+            doc("Change the data of configs, all of them or none").lists::<CurrentVersion>(),
+            async |api, caller, body| update(Kind::Config, api, caller, body).await,
         )
         .get(
             "/waxseal/v1/secrets/unused",
             doc("List secrets that nobody has used for a time")
                 .query(&["seconds"])
-                .lists("Unused"),
-            unused_secrets,
+                .lists::<Unused>(),
+            async |api, params| unused(Kind::Secret, api, params).await,
         )
         .get(
             "/waxseal/v1/configs/unused",
             doc("List configs that nobody has used for a time")
                 .query(&["seconds"])
-                .lists("Unused"),
-            unused_configs,
+                .lists::<Unused>(),
+            async |api, params| unused(Kind::Config, api, params).await,
         )
         .get(
             "/waxseal/v1/secrets/{id}/versions",
-            doc("The versions of a secret, and the tasks that have them").answers("Versions"),
-            inspect_secret,
+            doc("The versions of a secret, and the tasks that have them").answers::<Versions>(),
+            async |api, id| inspect(Kind::Secret, api, id).await,
         )
         .get(
             "/waxseal/v1/configs/{id}/versions",
-            doc("The versions of a config, and the tasks that have them").answers("Versions"),
-            inspect_config,
+            doc("The versions of a config, and the tasks that have them").answers::<Versions>(),
+            async |api, id| inspect(Kind::Config, api, id).await,
         )
         .get(
             "/waxseal/v1/restore/tasks",
             doc("List tasks that may hold newer data than the restored backup")
-                .lists("RestoredTask"),
+                .lists::<RestoredTask>(),
             list_restored_tasks,
         )
 }
 
-/// A secret or config that nobody uses.
-#[derive(Serialize)]
-struct Unused {
-    id: String,
-    name: String,
-    created_at: Time,
-    /// When it was last in use, if that is on record.
-    last_used: Option<Time>,
-    /// The service that used it last.
-    service: String,
-}
-
-async fn unused_secrets(State(api): State<Shared>, params: Params) -> Result<Response, Problem> {
-    unused(&api, Kind::Secret, &params).await
-}
-
-async fn unused_configs(State(api): State<Shared>, params: Params) -> Result<Response, Problem> {
-    unused(&api, Kind::Config, &params).await
-}
-
 /// Lists what nobody has used for so many seconds. What was never in use counts from its creation.
-async fn unused(api: &Shared, kind: Kind, params: &Params) -> Result<Response, Problem> {
+async fn unused(
+    kind: Kind,
+    State(api): State<Shared>,
+    params: Params,
+) -> Result<Response, Problem> {
     let seconds = params
         .text("seconds")
         .parse::<i64>()
@@ -118,8 +100,8 @@ async fn unused(api: &Shared, kind: Kind, params: &Params) -> Result<Response, P
             (since.seconds <= before).then(|| Unused {
                 id: id.to_owned(),
                 name: name_of(state, kind, id),
-                created_at: Time::of(meta.and_then(|meta| meta.created_at.as_ref())),
-                last_used: last.map(|last| Time::of(last.at.as_ref())),
+                created_at: timestamp_text(meta.and_then(|meta| meta.created_at.as_ref())),
+                last_used: last.map(|last| timestamp_text(last.at.as_ref())),
                 service: last.map_or_else(String::new, |last| last.service.clone()),
             })
         });
@@ -128,63 +110,19 @@ async fn unused(api: &Shared, kind: Kind, params: &Params) -> Result<Response, P
     Ok(respond::ok(&listed.await?)?)
 }
 
-/// Changes that are made together.
-#[derive(Default, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-struct ContentChanges {
-    changes: Vec<NewContent>,
-}
-
-/// One change; exactly one of `data`, `rollback` and `keep` is given.
-#[derive(Default, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-struct NewContent {
-    /// Name or id.
-    name: String,
-    /// The data of a new version.
-    data: Option<Base64>,
-    /// The version that becomes current again; 0 means the last one that wasn't rejected.
-    rollback: Option<u64>,
-    /// The number of versions to keep.
-    keep: Option<u32>,
-}
-
-/// The present version after a change.
-#[derive(Serialize)]
-struct Present {
-    id: String,
-    name: String,
-    version: u64,
-}
-
-async fn change_secrets(
-    State(api): State<Shared>,
-    Caller(actor): Caller,
-    Json(body): Json<ContentChanges>,
-) -> Result<Response, Problem> {
-    change(&api, actor, Kind::Secret, body.changes).await
-}
-
-async fn change_configs(
-    State(api): State<Shared>,
-    Caller(actor): Caller,
-    Json(body): Json<ContentChanges>,
-) -> Result<Response, Problem> {
-    change(&api, actor, Kind::Config, body.changes).await
-}
-
-async fn change(
-    api: &Shared,
-    actor: Actor,
+async fn update(
     kind: Kind,
-    bodies: Vec<NewContent>,
+    State(api): State<Shared>,
+    Caller(actor): Caller,
+    Json(request): Json<VersionsRequest>,
 ) -> Result<Response, Problem> {
+    let bodies = request.changes;
     if bodies.is_empty() {
         return Err(ApiError::bad_request(format!("no {kind} is named")).into());
     }
     let mut changes = Vec::with_capacity(bodies.len());
     for body in bodies {
-        let object_id = id_of(api, kind, &body.name).await?;
+        let object_id = id_of(&api, kind, &body.name).await?;
         let change = match (body.data, body.rollback, body.keep) {
             (Some(data), None, None) => Change::Data(data.into_vec()),
             (None, Some(version), None) => Change::Rollback(version),
@@ -227,9 +165,9 @@ async fn change(
         });
         versions = read.await?;
     }
-    let present = named.into_iter().zip(versions);
-    let present = present.map(|((id, name), version)| Present { id, name, version });
-    Ok(respond::ok(&present.collect::<Vec<_>>())?)
+    let current = named.into_iter().zip(versions);
+    let current = current.map(|((id, name), version)| CurrentVersion { id, name, version });
+    Ok(respond::ok(&current.collect::<Vec<_>>())?)
 }
 
 async fn id_of(api: &Shared, kind: Kind, input: &str) -> Result<String, ApiError> {
@@ -245,42 +183,14 @@ async fn id_of(api: &Shared, kind: Kind, input: &str) -> Result<String, ApiError
     })
 }
 
-/// The versions of a secret or config.
-#[derive(Serialize)]
-struct Versions {
-    id: String,
-    name: String,
-    /// The present version.
-    version: u64,
-    /// All that are kept, the newest first.
-    versions: Vec<Version>,
-    /// The tasks that use it and have not ended.
-    tasks: Vec<TaskVersion>,
-}
-
-#[derive(Serialize)]
-struct Version {
-    version: u64,
-    created_at: Time,
-    bytes: usize,
-    /// The number of tasks that have it.
-    tasks: usize,
-    /// Why it was rejected; empty if it wasn't.
-    problem: String,
-}
-
-async fn inspect_secret(State(api): State<Shared>, Id(id): Id) -> Result<Response, Problem> {
-    inspect(&api, Kind::Secret, &id).await
-}
-
-async fn inspect_config(State(api): State<Shared>, Id(id): Id) -> Result<Response, Problem> {
-    inspect(&api, Kind::Config, &id).await
-}
-
-async fn inspect(api: &Shared, kind: Kind, input: &str) -> Result<Response, Problem> {
-    let id = id_of(api, kind, input).await?;
+async fn inspect(
+    kind: Kind,
+    State(api): State<Shared>,
+    Id(input): Id,
+) -> Result<Response, Problem> {
+    let id = id_of(&api, kind, &input).await?;
     let versions = api.read(move |state| versions(state, kind, id)).await?;
-    let versions = versions.ok_or_else(|| ApiError::not_found(kind.as_str(), input))?;
+    let versions = versions.ok_or_else(|| ApiError::not_found(kind.as_str(), &input))?;
     Ok(respond::ok(&versions)?)
 }
 
@@ -296,21 +206,25 @@ fn versions(state: &ClusterState, kind: Kind, id: String) -> Option<Versions> {
     }
     let tasks = state.tasks_with(kind, &id);
     let mut tasks: Vec<_> = tasks
-        .map(|task| TaskVersion::new(state, kind, &id, task))
+        .map(|task| task_version(state, kind, &id, task))
         .collect();
     tasks.sort_by(|one, other| one.name.cmp(&other.name));
-    let versions = history.versions.into_iter().rev().map(|kept| Version {
-        version: kept.number,
-        created_at: Time::of(kept.created_at.as_ref()),
-        bytes: state
-            .version_bytes(kind, &id, kept.number)
-            .unwrap_or_default(),
-        tasks: tasks
-            .iter()
-            .filter(|task| task.version == kept.number)
-            .count(),
-        problem: kept.problem,
-    });
+    let versions = history
+        .versions
+        .into_iter()
+        .rev()
+        .map(|kept| StoredVersion {
+            version: kept.number,
+            created_at: timestamp_text(kept.created_at.as_ref()),
+            bytes: state
+                .version_bytes(kind, &id, kept.number)
+                .unwrap_or_default(),
+            tasks: tasks
+                .iter()
+                .filter(|task| task.version == kept.number)
+                .count(),
+            problem: kept.problem,
+        });
     Some(Versions {
         name: name_of(state, kind, &id),
         version: history.present,

@@ -18,7 +18,7 @@ use waxseal_cluster::{
 };
 use waxseal_wire::GOSSIP_PORT;
 
-use crate::{context::Core, gossip};
+use crate::{context::Core, gossip, warning::WarningKind};
 
 /// Interval between checks. An engine that has just joined is named at the second one.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
@@ -31,7 +31,7 @@ pub(crate) struct ClosedPorts(Arc<Mutex<BTreeSet<String>>>);
 
 impl ClosedPorts {
     /// Warnings for the operator about nodes that overlay networks do not reach.
-    pub(crate) fn warnings(&self, core: &Core) -> Vec<String> {
+    pub(crate) fn warnings(&self, core: &Core) -> Vec<(String, WarningKind)> {
         let closed: Vec<String> = self.0.lock().iter().cloned().collect();
         let without_mesh = core.read(|state| {
             let nodes = nodes_without_ingress(state).into_iter();
@@ -52,6 +52,8 @@ impl ClosedPorts {
                 without_mesh.join(", ")
             )
         });
+        let closed = closed.map(|text| (text, WarningKind::PortsClosed));
+        let without_mesh = without_mesh.map(|text| (text, WarningKind::IngressFull));
         closed.into_iter().chain(without_mesh).collect()
     }
 }

@@ -3,7 +3,11 @@
 pub(crate) mod conditions;
 pub(crate) mod metrics;
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
 use tokio::time::{self, Instant};
 use tokio_util::sync::CancellationToken;
@@ -19,6 +23,7 @@ use crate::{
     election::leader::Leader,
     error::ProposeError,
     health::conditions::Condition,
+    warning::WarningKind,
 };
 
 /// Interval at which the log writes entries that wait to be batched.
@@ -53,7 +58,7 @@ impl Engine {
             self.check_files().await;
             self.check_disk_space();
             self.record_parted(&core).await;
-            let now = self.warnings(&core);
+            let now: BTreeSet<String> = self.warnings(&core).into_keys().collect();
             for warning in now.difference(&reported) {
                 tracing::warn!("{warning}");
             }
@@ -173,16 +178,16 @@ impl Engine {
     }
 
     /// Warnings about the managers' logs and disks, and about nodes that networks do not reach.
-    pub(crate) fn warnings(&self, core: &Core) -> BTreeSet<String> {
+    pub(crate) fn warnings(&self, core: &Core) -> BTreeMap<String, WarningKind> {
         let mut warnings = self.warnings_of_managers(core);
         warnings.extend(core.closed_ports.warnings(core));
         warnings
     }
 
-    fn warnings_of_managers(&self, core: &Core) -> BTreeSet<String> {
+    fn warnings_of_managers(&self, core: &Core) -> BTreeMap<String, WarningKind> {
         let (all, former_leader) = (self.conditions.all(), self.conditions.former_leader());
         if all.is_empty() && former_leader.is_none() {
-            return BTreeSet::new();
+            return BTreeMap::new();
         }
         let members = self.members();
         let name = |raft_id: RaftId| {
@@ -205,21 +210,30 @@ impl Engine {
             .collect();
         let former_leader = former_leader.map(|node_id| {
             let name = core.read(|state| Some(hostname(state.node(&node_id)?).to_owned()));
-            former_leads(&name.filter(|name| !name.is_empty()).unwrap_or(node_id))
+            let name = name.filter(|name| !name.is_empty()).unwrap_or(node_id);
+            (former_leads(&name), WarningKind::SplitCluster)
         });
         all.into_iter()
-            .filter_map(|(raft_id, condition)| match condition {
-                // The refusal already names the remedy.
-                Condition::Unverified
-                    if raft_id == self.me.raft_id && self.held_elsewhere().is_some() =>
-                {
-                    None
-                }
-                // A manager that was left behind gets its instructions elsewhere.
-                Condition::Recreated(_) if self.is_left_behind() => None,
-                Condition::Recreated(by) => Some(text_of(condition, &name(by)?)),
-                _ if raft_id == self.me.raft_id => Some(own_text(condition, is_alone, &others)),
-                _ => Some(text_of(condition, &name(raft_id)?)),
+            .filter_map(|(raft_id, condition)| {
+                let text = match condition {
+                    // The refusal already names the remedy.
+                    Condition::Unverified
+                        if raft_id == self.me.raft_id && self.held_elsewhere().is_some() =>
+                    {
+                        None
+                    }
+                    // A manager that was left behind gets its instructions elsewhere.
+                    Condition::Recreated(_) if self.is_left_behind() => None,
+                    Condition::Recreated(by) => Some(text_of(condition, &name(by)?)),
+                    _ if raft_id == self.me.raft_id => Some(own_text(condition, is_alone, &others)),
+                    _ => Some(text_of(condition, &name(raft_id)?)),
+                };
+                let kind = match condition {
+                    Condition::DiskFull => WarningKind::DiskFull,
+                    Condition::Recreated(_) => WarningKind::SplitCluster,
+                    _ => WarningKind::RaftLog,
+                };
+                Some((text?, kind))
             })
             .chain(former_leader)
             .collect()

@@ -29,6 +29,7 @@ mod server;
 #[cfg(test)]
 mod testing;
 mod unknown_nodes;
+mod warning;
 
 pub use ca::{ExternalConfigError, ExternalError, ExternalSigner, IssuerError, OwnCertificate};
 pub use config::{JoinCluster, ManagerConfig, NewCluster, Start};
@@ -42,5 +43,6 @@ pub use health::metrics::{Measured, Timings};
 pub use log_broker::{IncompleteLogs, LogLines, TooManyReaders};
 pub use manager::{Manager, component};
 pub use memory_vault::{PageVault, VaultError};
+pub use warning::WarningKind;
 pub use waxseal_cluster::plan::MemberView;
 pub use waxseal_wire::FEATURE_LEVEL;

@@ -2,7 +2,7 @@
 
 mod start;
 
-use std::{net::SocketAddr, pin::pin, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, net::SocketAddr, pin::pin, sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout, timeout_at};
@@ -30,6 +30,7 @@ use crate::{
     health::metrics::Measured,
     leader::LeaderSlot,
     log_broker::LogLines,
+    warning::WarningKind,
 };
 
 /// Longest time that a stop waits for open calls and for peers to learn of it. Callers that are cut
@@ -167,8 +168,8 @@ impl Manager {
     }
 
     /// Problems with the logs and disks of the managers, each with a remedy.
-    pub fn warnings(&self) -> Vec<String> {
-        self.raft.warnings(&self.core).into_iter().collect()
+    pub fn warnings(&self) -> BTreeMap<String, WarningKind> {
+        self.raft.warnings(&self.core)
     }
 
     /// Returns true if a host with a copy of this manager's disk is waiting for its membership,

@@ -93,8 +93,27 @@ pub fn valid_shares(cluster: &Cluster) -> Option<&UnlockShares> {
     })
 }
 
-/// Warnings about shares and managers that can't be used or unlocked as an operator would expect.
+/// What a warning about unlocking is about.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum WarningKind {
+    /// The shares belong to a previous unlock key.
+    InvalidShares,
+    /// A manager still needs the previous unlock key.
+    PreviousKey,
+    /// Peer unlock won't work for at least one manager.
+    NoPeerUnlock,
+    /// Peer unlock is weaker until all managers are upgraded.
+    OldManagers,
+}
+
+/// The messages of [`warnings_with_kinds`].
 pub fn warnings(state: &State) -> Vec<String> {
+    let warnings = warnings_with_kinds(state).into_iter();
+    warnings.map(|(_, message)| message).collect()
+}
+
+/// Warnings about shares and managers that can't be used or unlocked as an operator would expect.
+pub fn warnings_with_kinds(state: &State) -> Vec<(WarningKind, String)> {
     let Some(cluster) = state.cluster() else {
         return Vec::new();
     };
@@ -103,27 +122,24 @@ pub fn warnings(state: &State) -> Vec<String> {
         && is_on(cluster)
         && valid_shares(cluster).is_none()
     {
-        warnings.push(format!(
+        let message = format!(
             "the unlock key changed, so its {0} shares are invalid; create new shares with \
              `waxseal unlock-key split --shares {0} --threshold {1}`",
             shares.shares, shares.threshold
-        ));
+        );
+        warnings.push((WarningKind::InvalidShares, message));
     }
     warnings.extend(managers(state).filter_map(|node| manager_warning(state, node)));
     if peer_unlock::is_on(cluster) {
         if managers(state).count() < MIN_MANAGERS_FOR_PEER_UNLOCK {
-            warnings.push(
-                "peer unlock can't work with fewer than three managers, because a majority must \
-                 keep running; add managers with `waxseal swarm join-token manager`"
-                    .to_owned(),
-            );
+            let message = "peer unlock can't work with fewer than three managers, because a majority must \
+                 keep running; add managers with `waxseal swarm join-token manager`";
+            warnings.push((WarningKind::NoPeerUnlock, message.to_owned()));
         }
         if !is_tracked(cluster) {
-            warnings.push(
-                "until all managers are upgraded, peer unlock may accept a disk that was copied \
-                 before a key rotation; upgrade them, then rotate the unlock key"
-                    .to_owned(),
-            );
+            let message = "until all managers are upgraded, peer unlock may accept a disk that was copied \
+                 before a key rotation; upgrade them, then rotate the unlock key";
+            warnings.push((WarningKind::OldManagers, message.to_owned()));
         }
     }
     warnings
@@ -137,11 +153,15 @@ pub fn name_or_id(node: &Node) -> &str {
     }
 }
 
-fn manager_warning(state: &State, node: &Node) -> Option<String> {
+fn manager_warning(state: &State, node: &Node) -> Option<(WarningKind, String)> {
     let name = name_or_id(node);
     let policy = peer_unlock::policy(state);
-    match pending(state, node) {
-        Some(Pending::PreviousKey) => Some(format!(
+    let pending = pending(state, node);
+    let kind = match pending {
+        Some(Pending::PreviousKey) => WarningKind::PreviousKey,
+        _ => WarningKind::NoPeerUnlock,
+    };
+    let message = match pending { Some(Pending::PreviousKey) => Some(format!(
             "manager {name} has not caught up with the last change of the unlock key{}; keep the \
              previous key until it has, because you may need that key to unlock it",
             policy.map_or("", |_| ", so the other managers won't unlock it")
@@ -155,9 +175,9 @@ fn manager_warning(state: &State, node: &Node) -> Option<String> {
                 format!(
                     "the other managers won't unlock manager {name}, because its address is outside \
                      the allowed networks; pass each network to `waxseal unlock-key peers --enable \
-                     --network`"
-                )
-            })
-        }
-    }
+                     --network`")
+})
+}
+};
+    Some((kind, message?))
 }

@@ -48,7 +48,7 @@ pub(crate) fn routes() -> Routes {
         doc("Stream events, one JSON object per line")
             .query(&["since", "until", "filters"])
             .media_type(JSON_LINES)
-            .answers("Event"),
+            .answers::<crate::http::event_hub::Line>(),
         events,
     )
 }

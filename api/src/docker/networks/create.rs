@@ -4,6 +4,7 @@ use std::{collections::BTreeMap, net::IpAddr};
 
 use axum::{extract::State as Shares, response::Response};
 use http::StatusCode;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use waxseal_cluster::{
     State, network_name,
@@ -34,7 +35,7 @@ const GATEWAY_BRIDGE: &str = "docker_gwbridge";
 const LOCAL_DRIVERS: [&str; 3] = ["bridge", "ipvlan", "macvlan"];
 
 /// `NetworkCreateRequest`.
-#[derive(Clone, Debug, Default, Deserialize)]
+#[derive(Clone, Debug, Default, Deserialize, JsonSchema)]
 #[serde(default, rename = "NetworkCreateRequest", rename_all = "PascalCase")]
 pub(super) struct CreateJson {
     name: String,
@@ -54,15 +55,17 @@ pub(super) struct CreateJson {
 }
 
 /// `ConfigReference`.
-#[derive(Clone, Debug, Default, Deserialize)]
+#[derive(Clone, Debug, Default, Deserialize, JsonSchema)]
 #[serde(default, rename_all = "PascalCase")]
+#[schemars(rename = "ConfigFromRequest")]
 struct ConfigFromJson {
     network: String,
 }
 
 /// `IPAM`.
-#[derive(Clone, Debug, Default, Deserialize)]
+#[derive(Clone, Debug, Default, Deserialize, JsonSchema)]
 #[serde(default, rename_all = "PascalCase")]
+#[schemars(rename = "IpamRequest")]
 struct IpamJson {
     driver: String,
     options: Option<BTreeMap<String, String>>,
@@ -70,8 +73,9 @@ struct IpamJson {
 }
 
 /// `IPAMConfig`.
-#[derive(Clone, Debug, Default, Deserialize)]
+#[derive(Clone, Debug, Default, Deserialize, JsonSchema)]
 #[serde(default, rename_all = "PascalCase")]
+#[schemars(rename = "IpamConfigRequest")]
 struct IpamConfigJson {
     subnet: String,
     #[serde(rename = "IPRange")]
@@ -81,9 +85,10 @@ struct IpamConfigJson {
 }
 
 /// `NetworkCreateResponse`.
-#[derive(Serialize)]
+#[derive(Serialize, JsonSchema)]
 #[serde(rename_all = "PascalCase")]
-struct CreatedJson {
+#[schemars(rename = "NetworkCreated")]
+pub(super) struct CreatedJson {
     id: String,
     warning: String,
 }

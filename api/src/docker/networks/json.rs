@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use schemars::JsonSchema;
 use serde::Serialize;
 use waxseal_cluster::{
     State, is_final,
@@ -29,8 +30,9 @@ pub(super) const STATUS_SINCE: ApiVersion = ApiVersion::new(52);
 const PEER_NAME: usize = 12;
 
 /// `NetworkResource`.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Serialize, JsonSchema)]
 #[serde(rename_all = "PascalCase")]
+#[schemars(rename = "Network")]
 pub(super) struct NetworkJson {
     name: String,
     id: String,
@@ -49,6 +51,7 @@ pub(super) struct NetworkJson {
     config_from: ConfigFromJson,
     config_only: bool,
     /// Only engines know containers; `null` in the swarm scope.
+    #[schemars(with = "Option<BTreeMap<String, serde_json::Value>>")]
     containers: Option<BTreeMap<String, ()>>,
     options: Option<BTreeMap<String, String>>,
     labels: Option<Labels>,
@@ -57,8 +60,9 @@ pub(super) struct NetworkJson {
 }
 
 /// `IPAM`.
-#[derive(Clone, Debug, Default, Serialize)]
+#[derive(Clone, Debug, Default, Serialize, JsonSchema)]
 #[serde(rename_all = "PascalCase")]
+#[schemars(rename = "Ipam")]
 struct IpamJson {
     driver: String,
     options: Option<BTreeMap<String, String>>,
@@ -66,8 +70,9 @@ struct IpamJson {
 }
 
 /// `IPAMConfig`.
-#[derive(Clone, Debug, Default, Serialize)]
+#[derive(Clone, Debug, Default, Serialize, JsonSchema)]
 #[serde(rename_all = "PascalCase")]
+#[schemars(rename = "IpamConfig")]
 struct IpamConfigJson {
     subnet: String,
     #[serde(rename = "IPRange", skip_serializing_if = "String::is_empty")]
@@ -76,14 +81,15 @@ struct IpamConfigJson {
 }
 
 /// `ConfigReference`.
-#[derive(Clone, Debug, Default, Serialize)]
+#[derive(Clone, Debug, Default, Serialize, JsonSchema)]
 #[serde(rename_all = "PascalCase")]
+#[schemars(rename = "ConfigFrom")]
 struct ConfigFromJson {
     network: String,
 }
 
 /// What the managers know of a network in use.
-#[derive(Clone, Debug, Default, Serialize)]
+#[derive(Clone, Debug, Default, Serialize, JsonSchema)]
 #[serde(rename_all = "PascalCase")]
 pub(super) struct Details {
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -95,7 +101,8 @@ pub(super) struct Details {
 }
 
 /// An engine that takes part in the network.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Serialize, JsonSchema)]
+#[schemars(rename = "Peer")]
 struct PeerJson {
     #[serde(rename = "Name")]
     name: String,
@@ -104,7 +111,8 @@ struct PeerJson {
 }
 
 /// A service in the network.
-#[derive(Clone, Debug, Default, Serialize)]
+#[derive(Clone, Debug, Default, Serialize, JsonSchema)]
+#[schemars(rename = "NetworkService")]
 struct ServiceJson {
     #[serde(rename = "VIP")]
     vip: String,
@@ -118,7 +126,8 @@ struct ServiceJson {
 }
 
 /// A task in the network.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Serialize, JsonSchema)]
+#[schemars(rename = "NetworkTask")]
 struct TaskJson {
     #[serde(rename = "Name")]
     name: String,
@@ -131,19 +140,22 @@ struct TaskJson {
 }
 
 /// `Status`.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Serialize, JsonSchema)]
+#[schemars(rename = "NetworkStatus")]
 struct StatusJson {
     #[serde(rename = "IPAM")]
     ipam: IpamStatusJson,
 }
 
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Serialize, JsonSchema)]
 #[serde(rename_all = "PascalCase")]
+#[schemars(rename = "IpamStatus")]
 struct IpamStatusJson {
     subnets: BTreeMap<String, SubnetJson>,
 }
 
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Serialize, JsonSchema)]
+#[schemars(rename = "Subnet")]
 struct SubnetJson {
     #[serde(rename = "IPsInUse")]
     in_use: u64,

@@ -13,6 +13,7 @@ use std::sync::Arc;
 
 use axum::{extract::State as Shares, response::Response};
 use http::StatusCode;
+use schemars::JsonSchema;
 use serde::Serialize;
 use waxseal_cluster::{
     Lookup, State, network_name,
@@ -20,7 +21,6 @@ use waxseal_cluster::{
 };
 
 use self::json::{Details, NetworkJson, STATUS_SINCE};
-pub(crate) use self::{create::taken, list::CompleteList};
 use crate::{
     cluster::LocalNodeState,
     http::{
@@ -33,6 +33,8 @@ use crate::{
     },
 };
 
+pub(crate) use self::{create::taken, list::CompleteList};
+
 /// The routes of this module.
 pub(crate) fn routes() -> Routes {
     Routes::new()
@@ -40,26 +42,26 @@ pub(crate) fn routes() -> Routes {
             "/networks",
             doc("List the networks that tasks can use")
                 .query(&["filters"])
-                .lists("Network"),
+                .lists::<NetworkJson>(),
             list::list,
         )
         .post(
             "/networks/create",
-            doc("Create a network of the cluster").creates("NetworkCreated"),
+            doc("Create a network of the cluster").creates::<create::CreatedJson>(),
             create::create,
         )
         .post(
             "/networks/prune",
             doc("Remove the networks that nobody uses")
                 .query(&["filters"])
-                .answers("NetworksPruned"),
+                .answers::<PrunedJson>(),
             list::prune,
         )
         .get(
             "/networks/{id}",
             doc("A network")
                 .query(&["scope", "verbose"])
-                .answers("Network"),
+                .answers::<NetworkJson>(),
             inspect,
         )
         .delete(
@@ -159,8 +161,9 @@ async fn remove(
 }
 
 /// `NetworksPruneReport`.
-#[derive(Serialize)]
+#[derive(Serialize, JsonSchema)]
 #[serde(rename_all = "PascalCase")]
+#[schemars(rename = "NetworksPruned")]
 struct PrunedJson {
     networks_deleted: Option<Vec<String>>,
 }

@@ -12,6 +12,7 @@ pub(crate) use address::remote;
 
 use axum::{extract::State, response::Response};
 use http::StatusCode;
+use schemars::JsonSchema;
 use serde::Serialize;
 use waxseal_autolock::UnlockKey;
 
@@ -32,12 +33,12 @@ pub(crate) fn routes() -> Routes {
     Routes::new()
         .get(
             "/swarm",
-            doc("Inspect the cluster").answers("Swarm"),
+            doc("Inspect the cluster").answers::<Swarm>(),
             inspect,
         )
         .post(
             "/swarm/init",
-            doc("Create a cluster; returns the id of this node").answers("NodeId"),
+            doc("Create a cluster; returns the id of this node").answers::<String>(),
             join::init,
         )
         .post("/swarm/join", doc("Join a cluster").empty(), join::join)
@@ -60,7 +61,7 @@ pub(crate) fn routes() -> Routes {
         )
         .get(
             "/swarm/unlockkey",
-            doc("Get the unlock key").answers("UnlockKey"),
+            doc("Get the unlock key").answers::<Shown>(),
             unlock_key,
         )
         .post("/swarm/unlock", doc("Unlock this manager").empty(), unlock)
@@ -82,12 +83,15 @@ async fn leave(State(api): State<Shared>, params: Params) -> Result<Response, Ap
     }
 }
 
+/// The cluster's unlock key. It is empty while autolock is off.
+#[derive(Serialize, JsonSchema)]
+#[schemars(rename = "UnlockKey")]
+struct Shown<'a> {
+    #[serde(rename = "UnlockKey")]
+    unlock_key: &'a str,
+}
+
 async fn unlock_key(State(api): State<Shared>) -> Result<Response, ApiError> {
-    #[derive(Serialize)]
-    struct Shown<'a> {
-        #[serde(rename = "UnlockKey")]
-        unlock_key: &'a str,
-    }
     let cluster = api.cluster_object().await?;
     let text = match cluster.unlock_key.as_ref() {
         Some(record) if !record.key.is_empty() => {

@@ -58,7 +58,10 @@ impl Server {
     pub fn new(cluster: Cluster) -> Server {
         let (router, operations) = routes().into_parts();
         let start = cluster.node.settled().map(NodeStart::new);
-        let api = Arc::new(Api::new(cluster, openapi::render(&operations)));
+        let api = Arc::new(Api::new(
+            cluster,
+            openapi::build(&operations).to_string().into(),
+        ));
         let router = router
             .fallback(fallback::fallback)
             .method_not_allowed_fallback(fallback::fallback)
@@ -189,6 +192,11 @@ async fn accept(
     }
 }
 
+/// The OpenAPI document that a daemon serves at `/waxseal/v1/openapi.json`.
+pub fn openapi_document() -> serde_json::Value {
+    openapi::build(&routes().into_parts().1)
+}
+
 /// All routes. Each module of this crate registers its own.
 pub(crate) fn routes() -> Routes {
     Routes::new()
@@ -213,7 +221,7 @@ pub(crate) fn routes() -> Routes {
         .merge(certificates::routes())
         .merge(join_tokens::routes())
         .merge(crate::waxseal::networks::routes())
-        .merge(crate::waxseal::contents::routes())
+        .merge(crate::waxseal::versions::routes())
         .merge(crate::waxseal::engines::routes())
         .merge(crate::waxseal::backup::routes())
         .merge(openapi::routes())

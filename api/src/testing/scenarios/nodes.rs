@@ -235,7 +235,9 @@ async fn the_raft_group_is_shown_with_and_without_a_leader() {
         ],
         leader: Some(own.clone()),
         lag: Some(7),
-        warnings: vec!["the disk of manager third is full".to_owned()],
+        warnings: vec![
+            crate::WarningCode::RaftDiskFull.warning("the disk of manager third is full"),
+        ],
     };
     cluster.set_group(group.clone());
     let shown = client.get(route).await.json();

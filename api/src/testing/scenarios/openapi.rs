@@ -1,10 +1,11 @@
 //! The OpenAPI document matches the served routes.
 
 use axum::body::Body;
+use schemars::generate::SchemaSettings;
 use serde_json::{Value, json};
 
 use super::super::{FakeCluster, described::fault, replay::Client};
-use crate::http::{openapi, routes::Operation, server::routes};
+use crate::http::{routes::Operation, server::routes};
 
 fn operations() -> Vec<Operation> {
     routes().into_parts().1
@@ -31,7 +32,8 @@ async fn every_route_is_in_the_document_with_what_it_takes() {
         document.pointer(&reference[1..]).unwrap().clone()
     };
     let create = body(&of("/secrets/create", "post"));
-    assert_eq!(create["title"], "SecretSpec");
+    let schemas = &document["components"]["schemas"];
+    assert_eq!(create, schemas["SecretSpec"]);
     for field in ["Name", "Labels", "Data"] {
         assert!(
             create["properties"].get(field).is_some(),
@@ -39,8 +41,14 @@ async fn every_route_is_in_the_document_with_what_it_takes() {
         );
     }
     let service = body(&of("/services/create", "post"));
-    let container = &service["properties"]["TaskTemplate"]["properties"]["ContainerSpec"];
-    assert_eq!(container["properties"]["Image"], json!({"type": "string"}));
+    let task = &service["properties"]["TaskTemplate"];
+    assert_eq!(task["$ref"], "#/components/schemas/TaskSpec");
+    let container = &schemas["TaskSpec"]["properties"]["ContainerSpec"]["anyOf"][0];
+    assert_eq!(container["$ref"], "#/components/schemas/ContainerSpec");
+    assert_eq!(
+        schemas["ContainerSpec"]["properties"]["Image"]["type"],
+        "string"
+    );
     let update = of("/nodes/{id}/update", "post");
     assert_eq!(
         update["parameters"],
@@ -69,6 +77,10 @@ fn parameters_are_named_where_they_are_read() {
         assert_eq!(takes.query, !doc.query.is_empty(), "{method} {path}");
         assert!(takes.body.is_none() || method == "POST", "{method} {path}");
         if let Some(schema) = takes.body {
+            let mut generator = SchemaSettings::default()
+                .with(|settings| settings.inline_subschemas = true)
+                .into_generator();
+            let schema = schema(&mut generator).to_value();
             let fields = schema["properties"].as_object();
             assert!(
                 fields.is_some_and(|fields| !fields.is_empty()),
@@ -87,16 +99,17 @@ fn every_json_answer_is_described() {
         let is_json = ["application/json", "application/jsonl"].map(Some);
         let is_json = is_json.contains(&doc.media_type);
         assert_eq!(is_json, doc.answer.is_some(), "{method} {path}");
+        assert!(!doc.summary.is_empty(), "{method} {path}");
     }
     // Names of bodies are unique, and every reference has a target.
-    let rendered = openapi::render(&operations());
-    let document: Value = serde_json::from_slice(&rendered).unwrap();
-    let schemas = &document["components"]["schemas"];
-    for operation in operations() {
-        if let Some(body) = operation.takes.body {
-            let title = body["title"].as_str().unwrap();
-            assert_eq!(schemas[title], body, "{}", operation.path);
-        }
+    let document = crate::openapi_document();
+    for name in document["components"]["schemas"]
+        .as_object()
+        .unwrap()
+        .keys()
+    {
+        // schemars appends a number to a name that is already taken.
+        assert!(!name.ends_with(char::is_numeric), "{name}");
     }
     references(&document, &mut |reference| {
         assert!(document.pointer(&reference[1..]).is_some(), "{reference}");
@@ -117,10 +130,24 @@ fn references(value: &Value, found: &mut impl FnMut(&str)) {
 }
 
 #[test]
+fn responses_from_older_daemons_can_be_decoded() {
+    use waxseal_api_types::{managers::Managers, status::NodeStatus, versions::Versions};
+
+    let status = json!({"state": "active", "warnings": ["w"], "group": {"leader": null}});
+    let status: NodeStatus = serde_json::from_value(status).unwrap();
+    assert!(status.warning_details.is_empty() && status.concerns.is_empty());
+    serde_json::from_value::<Managers>(json!({"managers": [{}], "newer_field": 1})).unwrap();
+    serde_json::from_value::<Versions>(json!({"tasks": [{"version": 1}]})).unwrap();
+}
+
+#[test]
 fn an_undescribed_field_is_reported() {
     let schema = |text: &str| json!({"$ref": format!("#/components/schemas/{text}")});
     let fault = |name: &str, value: Value| fault(&schema(name), &value);
-    let said = fault("Secret", json!({"ID": "a", "Spec": {"Nonesuch": 1}}));
+    let said = fault(
+        "SecretOrConfig",
+        json!({"ID": "a", "Spec": {"Nonesuch": 1}}),
+    );
     assert_eq!(said.unwrap(), ".Spec.Nonesuch is not described");
     let said = fault("Managers", json!({"managers": [{"voter": "yes"}]}));
     assert_eq!(said.unwrap(), ".managers[].voter is of type string");

@@ -328,7 +328,9 @@ async fn bodies_have_a_size_limit() {
 #[tokio::test]
 async fn info_contains_warnings() {
     let cluster = FakeCluster::manager().await;
-    cluster.set_local(|local| local.warnings = vec!["TLS 1.2 is accepted".to_owned()]);
+    cluster.set_local(|local| {
+        local.warnings = vec![crate::WarningCode::Tls12Allowed.warning("TLS 1.2 is accepted")]
+    });
     let info = Client::of(&cluster).get("/info").await.json();
     let warnings: Vec<_> = info["Warnings"]
         .as_array()
@@ -397,7 +399,9 @@ async fn health_checks_report_whether_the_node_works() {
         leader: Some("n".to_owned()),
         ..ManagerGroup::default()
     });
-    cluster.set_local(|local| local.warnings = vec!["the disk is full".to_owned()]);
+    cluster.set_local(|local| {
+        local.warnings = vec![crate::WarningCode::LowDiskSpace.warning("the disk is full")]
+    });
     let well = probe(200, "healthy").await;
     assert_eq!(well["warnings"], json!(["the disk is full"]));
     cluster.set_local(|local| (local.control_available, local.entering) = (false, true));

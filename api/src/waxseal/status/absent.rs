@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use time::{Duration, OffsetDateTime};
+use waxseal_api_types::{Warning, WarningCode};
 use waxseal_cluster::{
     State, date_time, hostname,
     objects::{Node, NodeRole, NodeState, Reachability},
@@ -29,7 +30,7 @@ enum Remedy {
 
 /// One step for each remedy that is due. While `two_swarms` have a leader, no step abandons one of
 /// them yet.
-pub(super) fn steps(state: &State, now: OffsetDateTime, two_swarms: bool) -> Vec<String> {
+pub(super) fn steps(state: &State, now: OffsetDateTime, two_swarms: bool) -> Vec<Warning> {
     let mut due: BTreeMap<Remedy, Vec<&Node>> = BTreeMap::new();
     for node in state.nodes() {
         if let Some(remedy) = remedy(state, node, now)
@@ -38,7 +39,15 @@ pub(super) fn steps(state: &State, now: OffsetDateTime, two_swarms: bool) -> Vec
             due.entry(remedy).or_default().push(node);
         }
     }
-    let steps = due.iter().map(|(remedy, nodes)| step(*remedy, nodes));
+    let steps = due.iter().map(|(remedy, nodes)| {
+        let code = match remedy {
+            Remedy::JoinThisSwarm => WarningCode::NodeInOtherCluster,
+            Remedy::Start => WarningCode::NodeDown,
+            Remedy::JoinAgain => WarningCode::NodeRevoked,
+            Remedy::RemoveRecord => WarningCode::NodeReplaced,
+        };
+        code.warning(step(*remedy, nodes))
+    });
     steps.collect()
 }
 
@@ -220,7 +229,7 @@ mod tests {
             snapshot.nodes = others;
         });
         let now = cluster.now();
-        cluster.look(|state| steps(state, now, false))
+        Warning::messages(&cluster.look(|state| steps(state, now, false)))
     }
 
     fn goes_down(node: &mut Node) {

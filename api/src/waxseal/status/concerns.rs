@@ -1,12 +1,13 @@
 //! Problems of a running cluster that an operator should solve.
 
 use time::OffsetDateTime;
+use waxseal_api_types::{DateTime, Warning, WarningCode};
 use waxseal_cluster::{
     State, awaits_approval, counted, is_final, objects::Reachability, versions::Doubt,
 };
 
 use super::absent;
-use crate::{json::common::Time, waxseal::root_ca::rotation_waits};
+use crate::{json::common::timestamp_text, waxseal::root_ca::rotation_waits};
 
 /// The cluster's health in the state.
 pub(super) struct Health {
@@ -15,11 +16,11 @@ pub(super) struct Health {
     /// True if managers are sealed with an unlock key.
     pub(super) autolock: bool,
     /// When the backup was made that the cluster was restored from.
-    pub(super) backup_at: Option<Time>,
+    pub(super) backup_at: Option<DateTime>,
     /// When the last complete backup was stored.
-    pub(super) last_backup_at: Option<Time>,
+    pub(super) last_backup_at: Option<DateTime>,
     /// Next steps, the most urgent first.
-    pub(super) steps: Vec<String>,
+    pub(super) steps: Vec<Warning>,
 }
 
 /// The step for nodes that have no access since the cluster was restored.
@@ -59,20 +60,18 @@ impl Health {
         let trouble = cluster.and_then(|cluster| cluster.signer_trouble.as_ref());
         let steps = [
             trouble.map(|trouble| {
-                format!(
-                    "repair the external CA, without which no certificates are signed: {}",
-                    trouble.error
-                )
+                WarningCode::ExternalCaFailing.warning(format!("repair the external CA, without which no certificates are signed: {}",
+                    trouble.error))
             }),
-            restored_nodes(state),
-            newer_data(state),
+            restored_nodes(state).map(|step| WarningCode::NodesAwaitApproval.warning(step)),
+            newer_data(state).map(|step| WarningCode::TaskHasNewerData.warning(step)),
             rotation_waits(state, now).map(|wait| {
-                format!("waxseal ca status, as the rotation of the root waits for {wait}")
+                let step = format!("waxseal ca status, as the rotation of the root waits for {wait}");
+WarningCode::RootRotationWaiting.warning(step)
             }),
             (managers().count() == 2).then(|| {
-                "waxseal swarm join-token manager, to add a third manager: with two, the loss of \
-                 either stops every change"
-                    .to_owned()
+                WarningCode::TwoManagers.warning("waxseal swarm join-token manager, to add a third manager: with two, the loss of \
+                 either stops every change")
             }),
         ];
         Health {
@@ -84,8 +83,8 @@ impl Health {
                 .is_some_and(|encryption| encryption.auto_lock_managers),
             backup_at: cluster
                 .and_then(|cluster| cluster.restoration.as_ref())
-                .map(|restoration| Time::of(restoration.backup_at.as_ref())),
-            last_backup_at: state.last_backup_at().map(|at| Time::of(Some(&at))),
+                .map(|restoration| timestamp_text(restoration.backup_at.as_ref())),
+            last_backup_at: state.last_backup_at().map(|at| timestamp_text(Some(&at))),
             steps: absent::steps(state, now, two_swarms)
                 .into_iter()
                 .chain(steps.into_iter().flatten())

@@ -21,7 +21,7 @@ async fn warns(group: &Group, site: usize, of: Option<&str>) {
     loop {
         let warnings = group.sites[site].manager().warnings();
         let is_so = match of {
-            Some(words) => warnings.iter().any(|warning| warning.contains(words)),
+            Some(words) => warnings.keys().any(|warning| warning.contains(words)),
             None => warnings.is_empty(),
         };
         if is_so {

@@ -7,7 +7,9 @@ pub(crate) mod next_steps;
 pub(crate) mod view;
 
 use waxseal_agent::{AgentStatus, SessionStatus};
-use waxseal_api::{HostEngine, LocalNode, ManagerGroup, UnlockWay, authorization_warning};
+use waxseal_api::{
+    HostEngine, LocalNode, ManagerGroup, UnlockWay, Warning, WarningCode, authorization_warning,
+};
 use waxseal_autolock::LocalNodeState;
 use waxseal_cluster::{
     State, hostname,
@@ -16,7 +18,7 @@ use waxseal_cluster::{
     trust::{reclaim, unlock_key},
 };
 use waxseal_engine::Gate;
-use waxseal_manager::{Leader, Manager};
+use waxseal_manager::{Leader, Manager, WarningKind};
 
 use self::{
     next_steps::StateCopy,
@@ -50,7 +52,7 @@ impl Daemon {
             members: manager.raft.members(),
             leader,
             lag: Some(manager.raft.lag()),
-            warnings: manager.warnings(),
+            warnings: raft_warnings(&manager),
         })
     }
 
@@ -100,17 +102,20 @@ impl Daemon {
         }
     }
 
-    fn host_warnings(&self, ways: &[UnlockWay], engine: Option<&HostEngine>) -> Vec<String> {
+    fn host_warnings(&self, ways: &[UnlockWay], engine: Option<&HostEngine>) -> Vec<Warning> {
         let mut warnings = Vec::new();
         if self.context.config.allow_tls12 {
-            warnings.push("TLS 1.2 is accepted (--tls12)".to_owned());
+            warnings.push(WarningCode::Tls12Allowed.warning("TLS 1.2 is accepted (--tls12)"));
         }
-        warnings.extend(disk_space::warning(&self.context.config.data_root));
-        warnings.extend(ways.iter().filter_map(|way| way.problem.clone()));
+        let low_space = disk_space::warning(&self.context.config.data_root);
+        warnings.extend(coded(WarningCode::LowDiskSpace, low_space));
+        let failing = ways.iter().flat_map(|way| &way.problem);
+        warnings.extend(coded(WarningCode::UnlockMethodFailing, failing));
         warnings.extend(self.unlock_warnings());
         if let Some(engine) = engine {
-            warnings.extend(engine.problem.clone());
-            warnings.extend(authorization_warning(&engine.authorization_plugins));
+            warnings.extend(coded(WarningCode::EngineUnavailable, &engine.problem));
+            let bypassed = authorization_warning(&engine.authorization_plugins);
+            warnings.extend(coded(WarningCode::EngineAuthorizationBypassed, bypassed));
         }
         warnings
     }
@@ -120,47 +125,62 @@ impl Daemon {
         view: &View,
         manager: Option<&Manager>,
         problems: &Problems,
-    ) -> Vec<String> {
+    ) -> Vec<Warning> {
         let mut warnings = Vec::new();
         if let Some(trouble) = view.local_manager.as_ref().and_then(|it| it.trouble()) {
-            warnings.push(format!("this node's manager does not run: {trouble}"));
+            let message = format!("this node's manager does not run: {trouble}");
+            warnings.push(WarningCode::ManagerNotRunning.warning(message));
         }
         if view.is_left_behind() {
-            warnings.push(LEFT_BEHIND.to_owned());
+            warnings.push(WarningCode::ManagerLeftBehind.warning(LEFT_BEHIND));
         }
         if let Some(manager) = manager {
-            warnings.extend(problems.held_elsewhere.clone());
-            warnings.extend(problems.clock_trouble.clone());
+            warnings.extend(coded(
+                WarningCode::ManagerIdentityInUse,
+                &problems.held_elsewhere,
+            ));
+            warnings.extend(coded(WarningCode::ClockSkew, &problems.clock_trouble));
             warnings.extend(clones(manager, &timestamp(self.now())));
-            warnings.extend(manager.read(State::vault_weakness).map(str::to_owned));
-            warnings.extend(manager.warnings());
+            let weakness = manager.read(State::vault_weakness);
+            warnings.extend(coded(WarningCode::MemoryUnprotected, weakness));
+            warnings.extend(raft_warnings(manager));
         }
         warnings
     }
 
-    fn data_root_warnings(&self, came_late: bool) -> Vec<String> {
+    fn data_root_warnings(&self, came_late: bool) -> Vec<Warning> {
         let mut warnings = Vec::new();
         let aside = self.context.root.aside().into_iter();
         warnings.extend(aside.map(|path| {
-            format!(
+            WarningCode::LeftoverState.warning(format!(
                 "{} holds the files and keys of a swarm that did not start here before this \
                  node left it; remove them when they are not needed",
                 path.display()
-            )
+            ))
         }));
         if came_late {
-            warnings.push(format!(
+            warnings.push(WarningCode::StateAppearedLate.warning(format!(
                 "{} holds the state of a swarm, which appeared after this daemon had started",
                 self.context.root.swarm().display()
-            ));
+            )));
         }
         warnings
     }
 
     /// Warnings about invalid shares, and about managers that won't be unlocked as configured.
-    pub(crate) fn unlock_warnings(&self) -> Vec<String> {
+    pub(crate) fn unlock_warnings(&self) -> Vec<Warning> {
         let manager = self.view().manager();
-        manager.map_or_else(Vec::new, |manager| manager.read(unlock_key::warnings))
+        let warnings = manager.map(|manager| manager.read(unlock_key::warnings_with_kinds));
+        let warnings = warnings.into_iter().flatten().map(|(kind, message)| {
+            let code = match kind {
+                unlock_key::WarningKind::InvalidShares => WarningCode::UnlockSharesInvalid,
+                unlock_key::WarningKind::PreviousKey => WarningCode::UnlockKeyOutdated,
+                unlock_key::WarningKind::NoPeerUnlock => WarningCode::PeerUnlockUnavailable,
+                unlock_key::WarningKind::OldManagers => WarningCode::PeerUnlockNeedsUpgrade,
+            };
+            code.warning(message)
+        });
+        warnings.collect()
     }
 
     /// The ways that are on, if there is anything to unlock.
@@ -240,23 +260,50 @@ fn remote_managers(
     }
 }
 
-fn agent_warnings(agent: &AgentStatus, problems: &Problems) -> Vec<String> {
+/// Gives each message the same code.
+fn coded(
+    code: WarningCode,
+    messages: impl IntoIterator<Item: Into<String>>,
+) -> impl Iterator<Item = Warning> {
+    messages.into_iter().map(move |text| code.warning(text))
+}
+
+fn raft_warnings(manager: &Manager) -> Vec<Warning> {
+    let warnings = manager.warnings().into_iter().map(|(message, kind)| {
+        let code = match kind {
+            WarningKind::DiskFull => WarningCode::RaftDiskFull,
+            WarningKind::RaftLog => WarningCode::RaftLogProblem,
+            WarningKind::SplitCluster => WarningCode::SplitCluster,
+            WarningKind::PortsClosed => WarningCode::OverlayPortsClosed,
+            WarningKind::IngressFull => WarningCode::IngressNetworkFull,
+        };
+        code.warning(message)
+    });
+    warnings.collect()
+}
+
+fn agent_warnings(agent: &AgentStatus, problems: &Problems) -> Vec<Warning> {
     let mut warnings = Vec::new();
     let session = problems
         .refusal
         .as_deref()
         .or_else(|| agent.session.error());
-    warnings.extend(session.map(|error| format!("no session with a manager: {error}")));
+    let session = session.map(|error| format!("no session with a manager: {error}"));
+    warnings.extend(coded(WarningCode::NoSession, session));
     let renewal = agent.renewal.error.as_ref();
     let failed = |error| match agent.renewal.reclaim_reason {
-        None => format!("the certificate could not be renewed: {error}"),
-        Some(away) => format!(
+        None => WarningCode::RenewalFailed
+            .warning(format!("the certificate could not be renewed: {error}")),
+        Some(away) => WarningCode::RejoinPending.warning(format!(
             "this node is away from its cluster ({away}) and proves itself with its \
              former key: {error}"
-        ),
+        )),
     };
     warnings.extend(renewal.map(failed));
-    warnings.extend(agent.ignored.iter().map(|text| (*text).to_owned()));
+    warnings.extend(coded(
+        WarningCode::InstructionIgnored,
+        agent.ignored.iter().copied(),
+    ));
     warnings
 }
 
@@ -320,18 +367,18 @@ fn refusal(manager: Option<&Manager>, agent: Option<&AgentStatus>) -> Option<Str
 }
 
 /// Warnings for nodes whose identity a second host uses, or an old copy of their disk.
-fn clones(manager: &Manager, now: &prost_types::Timestamp) -> Vec<String> {
+fn clones(manager: &Manager, now: &prost_types::Timestamp) -> Vec<Warning> {
     let told = |node: &Node| {
         let clone = reclaim::possible_clone(node, now);
         let from = clone.map_or_else(String::new, |clone| {
             format!(", as a host at {} has its identity", clone.addr)
         });
-        format!(
+        WarningCode::PossibleClone.warning(format!(
             "node {} ({}) may have been copied, or restored from a backup{from}: see `waxseal node \
              returns`",
             node.id,
             hostname(node)
-        )
+        ))
     };
     manager.read(|state| reclaim::present_clones(state, now).map(told).collect())
 }

@@ -46,7 +46,7 @@ impl Daemon {
                     number,
                     collected: collected_now,
                     threshold,
-                    is_unlocked: false,
+                    unlocked: false,
                 });
             }
             let opens = |key: &UnlockKey| Keys::open(disk, &swarm, Some(key.duplicate())).is_ok();
@@ -72,7 +72,7 @@ impl Daemon {
             number,
             collected: threshold,
             threshold,
-            is_unlocked: true,
+            unlocked: true,
         })
     }
 }
