@@ -5,46 +5,32 @@
 //! state and logs stays and its path is printed. What a scenario needs and the machine does not have
 //! is a failure that says what is missing, never a skip. Nothing leaves 127.0.0.0/8 and unix sockets.
 
-mod cli;
-mod clock;
-mod dockerd;
-mod engine;
-mod engine_swarm;
+mod checks;
+mod clients;
+mod daemons;
 pub mod fault;
-mod golden;
-pub mod history;
-mod leftovers;
-mod load;
-mod machine;
-mod managers;
-mod namespace;
-mod process;
-mod registry;
 mod scene;
-mod search;
-mod switch;
-mod wait;
-mod waxseal;
-mod workload;
+mod system;
 
-pub use cli::{Cli, Output};
-pub use clock::{DaemonClock, clock_environment};
-pub use dockerd::Dockerd;
-pub use engine::{Answer, Connection, Engine, raw_exchange};
-pub use engine_swarm::{Container, EngineSwarm};
-pub use golden::{golden, golden_with_version};
-pub use leftovers::{clear, mounts_below, processes_below};
-pub use load::{Acknowledged, SecretLoad};
-pub use machine::{Machine, long_run, require};
-pub use managers::{
+pub use checks::golden::{golden, golden_with_version};
+pub use checks::history;
+pub use checks::search::{Finding, Markers, find};
+pub use checks::wait::{eventually, holds_for};
+pub use clients::cli::{Cli, Output};
+pub use clients::engine::{Answer, Connection, Engine, raw_exchange};
+pub use clients::load::{Acknowledged, SecretLoad};
+pub use clients::workload::Workload;
+pub use daemons::dockerd::Dockerd;
+pub use daemons::engine_swarm::{Container, EngineSwarm};
+pub use daemons::managers::{
     Managers, Standing, leader, manager_token, next_write, node_id, settled, standings,
 };
-pub use namespace::NetworkNamespace;
-pub use process::{Running, run, run_with_input};
-pub use registry::Registry;
+pub use daemons::registry::Registry;
+pub use daemons::waxseal::{DaemonOptions, Waxseal};
 pub use scene::{Scene, scenario};
-pub use search::{Finding, Markers, find};
-pub use switch::Switch;
-pub use wait::{eventually, holds_for};
-pub use waxseal::{DaemonOptions, Waxseal};
-pub use workload::Workload;
+pub use system::clock::{DaemonClock, clock_environment};
+pub use system::leftovers::{clear, mounts_below, processes_below};
+pub use system::machine::{Machine, long_run, require};
+pub use system::namespace::NetworkNamespace;
+pub use system::process::{Running, run, run_with_input};
+pub use system::switch::Switch;

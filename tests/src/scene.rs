@@ -10,7 +10,7 @@ use std::{
 
 use anyhow::{Result, anyhow, ensure};
 
-use crate::{Dockerd, Machine, Waxseal, leftovers, mounts_below, processes_below};
+use crate::{Dockerd, Machine, Waxseal, mounts_below, processes_below, system::leftovers};
 
 /// The log in a daemon's directory.
 pub(crate) const LOG: &str = "log";

@@ -306,7 +306,7 @@ fn signs_nothing(scene: &Scene, manager: &Waxseal, clock: &DaemonClock, name: &s
     let (joiner, joiners_clock) = with_clock(scene, &format!("joins-{name}"))?;
     joiners_clock.set(-HOURS)?;
     let token = manager.worker_token()?;
-    let said = super::super::join::refused(&joiner, &token, &manager.remote())?;
+    let said = crate::certificates::join::refused(&joiner, &token, &manager.remote())?;
     ensure!(is_told(&said), "{said}");
     // 3. Set right, it signs.
     clock.set_right()?;

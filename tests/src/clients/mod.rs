@@ -1,0 +1,6 @@
+//! Clients of the daemons: CLIs, plain API calls, and load generators.
+
+pub(crate) mod cli;
+pub(crate) mod engine;
+pub(crate) mod load;
+pub(crate) mod workload;

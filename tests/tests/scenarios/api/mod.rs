@@ -1,0 +1,7 @@
+//! The Docker Engine API and the clients that use it.
+
+mod clients;
+mod events;
+mod one_socket;
+mod swarm;
+pub(crate) mod tcp;

@@ -1,0 +1,12 @@
+//! Joining, certificates, join tokens, and the root CA.
+
+mod chains;
+mod external_ca;
+pub(crate) mod join;
+mod lint;
+mod own_roots;
+mod profile;
+mod returns;
+mod revocation;
+mod rotation;
+mod tokens;

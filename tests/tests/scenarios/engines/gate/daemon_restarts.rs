@@ -1,0 +1,116 @@
+//! A daemon that is away, stopped or locked, while its engine runs on.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, ensure};
+use waxseal_tests::{EngineSwarm, eventually, holds_for, scenario};
+
+use super::{SOON, WAIT, create, pids, tasks_are};
+use crate::daemon::pauses::pause;
+
+/// An engine finds the gate again within some seconds.
+const RECONNECT: Duration = Duration::from_secs(8);
+/// An engine without a gate answers after 20 s.
+const PROMPT: Duration = Duration::from_secs(12);
+/// Longer than an engine may be silent.
+const PAUSE: Duration = Duration::from_secs(17);
+/// Ends with 7 once somebody says so.
+const UNTIL_TOLD: [&str; 4] = [
+    "bb:1",
+    "sh",
+    "-c",
+    "until [ -e /end ]; do sleep 0.1; done; exit 7",
+];
+
+/// Ends the task of a service in the engine alone.
+fn end_task(swarm: &EngineSwarm, service: &str) -> Result<()> {
+    let engine = &swarm.engines[0].docker;
+    let label = format!("label=com.docker.swarm.service.name={service}");
+    let id = engine.ok(&["ps", "-q", "--filter", &label])?;
+    engine.ok(&["exec", &id, "sh", "-c", ": > /end"])?;
+    eventually("it ends", SOON, || {
+        let left = engine.ok(&["ps", "-q", "--filter", &label])?;
+        ensure!(left.is_empty(), "{left}");
+        Ok(())
+    })
+}
+
+#[test]
+fn containers_outlive_restarts_and_locks_of_the_daemon() -> Result<()> {
+    scenario("gate-daemon", |scene| {
+        let mut swarm = EngineSwarm::gated(scene, 1, 0, &[], &[])?;
+        let docker = swarm.docker().clone();
+        create(&docker, "web", "--network host --replicas 2", &WAIT)?;
+        let once = "--network host --restart-condition none";
+        for name in ["stopped", "killed", "locked"] {
+            create(&docker, name, once, &UNTIL_TOLD)?;
+        }
+        let web = swarm.containers("web", 2)?;
+        for name in ["stopped", "killed", "locked"] {
+            swarm.containers(name, 1)?;
+        }
+        let before = pids(&web)?;
+        let same_processes = || -> Result<()> {
+            let now = pids(&web)?;
+            ensure!(now == before, "{now:?}, not {before:?}");
+            Ok(())
+        };
+        // 1. Tasks that ended meanwhile have their own status afterwards.
+        let has_failed = |service: &str| {
+            let format = "{{.DesiredState}} {{.CurrentState}} {{.Error}}";
+            eventually(format!("{service} has failed"), SOON, || {
+                let ps = ["service", "ps", "--no-trunc", "--format", format, service];
+                let said = docker.ok(&ps)?;
+                ensure!(
+                    said.starts_with("Shutdown Failed ")
+                        && said.ends_with("\"task: non-zero exit (7)\"")
+                        && said.lines().count() == 1,
+                    "{said}"
+                );
+                Ok(())
+            })
+        };
+        swarm.managers.nodes[0].stop()?;
+        end_task(&swarm, "stopped")?;
+        swarm.managers.nodes[0].up()?;
+        has_failed("stopped")?;
+        swarm.managers.nodes[0].kill()?;
+        end_task(&swarm, "killed")?;
+        swarm.managers.nodes[0].up()?;
+        has_failed("killed")?;
+        same_processes()?;
+        // 2. A daemon that stood still does not take its own silence for the engine's.
+        pause(&swarm.managers.nodes[0], PAUSE)?;
+        holds_for("containers live", RECONNECT, same_processes)?;
+        tasks_are(&docker, "web", "{{.DesiredState}}", &["Running"; 2])?;
+        // 3. A locked manager.
+        docker.ok(&["swarm", "update", "--autolock=true"])?;
+        let key = swarm.managers.nodes[0].unlock_key()?;
+        swarm.managers.nodes[0].restart()?;
+        swarm.managers.nodes[0].reaches("locked")?;
+        end_task(&swarm, "locked")?;
+        holds_for("containers live", RECONNECT, same_processes)?;
+        swarm.managers.nodes[0].unlock(&key)?;
+        has_failed("locked")?;
+        same_processes()?;
+        docker.ok(&["service", "scale", "--detach", "web=3"])?;
+        swarm.containers("web", 3)?;
+        same_processes()?;
+        // 4. An engine that starts while the manager is locked.
+        swarm.managers.nodes[0].restart()?;
+        swarm.managers.nodes[0].reaches("locked")?;
+        swarm.engines[0].stop()?;
+        let begin = Instant::now();
+        swarm.engines[0].up()?;
+        let took = begin.elapsed();
+        println!("an engine answers {took:?} after its start behind a locked manager");
+        ensure!(took < PROMPT, "the engine answered after {took:?}");
+        swarm.managers.nodes[0].unlock(&key)?;
+        swarm.containers("web", 3)?;
+        let format = "{{.DesiredState}}";
+        for name in ["stopped", "killed", "locked"] {
+            tasks_are(&docker, name, format, &["Shutdown"])?;
+        }
+        Ok(())
+    })
+}

@@ -1,0 +1,205 @@
+//! SIGKILL in the middle of `waxseal secret update`: of a daemon, of the leading manager, of an engine.
+
+use std::{collections::BTreeMap, fs, thread, time::Duration};
+
+use anyhow::{Context, Result, anyhow, ensure};
+use rustix::process::{Pid, Signal, kill_process};
+use serde_json::{Value, json};
+use waxseal_tests::{Cli, Dockerd, EngineSwarm, Output, Waxseal, eventually, long_run, scenario};
+
+use super::{SOON, create};
+use crate::secrets::versions::lines;
+
+const HOSTS: u8 = 3;
+/// Services with a task on each host.
+const SERVICES: [(&str, &str, &str); 2] = [("containers", "bb:1", READ), ("native", "host", READ)];
+const READ: &str =
+    "trap 'exit 0' TERM; while :; do cat /run/secrets/key >/dev/null; sleep 0.05; done";
+/// Keeps the file open, which then changes in several steps that take seconds.
+const HOLDERS: (&str, &str, &str) = ("holders", "bb:1", HOLD);
+const HOLD: &str = "trap 'exit 0' TERM; exec 3</run/secrets/key; sleep 1000 & wait";
+
+#[derive(Clone, Copy, Debug)]
+enum Victim {
+    Follower,
+    Leader,
+    Engine,
+}
+
+/// Who is killed, so many milliseconds after the update began.
+const KILLS: [(Victim, u64); 3] = [
+    (Victim::Engine, 60),
+    (Victim::Leader, 100),
+    (Victim::Follower, 150),
+];
+/// Number of times that a long run kills them.
+const LONG_ROUNDS: u64 = 10;
+/// Milliseconds by which each round kills them later.
+const LATER: u64 = 35;
+/// While a second file is mounted over one that a task keeps open.
+const COVERED: (Victim, u64) = (Victim::Leader, 3_000);
+
+/// The data of an update, which says from which one it is. Each has another size.
+fn data(update: usize) -> Vec<u8> {
+    lines(&format!("update-{update}"), 10 + update * 7_919 % 20_000)
+}
+
+/// Which update a file has; it must be whole.
+fn update_of(content: &[u8]) -> Result<usize> {
+    let first = content.split(|byte| *byte == b'\n').next();
+    let first = str::from_utf8(first.context("an empty file")?)?;
+    let update = first
+        .strip_prefix("update-")
+        .context("no update")?
+        .parse()?;
+    ensure!(
+        content == data(update),
+        "a mixed file: {} bytes",
+        content.len()
+    );
+    Ok(update)
+}
+
+/// With its containerd, on which the next engine would wait in vain for 15 s.
+fn kill_engine(engine: &mut Dockerd) -> Result<()> {
+    engine.kill()?;
+    let file = engine.dir().join("exec/containerd/containerd.pid");
+    let containerd = Pid::from_raw(fs::read_to_string(&file)?.trim().parse()?);
+    kill_process(containerd.context("no process")?, Signal::KILL)?;
+    // Its number counts as a process until somebody has asked for its end.
+    fs::remove_file(file)?;
+    Ok(())
+}
+
+/// Updates the secret and kills somebody meanwhile, who then starts again.
+fn kill_during_update(
+    swarm: &mut EngineSwarm,
+    update: usize,
+    victim: Victim,
+    after: Duration,
+) -> Result<Output> {
+    let target = match victim {
+        Victim::Leader => swarm.managers.leader(0)?,
+        Victim::Follower => swarm.managers.followers()?[update % 2],
+        Victim::Engine => update % usize::from(HOSTS),
+    };
+    let cli = swarm.managers.nodes[(target + 1) % usize::from(HOSTS)]
+        .cli
+        .clone();
+    let said = thread::scope(|scope| {
+        let updating = scope
+            .spawn(move || cli.run_with_input(&["secret", "update", "key", "-"], &data(update)));
+        thread::sleep(after);
+        match victim {
+            Victim::Engine => kill_engine(&mut swarm.engines[target])?,
+            Victim::Leader | Victim::Follower => swarm.managers.nodes[target].kill()?,
+        }
+        updating
+            .join()
+            .map_err(|_| anyhow!("the client panicked"))?
+    })?;
+    match victim {
+        Victim::Engine => swarm.engines[target].up()?,
+        Victim::Leader | Victim::Follower => swarm.managers.nodes[target].up()?,
+    }
+    Ok(said)
+}
+
+/// The rows of `waxseal secret history` or `ps`.
+fn listed(node: &Waxseal, verb: &str) -> Result<Vec<Value>> {
+    let said = node.cli.ok(&["secret", verb, "--format", "json", "key"])?;
+    Ok(serde_json::from_str(&said)?)
+}
+
+/// Waits until all tasks have the newest version on record, in their files too; that version and its update.
+fn one_version(node: &Waxseal, services: usize) -> Result<(u64, usize)> {
+    eventually("all tasks have one version", SOON, || {
+        let history = listed(node, "history")?;
+        let present = history[0]["version"].as_u64().context("no version")?;
+        let tasks = listed(node, "ps")?;
+        ensure!(tasks.len() == services * usize::from(HOSTS), "{tasks:?}");
+        let mut updates = Vec::new();
+        for task in &tasks {
+            ensure!(
+                task["version"] == present && task["pending"] == false,
+                "{task}"
+            );
+            let id = task["id"].as_str().context("no id")?;
+            let task = node.engine.get(&format!("/tasks/{id}"))?;
+            let pid = &task["Status"]["ContainerStatus"]["PID"];
+            let content = fs::read(format!("/proc/{pid}/root/run/secrets/key"))?;
+            updates.push(update_of(&content).with_context(|| task["Status"].to_string())?);
+            nothing_left(pid)?;
+        }
+        updates.dedup();
+        ensure!(updates.len() == 1, "{updates:?}");
+        Ok((present, updates[0]))
+    })
+}
+
+/// A task sees its file through one mount, and no engine's file system is left writable.
+fn nothing_left(pid: &Value) -> Result<()> {
+    let mounts = fs::read_to_string(format!("/proc/{pid}/mountinfo"))?;
+    let file = mounts
+        .lines()
+        .filter(|line| line.contains(" /run/secrets/key "));
+    let file: Vec<&str> = file.collect();
+    let is_closed = |line: &&str| line.contains(" - tmpfs tmpfs ro");
+    ensure!(file.len() <= 1 && file.iter().all(is_closed), "{file:?}");
+    Ok(())
+}
+
+fn serve(docker: &Cli, (name, image, script): (&str, &str, &str)) -> Result<()> {
+    let words = "--secret key --network host --mode global --stop-signal KILL";
+    create(docker, name, words, &[image, "sh", "-c", script])
+}
+
+/// An update during which somebody is killed ends with one version everywhere, which is added to those that
+/// are known.
+fn survives(
+    swarm: &mut EngineSwarm,
+    known: &mut BTreeMap<u64, usize>,
+    (victim, after): (Victim, u64),
+    services: usize,
+) -> Result<()> {
+    let update = known.values().max().map_or(0, |last| last + 1);
+    let said = kill_during_update(swarm, update, victim, Duration::from_millis(after))?;
+    let what = format!("{victim:?} killed {after} ms after the begin of update {update}");
+    let (version, has) = one_version(&swarm.managers.nodes[0], services).context(what.clone())?;
+    println!("{what}: version {version}; {} {}", said.out(), said.err());
+    let known = known.entry(version).or_insert(has);
+    ensure!(*known == has, "{what}: version {version} has changed");
+    // An acknowledged update is not lost.
+    ensure!(said.code != 0 || has == update, "{what}: it is lost");
+    Ok(())
+}
+
+#[test]
+fn a_killed_update_leaves_all_tasks_with_one_version() -> Result<()> {
+    scenario("gate-killed", |scene| {
+        let mut swarm = EngineSwarm::gated(scene, HOSTS, 0, &[], &[])?;
+        let docker = swarm.docker().clone();
+        docker.ok_with_input(&["secret", "create", "key", "-"], &data(0))?;
+        for service in SERVICES {
+            serve(&docker, service)?;
+        }
+        let services = SERVICES.len();
+        let mut known = BTreeMap::from([one_version(&swarm.managers.nodes[0], services)?]);
+        for round in 0..if long_run() { LONG_ROUNDS } else { 1 } {
+            for (victim, after) in KILLS {
+                let kill = (victim, after + round * LATER);
+                survives(&mut swarm, &mut known, kill, services)?;
+            }
+        }
+        serve(&docker, HOLDERS)?;
+        one_version(&swarm.managers.nodes[0], services + 1)?;
+        survives(&mut swarm, &mut known, COVERED, services + 1)?;
+        ensure!(known.len() > KILLS.len() / 2, "{known:?}");
+        docker.ok(&["service", "rm", "containers", "native", "holders"])?;
+        eventually("all tasks have ended", SOON, || {
+            let tasks = swarm.managers.nodes[0].engine.get("/tasks")?;
+            ensure!(tasks == json!([]), "{tasks}");
+            Ok(())
+        })
+    })
+}

@@ -1,0 +1,28 @@
+//! The keys of overlay networks, of which an engine follows one change at a time.
+
+use anyhow::{Result, ensure};
+use waxseal_tests::{EngineSwarm, scenario};
+
+use super::say;
+use crate::networks::overlay::{create_with, meet};
+
+#[test]
+fn networks_outlive_changes_of_the_keys_while_a_daemon_is_away() -> Result<()> {
+    scenario("gate-keys", |scene| {
+        let mut swarm = EngineSwarm::gated(scene, 1, 1, &[], &[])?;
+        say(swarm.docker(), "network create -d overlay front")?;
+        let everywhere = ["--mode", "global"];
+        let before = create_with(&swarm, "before", "8081", &everywhere, 2)?;
+        meet(&before, "before")?;
+        swarm.managers.nodes[1].stop()?;
+        let rotated = swarm.managers.nodes[0]
+            .cli
+            .run(&["network", "rotate-keys"])?;
+        let (out, err) = (rotated.out(), rotated.err());
+        ensure!(out.contains("all network keys were replaced"), "{out}{err}");
+        ensure!(err.contains("these nodes are offline"), "{err}");
+        swarm.managers.nodes[1].up()?;
+        let after = create_with(&swarm, "after", "8082", &everywhere, 2)?;
+        meet(&after, "after")
+    })
+}

@@ -1,0 +1,98 @@
+//! New versions of a secret in containers of the host's Docker Engine.
+
+use std::{fs, os::unix::fs::PermissionsExt};
+
+use anyhow::{Result, ensure};
+use waxseal_tests::{EngineSwarm, eventually, scenario};
+
+use super::{SOON, create, say, tasks_are};
+use crate::secrets::versions::{READ, has_said, lines, running, update};
+
+#[test]
+fn containers_see_new_versions_of_a_secret() -> Result<()> {
+    scenario("gate-versions", |scene| {
+        let swarm = EngineSwarm::gated(scene, 1, 0, &[], &[])?;
+        let (node, docker) = (&swarm.managers.nodes[0], swarm.docker());
+        let engine = &swarm.engines[0].docker;
+        docker.ok_with_input(&["secret", "create", "key", "-"], &lines("one", 3000))?;
+        let words = "--secret key --network host --stop-signal KILL --read-only --user 1000 \
+                     --label waxseal.secrets.signal=HUP";
+        create(docker, "web", words, &["bb:1", "sh", "-c", READ])?;
+        has_said(docker, "web", &["one"])?;
+        let (tasks, container) = (running(docker, "web")?, &swarm.containers("web", 1)?[0]);
+        let pid = container.pid()?;
+        let mounts = say(engine, &format!("exec {} cat /proc/mounts", container.id))?;
+        // 1. New content in the same process, with a signal.
+        let said = update(&node.cli, "key", &lines("two", 9000))?;
+        ensure!(said.contains("version 2 (HUP sent)"), "{said}");
+        has_said(docker, "web", &["hup", "one", "two"])?;
+        ensure!(container.pid()? == pid && running(docker, "web")? == tasks);
+        // 2. A frozen container gets it later.
+        say(engine, &format!("pause {}", container.id))?;
+        let told = ["secret", "update", "--wait", "--timeout=3s", "key", "-"];
+        let said = node.cli.fails_with_input(&told, &lines("three", 10))?;
+        ensure!(said.contains("paused"), "{said}");
+        say(engine, &format!("unpause {}", container.id))?;
+        has_said(docker, "web", &["hup", "hup", "one", "three", "two"])?;
+        // 3. The engine has left nothing behind, and gives the new content to a container that starts again.
+        let now = say(engine, &format!("exec {} cat /proc/mounts", container.id))?;
+        ensure!(now == mounts, "{mounts}\nand now\n{now}");
+        docker.ok(&["service", "update", "-d", "--force", "web"])?;
+        has_said(
+            docker,
+            "web",
+            &["hup", "hup", "one", "three", "three", "two"],
+        )?;
+        // 4. A container that waits for its first successful health check gets the data that it needs.
+        docker.ok_with_input(&["secret", "create", "pw", "-"], b"wrong")?;
+        let flags = "--secret pw --network host --stop-signal KILL --health-interval 500ms \
+                     --health-start-period 10m";
+        let check = "--health-cmd=busybox grep -q right /run/secrets/pw";
+        let script = "echo started; exec busybox sleep 1000";
+        create(docker, "db", flags, &[check, "bb:1", "sh", "-c", script])?;
+        eventually("the container starts", SOON, || {
+            let listed = say(engine, "ps")?;
+            ensure!(listed.contains("health: starting"), "{listed}");
+            Ok(())
+        })?;
+        update(&node.cli, "pw", b"right")?;
+        tasks_are(docker, "db", "{{.DesiredState}}", &["Running"])?;
+        eventually("the container is healthy", SOON, || {
+            let replicas = say(docker, "service ls --filter name=db --format {{.Replicas}}")?;
+            ensure!(replicas == "1/1", "{replicas}");
+            Ok(())
+        })?;
+        docker.ok(&["swarm", "leave", "--force"])?;
+        Ok(())
+    })
+}
+
+/// Root in such a container is nobody outside, also to the engine's file system with the secrets.
+#[test]
+fn containers_in_user_namespaces_see_new_versions() -> Result<()> {
+    scenario("gate-userns", |scene| {
+        // The engine's data is below it.
+        fs::set_permissions(scene.dir(), fs::Permissions::from_mode(0o711))?;
+        let swarm = EngineSwarm::gated(scene, 1, 0, &[], &["--userns-remap=nobody:nogroup"])?;
+        let (node, docker) = (&swarm.managers.nodes[0], swarm.docker());
+        docker.ok_with_input(&["secret", "create", "key", "-"], &lines("one", 3000))?;
+        let words = "--secret key --stop-signal KILL --label waxseal.secrets.signal=HUP";
+        create(docker, "web", words, &["bb:1", "sh", "-c", READ])?;
+        has_said(docker, "web", &["one"])?;
+        let container = &swarm.containers("web", 1)?[0];
+        let pid = container.pid()?;
+        let outside = fs::read_to_string(format!("/proc/{pid}/uid_map"))?;
+        ensure!(
+            outside.split_whitespace().eq(["0", "500000", "65536"]),
+            "{outside}"
+        );
+        for (word, count) in [("two", 9000), ("three", 10)] {
+            let said = update(&node.cli, "key", &lines(word, count))?;
+            ensure!(said.contains("(HUP sent)"), "{said}");
+        }
+        has_said(docker, "web", &["hup", "hup", "one", "three", "two"])?;
+        ensure!(container.pid()? == pid, "the container was replaced");
+        docker.ok(&["swarm", "leave", "--force"])?;
+        Ok(())
+    })
+}

@@ -1,0 +1,6 @@
+//! Clusters that include unmodified Docker Engines.
+
+mod gate;
+mod manager;
+mod registry;
+pub(crate) mod worker;

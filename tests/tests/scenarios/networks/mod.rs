@@ -1,0 +1,5 @@
+//! Overlay networks.
+
+mod mesh;
+pub(crate) mod overlay;
+mod stacks;

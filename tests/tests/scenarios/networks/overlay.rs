@@ -1,0 +1,188 @@
+//! Overlay networks between unmodified Docker Engines.
+//!
+//! The kernel of the machine may lack IP_VS, so virtual IPs and the routing mesh are in
+//! `networks_mesh`, which has a kernel of its own.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use anyhow::{Context, Result, ensure};
+use waxseal_tests::{Container, EngineSwarm, eventually, holds_for, leader, scenario};
+
+/// Until engines have told each other of a task; a restarted one is back in the gossip by then.
+const SOON: Duration = Duration::from_secs(90);
+
+/// Creates a service with a task on each engine that says the id of its container, on port
+/// 80 and on a port of its host; returns the containers.
+fn create(swarm: &EngineSwarm, name: &str, port: &str) -> Result<Vec<Container>> {
+    let engines = swarm.engines.len();
+    let replicas = engines.to_string();
+    let mode = ["--replicas", &replicas, "--replicas-max-per-node", "1"];
+    create_with(swarm, name, port, &mode, engines)
+}
+
+/// The same with other words for its tasks, of which there are so many.
+pub(crate) fn create_with(
+    swarm: &EngineSwarm,
+    name: &str,
+    port: &str,
+    mode: &[&str],
+    tasks: usize,
+) -> Result<Vec<Container>> {
+    let alias = format!("name=front,alias={name}-alias");
+    let published = format!("mode=host,published={port},target=80");
+    let start = [
+        "service",
+        "create",
+        "--detach",
+        "--no-resolve-image",
+        "--name",
+        name,
+        "--network",
+        &alias,
+        "--endpoint-mode",
+        "dnsrr",
+        "--publish",
+        &published,
+        "--stop-signal",
+        "KILL",
+    ];
+    let command = ["bb:1", "busybox", "httpd", "-f", "-p", "80", "-h", "/etc"];
+    swarm.docker().ok(&[&start, mode, &command].concat())?;
+    swarm.containers(name, tasks)
+}
+
+/// Each container finds all by each name, and gets an answer from each.
+pub(crate) fn meet(containers: &[Container], name: &str) -> Result<()> {
+    let all: BTreeSet<&str> = containers.iter().map(|one| one.id.as_str()).collect();
+    eventually(format!("all of {name} reach all"), SOON, || {
+        for container in containers {
+            for name in [
+                format!("tasks.{name}"),
+                name.into(),
+                format!("{name}-alias"),
+            ] {
+                let addresses = container.addresses(&name)?;
+                let answers = addresses.iter().map(|address| {
+                    let url = format!("http://{address}/hostname");
+                    container.fetch(&url)
+                });
+                let answers: Result<BTreeSet<String>> = answers.collect();
+                let answers = answers.with_context(|| format!("{name}: {addresses:?}"))?;
+                let answers: BTreeSet<&str> = answers.iter().map(String::as_str).collect();
+                ensure!(answers == all, "{name}: {answers:?}, not {all:?}");
+            }
+        }
+        Ok(())
+    })
+}
+
+/// A port of each host leads to the task there.
+fn answer_on_their_hosts(swarm: &EngineSwarm, containers: &[Container], port: &str) -> Result<()> {
+    let by_engine: BTreeMap<usize, &Container> =
+        containers.iter().map(|one| (one.engine, one)).collect();
+    ensure!(by_engine.len() == 2, "both tasks are on one engine");
+    for (engine, container) in by_engine {
+        let address = swarm.engines[engine].address;
+        let said = swarm.fetch_from(0, &format!("http://{address}:{port}/hostname"))?;
+        ensure!(said == container.id, "{said} on {address}");
+    }
+    Ok(())
+}
+
+#[test]
+fn services_reach_each_other_whatever_happens_to_managers_and_engines() -> Result<()> {
+    scenario("overlay", |scene| {
+        let mut swarm = EngineSwarm::start(scene, 3, 2, &[])?;
+        let create_network = [
+            "network",
+            "create",
+            "-d",
+            "overlay",
+            "--attachable",
+            "front",
+        ];
+        swarm.docker().ok(&create_network)?;
+        let first = create(&swarm, "first", "8081")?;
+        meet(&first, "first")?;
+        answer_on_their_hosts(&swarm, &first, "8081")?;
+        let ports = ["service", "ps", "--format", "{{.Ports}}", "first"];
+        let ports = swarm.docker().ok(&ports)?;
+        ensure!(ports == "*:8081->80/tcp\n*:8081->80/tcp", "{ports}");
+        // A container of a user's own finds the tasks.
+        let run = [
+            "run",
+            "--rm",
+            "--network",
+            "front",
+            "bb:1",
+            "busybox",
+            "nslookup",
+            "-type=a",
+        ];
+        let said = swarm.engines[0]
+            .docker
+            .ok(&[&run[..], &["tasks.first"]].concat())?;
+        ensure!(said.matches("Address: ").count() == 2, "{said}");
+        // 1. Another leader.
+        let former = swarm.managers.leader(0)?;
+        let others = swarm.managers.followers()?;
+        swarm.managers.nodes[former].kill()?;
+        leader(&swarm.managers.engines(others), 0)?;
+        swarm.managers.nodes[former].up()?;
+        swarm.managers.settled()?;
+        meet(&first, "first")?;
+        let second = create(&swarm, "second", "8082")?;
+        meet(&second, "second")?;
+        // 2. Another root.
+        swarm.docker().ok(&["swarm", "ca", "--rotate", "--quiet"])?;
+        let third = create(&swarm, "third", "8083")?;
+        meet(&third, "third")?;
+        // 3. An engine that was away.
+        swarm.engines[1].stop()?;
+        swarm.engines[1].up()?;
+        for name in ["first", "second", "third"] {
+            let containers = swarm.containers(name, 2)?;
+            meet(&containers, name)?;
+        }
+        Ok(())
+    })
+}
+
+#[test]
+fn four_engines_that_join_at_once_all_reach_each_other() -> Result<()> {
+    scenario("four", |scene| {
+        let swarm = EngineSwarm::start(scene, 1, 4, &[])?;
+        let create_network = ["network", "create", "-d", "overlay", "front"];
+        swarm.docker().ok(&create_network)?;
+        let tasks = create(&swarm, "web", "8081")?;
+        meet(&tasks, "web")
+    })
+}
+
+/// The gossip port of managers: through it engines get to know each other.
+const GOSSIP_PORT: u16 = 7946;
+
+#[test]
+fn engines_find_each_other_only_through_a_manager() -> Result<()> {
+    scenario("strangers", |scene| {
+        let swarm = EngineSwarm::prepare(scene, 1, 2, &[])?;
+        swarm.switch.close_port(0, GOSSIP_PORT)?;
+        swarm.join()?;
+        let create_network = ["network", "create", "-d", "overlay", "front"];
+        swarm.docker().ok(&create_network)?;
+        let tasks = create(&swarm, "web", "8081")?;
+        holds_for("each task is alone", Duration::from_secs(5), || {
+            for task in &tasks {
+                let found = task.addresses("tasks.web")?;
+                ensure!(found.len() == 1, "{found:?}");
+            }
+            Ok(())
+        })?;
+        // They ask again every minute.
+        swarm.switch.heal()?;
+        meet(&tasks, "web")
+    })
+}

@@ -1,0 +1,8 @@
+//! Services, jobs, stacks, and their tasks.
+
+mod container_spec;
+mod jobs;
+mod lifecycle;
+mod native_tasks;
+mod stack;
+mod updates;

@@ -1,0 +1,7 @@
+//! The data directory: formats, disk faults, crashes, and backups.
+
+mod backup;
+mod disk;
+mod formats;
+mod kill;
+mod node_files;

@@ -1,0 +1,5 @@
+//! Autolock, the unlock key, and unattended unlock.
+
+mod autolock;
+mod managers;
+mod unattended;
