@@ -1,6 +1,6 @@
-"""Containers, images, volumes and networks, by the Engine API's client library for Python.
+"""Tests containers, images, volumes, and networks with the Docker SDK for Python.
 
-Prints what each call gives, without ids, so that the answers of two sockets can be compared.
+Prints the result of each call without IDs, so that the responses from two sockets can be compared.
 """
 
 import io
@@ -15,7 +15,7 @@ from docker.errors import APIError, ContainerError
 from docker.utils.socket import frames_iter
 
 IMAGE = "bb:1"
-# Says a line, and ends with 7 when it is told to.
+# Prints a line, and exits with status 7 when it is stopped.
 RESTS = "trap 'exit 7' TERM; echo started; while :; do sleep 0.1; done"
 RECIPE = f"FROM {IMAGE}\nCOPY file /copied\nRUN cat /copied > /made\nCMD cat /made\n"
 
@@ -30,7 +30,7 @@ def refused(call, *args, **kwargs):
         call(*args, **kwargs)
     except APIError as error:
         return f"{error.response.status_code} {error.explanation}"
-    raise AssertionError(f"{call} was not refused")
+    raise AssertionError(f"{call} was not rejected")
 
 
 def tar_of(files):
@@ -46,7 +46,7 @@ def tar_of(files):
 def streams(client, container):
     say("log", next(container.logs(stream=True, follow=True)))
     say("exec", container.exec_run(["sh", "-c", "echo out; echo err >&2; exit 4"], demux=True))
-    # Input ends before the output does.
+    # Close the input before reading all of the output.
     started = client.api.exec_create(container.id, ["sh", "-c", "cat; echo end"], stdin=True)
     connection = client.api.exec_start(started, socket=True)
     raw = getattr(connection, "_sock", connection)
@@ -140,7 +140,7 @@ def main():
     networks(client)
     kinds = {"type": ["container", "image", "volume"]}
     events = client.events(since=since, until=time.time(), decode=True, filters=kinds)
-    # An exec ends while the next one starts.
+    # One exec finishes while the next one starts.
     say("events", sorted(f"{event['Type']} {event['Action']}" for event in events))
 
 

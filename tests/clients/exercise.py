@@ -1,7 +1,7 @@
-"""What users of the docker library for Python do with a swarm, on a node that is in none.
+"""Tests common swarm operations with the Docker SDK for Python, starting on a node without a swarm.
 
 usage: exercise.py SOCKET ADDRESS
-Every step checks what it gets; the last line of the output is "done".
+Each step checks its result. If all steps pass, the last line of output is "done".
 """
 
 import sys
@@ -27,7 +27,7 @@ def refused(status, call, *args, **kwargs):
     except APIError as error:
         assert error.response.status_code == status, error
         return error.explanation
-    raise AssertionError(f"{call} was not refused")
+    raise AssertionError(f"{call} was not rejected")
 
 
 def eventually(what, check, seconds=30):
@@ -107,7 +107,7 @@ def objects(collection, kind):
     refused(400, collection.create, name="not a name", data=b"x")
     try:
         collection.get("nosuch")
-        raise AssertionError("found what is not there")
+        raise AssertionError("a nonexistent object was found")
     except NotFound as error:
         assert error.explanation == f"{kind} nosuch not found", error
     return again
@@ -151,15 +151,15 @@ def services(client, secret, config):
         text = b"".join(service.logs(stdout=True, stderr=True))
         return text.count(b"hunter2") == 2 and text.count(b"started") == 2
 
-    # A process runs before it has printed anything.
-    eventually("both have printed", printed)
+    # A task can be running before it has printed anything.
+    eventually("both tasks have printed output", printed)
     said = refused(400, secret.remove)
     assert "is in use by the following service: web" in said, said
 
     service.scale(1)
     eventually("one task runs", lambda: running(client.services.get("web"), 1))
-    # The library sends defaults along, which is an update of its own: its progress is written to
-    # the service, so that who changes it next may have to look again.
+    # The SDK also sends default values, which starts an update. Its progress changes the service's
+    # version, so the next change may have to reload the service.
     eventually("the update is taken", lambda: updated(client.services.get("web"), env=["A=2"]))
     service = client.services.get("web")
     assert service.attrs["Spec"]["TaskTemplate"]["ContainerSpec"]["Env"] == ["A=2"]
@@ -197,7 +197,7 @@ def networks(client):
     assert [found.id for found in client.networks.list(names=["own"])] == [own.id]
     own.reload()
     refused(409, client.networks.create, "own", driver="overlay")
-    # What is not offered is said by name.
+    # The error for an unsupported feature names that feature.
     said = refused(501, client.networks.create, "local", driver="bridge")
     assert "belong to a single Docker Engine" in said, said
     own.remove()

@@ -1,6 +1,6 @@
-"""Answers with the host's name and the client's address.
+"""Responds with the host's name and the client's address.
 
-On TCP port 80 (HTTP), UDP port 53 and SCTP port 5000.
+Listens on TCP port 80 (HTTP), UDP port 53, and SCTP port 5000.
 """
 
 import socket
