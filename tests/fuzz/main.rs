@@ -1,4 +1,7 @@
-//! Fuzzing of every parser of outside bytes: `cargo test --test fuzz [-- TARGET]`.
+//! Fuzz tests for parsers of external input.
+//!
+//! `cargo test` checks each target's seeds. To mutate them, as `tests/run` does, run
+//! `cargo test --test fuzz -- --ignored [TARGET]`.
 //!
 //! Inputs are mutations of the seeds in `corpus/TARGET` and of those that the targets make
 //! themselves; one that has an outcome not seen before joins them. There is no coverage feedback,
@@ -36,6 +39,7 @@ use std::{
 
 use anyhow::{Context, Result, anyhow, bail};
 use mutate::Mutator;
+use waxseal_test_runner::Runner;
 
 /// Inputs with a new outcome that are kept to mutate further, for each target.
 const MAX_KEPT: usize = 512;
@@ -79,8 +83,7 @@ fn targets() -> Vec<Target> {
 
 fn main() -> ExitCode {
     match run() {
-        Ok(true) => ExitCode::SUCCESS,
-        Ok(false) => ExitCode::FAILURE,
+        Ok(code) => code,
         Err(error) => {
             eprintln!("fuzz: {error:#}");
             ExitCode::FAILURE
@@ -88,7 +91,7 @@ fn main() -> ExitCode {
     }
 }
 
-fn run() -> Result<bool> {
+fn run() -> Result<ExitCode> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let targets = targets();
     if let [flag, name, file] = arguments.as_slice()
@@ -98,18 +101,7 @@ fn run() -> Result<bool> {
         let target = target.with_context(|| format!("no target '{name}'"))?;
         let input = fs::read(file).with_context(|| file.clone())?;
         println!("{}", attempt(target, &input).map_err(|text| anyhow!(text))?);
-        return Ok(true);
-    }
-    // Filters, as the other test binaries of the workspace are given; not their flags.
-    let filters: Vec<_> = arguments
-        .iter()
-        .filter(|argument| !argument.starts_with('-'))
-        .collect();
-    if arguments.iter().any(|argument| argument == "--list") {
-        targets
-            .iter()
-            .for_each(|target| println!("{}: test", target.name));
-        return Ok(true);
+        return Ok(ExitCode::SUCCESS);
     }
     let seed = match number("WAXSEAL_FUZZ_SEED")? {
         Some(seed) => seed,
@@ -122,36 +114,58 @@ fn run() -> Result<bool> {
     };
     let is_long = std::env::var("WAXSEAL_LONG").is_ok_and(|long| long == "1");
     let seconds = number("WAXSEAL_FUZZ_SECONDS")?.unwrap_or(if is_long { 60 } else { 2 });
-    println!("fuzz: {seconds} s for each target, WAXSEAL_FUZZ_SEED={seed}");
     // A failed check says its own text; the hook would print a trace for each input.
     std::panic::set_hook(Box::new(|_| {}));
-    let mut passed = true;
+    let mut runner = Runner::from_args();
     for target in &targets {
-        if !filters.is_empty() && !filters.iter().any(|filter| target.name.contains(*filter)) {
-            continue;
-        }
-        let begin = Instant::now();
-        match fuzz(target, seed, Duration::from_secs(seconds)) {
-            Ok(tally) => {
-                println!(
-                    "fuzz {}: ok ({} ms)",
-                    target.name,
-                    begin.elapsed().as_millis()
-                );
-                println!(
-                    "    {} inputs, {} outcomes, {} KiB at most",
+        runner.test(&format!("seeds::{}", target.name), None, || {
+            report(target, check_seeds(target))
+        });
+        let ignore = Some("slow; run tests/run");
+        runner.test(&format!("mutations::{}", target.name), ignore, || {
+            let tally = fuzz(target, seed, Duration::from_secs(seconds));
+            let summary = tally.map(|tally| {
+                format!(
+                    "{} inputs in {seconds} s, {} outcomes, {} KiB at most",
                     tally.inputs,
                     tally.outcomes,
                     tally.most / 1024
-                );
-            }
-            Err(error) => {
-                println!("fuzz {}: FAILED (seed {seed}): {error:#}", target.name);
-                passed = false;
-            }
-        }
+                )
+            });
+            report(
+                target,
+                summary.with_context(|| format!("WAXSEAL_FUZZ_SEED={seed}")),
+            )
+        });
     }
-    Ok(passed)
+    Ok(runner.finish())
+}
+
+/// Prints a target's summary or error. Returns true if it passed.
+fn report(target: &Target, outcome: Result<String>) -> bool {
+    match &outcome {
+        Ok(summary) => println!("{}: {summary}", target.name),
+        Err(error) => println!("---- {} stdout ----\n{error:#}", target.name),
+    }
+    outcome.is_ok()
+}
+
+/// Returns the inputs from the target's corpus and those that it generates.
+fn seeds(target: &Target) -> Result<Vec<Vec<u8>>> {
+    let mut seeds = corpus(target.name)?;
+    seeds.extend((target.seeds)());
+    if seeds.is_empty() {
+        bail!("it has no seeds");
+    }
+    Ok(seeds)
+}
+
+fn check_seeds(target: &Target) -> Result<String> {
+    let seeds = seeds(target)?;
+    for (index, input) in seeds.iter().enumerate() {
+        attempt(target, input).map_err(|text| anyhow!("seed {index}: {text}"))?;
+    }
+    Ok(format!("{} seeds", seeds.len()))
 }
 
 fn number(variable: &str) -> Result<Option<u64>> {
@@ -173,11 +187,7 @@ struct Tally {
 }
 
 fn fuzz(target: &Target, seed: u64, budget: Duration) -> Result<Tally> {
-    let mut kept = corpus(target.name)?;
-    kept.extend((target.seeds)());
-    if kept.is_empty() {
-        bail!("it has no seeds");
-    }
+    let mut kept = seeds(target)?;
     let store = Store::of(target.name)?;
     let mut outcomes = HashSet::new();
     let mut tally = Tally::default();

@@ -4,6 +4,12 @@
 //! processes that it started. When it passes, nothing is left; when it fails, the directory with all
 //! state and logs stays and its path is printed. What a scenario needs and the machine does not have
 //! is a failure that says what is missing, never a skip. Nothing leaves 127.0.0.0/8 and unix sockets.
+//!
+//! There are two kinds of scenarios. A [`local_scenario`] needs only the `waxseal` binary, so any
+//! user can run it with `cargo test`. A [`scenario`] needs root and Docker, so it is marked
+//! `#[ignore]` and `tests/run` runs it.
+
+#![cfg(feature = "harness")]
 
 mod checks;
 mod clients;
@@ -27,10 +33,10 @@ pub use daemons::managers::{
 };
 pub use daemons::registry::Registry;
 pub use daemons::waxseal::{DaemonOptions, Waxseal};
-pub use scene::{Scene, scenario};
+pub use scene::{Scene, local_scenario, scenario};
 pub use system::clock::{DaemonClock, clock_environment};
 pub use system::leftovers::{clear, mounts_below, processes_below};
-pub use system::machine::{Machine, long_run, require};
+pub use system::machine::{Docker, Machine, long_run, require};
 pub use system::namespace::NetworkNamespace;
 pub use system::process::{Running, run, run_with_input};
 pub use system::switch::Switch;

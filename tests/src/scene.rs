@@ -1,14 +1,16 @@
 //! Where one scenario plays.
 
 use std::{
+    collections::VecDeque,
     fs,
     net::Ipv4Addr,
     panic::{AssertUnwindSafe, catch_unwind},
     path::{Path, PathBuf},
-    sync::atomic::{AtomicU32, Ordering},
+    sync::LazyLock,
 };
 
 use anyhow::{Result, anyhow, ensure};
+use parking_lot::Mutex;
 
 use crate::{Dockerd, Machine, Waxseal, mounts_below, processes_below, system::leftovers};
 
@@ -19,25 +21,48 @@ const SHOWN_LINES: usize = 40;
 /// So much of each of them.
 const SHOWN_CHARS: usize = 300;
 
+/// Last bytes of the loopback addresses that no scene is using, least recently used first.
+static FREE_ADDRESSES: LazyLock<Mutex<VecDeque<u8>>> =
+    LazyLock::new(|| Mutex::new((1..=250).collect()));
+
 /// One scenario's scratch directory and addresses.
 #[derive(Debug)]
 pub struct Scene {
     dir: PathBuf,
-    machine: &'static Machine,
+    machine: Machine,
+    /// Last bytes of the loopback addresses that this scene has reserved.
+    addresses: Mutex<Vec<u8>>,
 }
 
-/// Plays a scenario, and clears up behind it.
+/// Runs a scenario that needs neither root nor Docker, and cleans up after it. Its daemons run on
+/// loopback addresses and are controlled with the `waxseal` CLI. They can't run tasks.
+///
+/// # Errors
+/// The same as for [`scenario`].
+pub fn local_scenario(name: &str, play: impl FnOnce(&Scene) -> Result<()>) -> Result<()> {
+    play_on(Machine::local()?, name, play)
+}
+
+/// Runs a scenario that needs root and Docker, and cleans up after it. Mark the test with
+/// `#[ignore = "needs root and Docker Engine; run tests/run"]`.
 ///
 /// # Errors
 /// What `play` returns, or that it left processes or mounts behind; the scratch directory
 /// is kept then, and named.
 pub fn scenario(name: &str, play: impl FnOnce(&Scene) -> Result<()>) -> Result<()> {
-    let machine = Machine::look()?;
+    play_on(Machine::privileged()?, name, play)
+}
+
+fn play_on(machine: Machine, name: &str, play: impl FnOnce(&Scene) -> Result<()>) -> Result<()> {
     let dir = tempfile::Builder::new()
         .prefix(&format!("wx-{name}."))
         .tempdir()?
         .keep();
-    let scene = Scene { dir, machine };
+    let scene = Scene {
+        dir,
+        machine,
+        addresses: Mutex::default(),
+    };
     let played = catch_unwind(AssertUnwindSafe(|| play(&scene)));
     let outcome = match played {
         Ok(Ok(())) => scene.nothing_left(),
@@ -80,18 +105,18 @@ impl Scene {
 
     /// The programs in use.
     #[must_use]
-    pub fn machine(&self) -> &'static Machine {
-        self.machine
+    pub fn machine(&self) -> &Machine {
+        &self.machine
     }
 
     /// A loopback address that nobody else on this machine uses.
     #[must_use]
     pub fn address(&self) -> Ipv4Addr {
-        static NEXT: AtomicU32 = AtomicU32::new(0);
-        let next = NEXT.fetch_add(1, Ordering::Relaxed);
+        let next = FREE_ADDRESSES.lock().pop_front();
+        let next = next.expect("concurrent scenarios use at most 250 addresses");
+        self.addresses.lock().push(next);
         // 16 bits of the process id keep runs apart that share the machine.
         let [_, _, high, low] = std::process::id().to_be_bytes();
-        let next = u8::try_from(next % 250 + 1).unwrap_or(1);
         Ipv4Addr::new(127, high | 0x80, low, next)
     }
 
@@ -133,5 +158,13 @@ impl Scene {
         let mounts = mounts_below(&self.dir)?;
         ensure!(mounts.is_empty(), "mounts were left behind: {mounts:?}");
         Ok(())
+    }
+}
+
+impl Drop for Scene {
+    fn drop(&mut self) {
+        FREE_ADDRESSES
+            .lock()
+            .extend(self.addresses.get_mut().drain(..));
     }
 }

@@ -216,6 +216,7 @@ mod tests {
     fn plugins_include_those_that_a_stock_scheduler_requires() {
         let (_, declared) = watch::channel(NodeSettings::default());
         let mut facts = HostFacts::read("0", declared, UserPolicy::Any, true);
+        facts.is_root = true;
         let names = |facts: &HostFacts| {
             facts
                 .plugins(None)

@@ -105,6 +105,7 @@ async fn codes(channel: &ManagerChannel) -> Vec<Code> {
 }
 
 #[tokio::test]
+#[ignore = "needs root; run tests/run"]
 async fn only_the_engine_of_this_host_is_served() {
     let dir = tempfile::tempdir().unwrap();
     let docker = dir.path().join("docker.sock");

@@ -87,6 +87,7 @@ impl Drop for Program {
 }
 
 #[test]
+#[ignore = "needs python3; run tests/run"]
 fn programs_that_expect_the_signal_get_it() {
     for code in [HANDLER, SIGWAIT, SIGNALFD, WAITING_THREAD, POLLING] {
         assert!(Program::python(code).reloads(), "{code}");
@@ -94,6 +95,7 @@ fn programs_that_expect_the_signal_get_it() {
 }
 
 #[test]
+#[ignore = "needs python3; run tests/run"]
 fn programs_that_the_signal_would_end_do_not_get_it() {
     for code in [PLAIN, WAITS_FOR_ANOTHER, BLOCKS_IN_ONE_THREAD] {
         assert!(!Program::python(code).signal(), "{code}");
@@ -101,6 +103,7 @@ fn programs_that_the_signal_would_end_do_not_get_it() {
 }
 
 #[test]
+#[ignore = "needs python3 and tini; run tests/run"]
 fn the_program_below_an_init_decides() {
     for name in ["tini-static", "dumb-init", "renamed"] {
         assert!(Program::under_init(name, HANDLER).reloads(), "{name}");
@@ -110,6 +113,7 @@ fn the_program_below_an_init_decides() {
 }
 
 #[test]
+#[ignore = "needs python3; run tests/run"]
 fn a_process_that_has_ended_is_an_error() {
     let program = Program::python(HANDLER);
     let process = RunningProcess::open(program.child.id()).unwrap();

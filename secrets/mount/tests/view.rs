@@ -16,10 +16,14 @@ use waxseal_mount::{
     BindMount, CapSet, Forked, MountError, TaskFile, TmpfsMount, UserNamespace, View, child_status,
     fork, harden, isolate,
 };
+use waxseal_test_runner::Runner;
 use zeroize::Zeroizing;
 
 /// Debian's `nobody`.
 const UNPRIVILEGED: u32 = 65534;
+
+/// Makes this binary run the case that the next argument names.
+const IN_USER_NAMESPACE: &str = "--in-user-namespace";
 
 const MARKER: &str = "marker-5f1c";
 
@@ -54,46 +58,37 @@ const CASES: &[Case] = &[
 ];
 
 fn main() -> ExitCode {
-    let unprivileged = std::env::args().any(|argument| argument == "--unprivileged");
-    let root = rustix::process::geteuid().is_root();
-    if !root && let Err(error) = UserNamespace::enter() {
-        println!("user namespaces: FAILED ({error})");
-        return ExitCode::FAILURE;
+    let arguments: Vec<String> = std::env::args().collect();
+    if let [_, flag, name] = &arguments[..]
+        && flag == IN_USER_NAMESPACE
+    {
+        UserNamespace::enter().unwrap();
+        let (_, case) = CASES.iter().find(|(known, _)| known == name).unwrap();
+        return ExitCode::from(u8::from(!run(*case, false)));
     }
-    if !root && !unprivileged {
-        println!("the cases for root: ignored (run this test as root)");
-    }
-    let mut failed = 0;
+    let mut runner = Runner::from_args();
     for (name, case) in CASES {
-        let passed = run(*case, root);
-        println!(
-            "{} {name}: {}",
-            if root { "root" } else { "user" },
-            verdict(passed)
-        );
-        failed += usize::from(!passed);
+        let ignore = Some("needs root; run tests/run");
+        runner.test(&format!("root::{name}"), ignore, || {
+            assert!(
+                rustix::process::geteuid().is_root(),
+                "run this test as root"
+            );
+            run(*case, true)
+        });
+        let ignore = Some("needs user namespaces; run tests/run");
+        runner.test(&format!("user::{name}"), ignore, || run_unprivileged(name));
     }
-    if root && !again_unprivileged() {
-        failed += 1;
-    }
-    if failed == 0 {
-        ExitCode::SUCCESS
-    } else {
-        ExitCode::FAILURE
-    }
+    runner.finish()
 }
 
-fn verdict(passed: bool) -> &'static str {
-    if passed { "ok" } else { "FAILED" }
-}
-
-fn again_unprivileged() -> bool {
+/// Runs a case in a new process that doesn't have root privileges.
+fn run_unprivileged(name: &str) -> bool {
     let mut again = Command::new("/proc/self/exe");
-    again
-        .arg("--unprivileged")
-        .uid(UNPRIVILEGED)
-        .gid(UNPRIVILEGED)
-        .current_dir("/");
+    again.args([IN_USER_NAMESPACE, name]).current_dir("/");
+    if rustix::process::geteuid().is_root() {
+        again.uid(UNPRIVILEGED).gid(UNPRIVILEGED);
+    }
     again.status().is_ok_and(|status| status.success())
 }
 

@@ -103,7 +103,7 @@ fn read(scene: &Scene, socket: &Engine, pids: &[u32], is_slow: bool) -> Result<R
     pids.iter().try_for_each(|pid| reset_peak(*pid))?;
     let before_kib = memory("VmRSS")?;
     let begin = Instant::now();
-    let mut client = Command::new(&scene.machine().docker)
+    let mut client = Command::new(&scene.machine().docker()?.cli)
         .env(
             "DOCKER_HOST",
             format!("unix://{}", socket.socket().display()),

@@ -197,7 +197,7 @@ fn delay(title: &str, latencies: [Vec<Duration>; 2]) {
 
 /// `docker load` and `docker save` of a large image through both sockets in turn.
 fn transfers(scene: &Scene, sockets: [&Engine; 2], daemon: u32, rounds: usize) -> Result<()> {
-    let docker = &scene.machine().docker;
+    let docker = &scene.machine().docker()?.cli;
     let file = make_image(scene, docker, sockets[1])?;
     let mut saves = Pairs::of(["one socket", "the engine's"]);
     let mut loads = Pairs::of(["one socket", "the engine's"]);

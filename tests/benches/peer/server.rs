@@ -64,7 +64,7 @@ impl Server {
             side,
             engine: Engine::new(&socket),
             address: options.address.unwrap_or_else(|| scene.address()),
-            words: words(scene, side, &dir, &options.wrapper),
+            words: words(scene, side, &dir, &options.wrapper)?,
             dir,
             running: None,
         };
@@ -214,7 +214,7 @@ fn text(value: &Value) -> Result<String> {
     Ok(value.as_str().context("not a text")?.to_owned())
 }
 
-fn words(scene: &Scene, side: Side, dir: &Path, wrapper: &[String]) -> Vec<String> {
+fn words(scene: &Scene, side: Side, dir: &Path, wrapper: &[String]) -> Result<Vec<String>> {
     let path = |name: &str| dir.join(name).display().to_string();
     let mut words = wrapper.to_vec();
     words.extend(match side {
@@ -223,7 +223,7 @@ fn words(scene: &Scene, side: Side, dir: &Path, wrapper: &[String]) -> Vec<Strin
             "daemon".to_owned(),
         ],
         Side::Stock => [
-            &*scene.machine().dockerd.display().to_string(),
+            &*scene.machine().docker()?.dockerd.display().to_string(),
             "--iptables=false",
             "--ip6tables=false",
             "--ip-masq=false",
@@ -240,7 +240,7 @@ fn words(scene: &Scene, side: Side, dir: &Path, wrapper: &[String]) -> Vec<Strin
         format!("--pidfile={}", path("pid")),
         format!("--host=unix://{}", path("s")),
     ]);
-    words
+    Ok(words)
 }
 
 /// A server of each side; the order of the pair turns each round.

@@ -8,9 +8,9 @@ use std::{
     time::Duration,
 };
 
-use anyhow::{Result, bail};
+use anyhow::{Context, Result, bail};
 
-use crate::{run_with_input, scene::Scene};
+use crate::{run_with_input, scene::Scene, system::machine::NO_DOCKER};
 
 /// How long one command may take.
 const LIMIT: Duration = Duration::from_secs(60);
@@ -43,7 +43,8 @@ impl Output {
 /// A client's program and where it calls.
 #[derive(Debug, Clone)]
 pub struct Cli {
-    program: PathBuf,
+    /// `None` for the `docker` CLI in a local scenario, where every command fails.
+    program: Option<PathBuf>,
     host: String,
     /// Directory of the files of mutual TLS.
     certificates: Option<PathBuf>,
@@ -52,9 +53,9 @@ pub struct Cli {
 }
 
 impl Cli {
-    pub(crate) fn new(scene: &Scene, program: &Path, socket: &Path) -> Cli {
+    pub(crate) fn new(scene: &Scene, program: Option<&Path>, socket: &Path) -> Cli {
         Cli {
-            program: program.to_owned(),
+            program: program.map(Path::to_owned),
             host: format!("unix://{}", socket.display()),
             certificates: None,
             config: scene.dir().join("cli-config"),
@@ -66,7 +67,7 @@ impl Cli {
     #[must_use]
     pub fn by(&self, program: &Path) -> Cli {
         Cli {
-            program: program.to_owned(),
+            program: Some(program.to_owned()),
             ..self.clone()
         }
     }
@@ -104,9 +105,11 @@ impl Cli {
     /// # Errors
     /// When it cannot be run or does not end in time.
     pub fn run_with_input(&self, words: &[&str], input: &[u8]) -> Result<Output> {
-        let mut command = Command::new(&self.program);
+        let mut command = Command::new(self.program.as_ref().context(NO_DOCKER)?);
         command
             .args(words)
+            // The waxseal CLI would prefer it to DOCKER_HOST.
+            .env_remove("WAXSEAL_HOST")
             .env("DOCKER_HOST", &self.host)
             .env("DOCKER_CONFIG", &self.config)
             .env("DOCKER_CLI_HINTS", "false");

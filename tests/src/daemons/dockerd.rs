@@ -115,15 +115,16 @@ impl Dockerd {
         namespace: Option<&NetworkNamespace>,
         environment: &'static [(&'static str, &'static str)],
     ) -> Result<Dockerd> {
+        let docker = scene.machine().docker()?;
         had_gateway_bridge();
         let dir = scene.dir().join(name);
         fs::create_dir(&dir)?;
         let socket = Dockerd::socket_of(scene, name);
         let mut program = namespace.map(NetworkNamespace::enter).unwrap_or_default();
-        program.push(scene.machine().dockerd.display().to_string());
+        program.push(docker.dockerd.display().to_string());
         Ok(Dockerd {
             address: scene.address(),
-            docker: Cli::new(scene, &scene.machine().docker, &socket),
+            docker: Cli::new(scene, Some(&docker.cli), &socket),
             engine: Engine::new(&socket),
             program,
             environment,

@@ -58,7 +58,7 @@ impl Managers {
                 None => drop(node.init(words)?),
                 Some(first) => {
                     let said = node.join(&manager_token(first)?, &first.remote())?;
-                    ensure!(said.contains("joined a swarm as a manager"), "{said}");
+                    ensure!(said.contains("as a manager"), "{said}");
                 }
             }
             nodes.push(node);
@@ -166,7 +166,7 @@ pub fn next_write(engine: &Engine, name: &str, limit: Duration) -> Result<Durati
 /// # Errors
 /// When it is not given.
 pub fn manager_token(node: &Waxseal) -> Result<String> {
-    node.docker.ok(&["swarm", "join-token", "-q", "manager"])
+    node.manager_token()
 }
 
 /// A daemon's own node id.

@@ -51,6 +51,7 @@ pub struct Waxseal {
     pub cli: Cli,
     /// Plain calls.
     pub engine: Engine,
+    has_docker: bool,
     words: Vec<String>,
     environment: Vec<(&'static str, String)>,
     dir: PathBuf,
@@ -106,10 +107,12 @@ impl Waxseal {
             if options.quiet { "info" } else { "trace" }.to_owned(),
         ]);
         words.extend(options.arguments.iter().cloned());
+        let docker = scene.machine().docker().ok().map(|docker| &*docker.cli);
         Ok(Waxseal {
             address: options.address.unwrap_or_else(|| scene.address()),
-            docker: Cli::new(scene, &scene.machine().docker, &socket),
-            cli: Cli::new(scene, &program, &socket),
+            docker: Cli::new(scene, docker, &socket),
+            cli: Cli::new(scene, Some(&program), &socket),
+            has_docker: docker.is_some(),
             engine: Engine::new(&socket),
             words,
             environment,
@@ -279,7 +282,7 @@ impl Waxseal {
             &remote,
         ];
         all.extend(words);
-        self.docker.ok(&all)
+        self.operator().ok(&all)
     }
 
     /// `docker swarm join` with a token, at its own address.
@@ -288,7 +291,7 @@ impl Waxseal {
     /// When it fails.
     pub fn join(&self, token: &str, remote: &str) -> Result<String> {
         let own = self.remote();
-        self.docker.ok(&[
+        self.operator().ok(&[
             "swarm",
             "join",
             "--listen-addr",
@@ -306,7 +309,28 @@ impl Waxseal {
     /// # Errors
     /// When it is not given.
     pub fn worker_token(&self) -> Result<String> {
-        self.docker.ok(&["swarm", "join-token", "-q", "worker"])
+        self.operator().ok(&["swarm", "join-token", "-q", "worker"])
+    }
+
+    /// Returns the join token for managers.
+    pub(crate) fn manager_token(&self) -> Result<String> {
+        self.operator()
+            .ok(&["swarm", "join-token", "-q", "manager"])
+    }
+
+    /// Returns the names of all secrets in the cluster, sorted.
+    ///
+    /// # Errors
+    /// When the daemon can't list them.
+    pub fn secret_names(&self) -> Result<Vec<String>> {
+        let secrets = self.engine.get("/secrets")?;
+        let secrets = secrets.as_array().context("the response is not a list")?;
+        let names = secrets
+            .iter()
+            .filter_map(|secret| secret["Spec"]["Name"].as_str());
+        let mut names: Vec<String> = names.map(str::to_owned).collect();
+        names.sort();
+        Ok(names)
     }
 
     /// The unlock key.
@@ -314,7 +338,7 @@ impl Waxseal {
     /// # Errors
     /// When it is not given.
     pub fn unlock_key(&self) -> Result<String> {
-        self.docker.ok(&["swarm", "unlock-key", "-q"])
+        self.operator().ok(&["swarm", "unlock-key", "-q"])
     }
 
     /// `docker swarm unlock`.
@@ -322,7 +346,7 @@ impl Waxseal {
     /// # Errors
     /// When the key does not open it.
     pub fn unlock(&self, key: &str) -> Result<String> {
-        self.docker
+        self.operator()
             .ok_with_input(&["swarm", "unlock"], format!("{key}\n").as_bytes())
     }
 
@@ -341,6 +365,15 @@ impl Waxseal {
             );
             Ok(())
         })
+    }
+
+    /// Returns the CLI for `init`, `join`, and the like: `docker`, or `waxseal` in a local scenario.
+    fn operator(&self) -> &Cli {
+        if self.has_docker {
+            &self.docker
+        } else {
+            &self.cli
+        }
     }
 
     fn running_mut(&mut self) -> Result<&mut Running> {

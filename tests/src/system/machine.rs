@@ -6,7 +6,11 @@ use std::{
     sync::OnceLock,
 };
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, anyhow, bail, ensure};
+
+/// The error for a local scenario that tries to use Docker.
+pub(crate) const NO_DOCKER: &str =
+    "a local scenario can't use Docker; use the waxseal CLI, or call `scenario` instead";
 
 /// Whether the long runs are asked for: `WAXSEAL_LONG=1`, which `tests/run --long` sets.
 #[must_use]
@@ -19,26 +23,51 @@ pub fn long_run() -> bool {
 pub struct Machine {
     /// Our binary, from the same build as the test.
     pub waxseal: PathBuf,
+    docker: Option<&'static Docker>,
+}
+
+/// Paths of the installed Docker programs.
+#[derive(Debug)]
+pub struct Docker {
     /// The stock engine.
     pub dockerd: PathBuf,
     /// The stock CLI.
-    pub docker: PathBuf,
+    pub cli: PathBuf,
     /// The one that stands last on the PATH: the distribution's, which may be years older than
     /// one that was put before it.
-    pub last_docker: PathBuf,
+    pub last_cli: PathBuf,
 }
 
 impl Machine {
-    /// Looks once; the CLI's version is printed then.
+    /// Finds the programs for a scenario that runs without root and Docker.
+    pub(crate) fn local() -> Result<Machine> {
+        Ok(Machine {
+            waxseal: built("waxseal")?,
+            docker: None,
+        })
+    }
+
+    /// Finds the programs for a scenario that needs root and Docker.
+    pub(crate) fn privileged() -> Result<Machine> {
+        static DOCKER: OnceLock<Result<Docker, String>> = OnceLock::new();
+        ensure!(
+            rustix::process::geteuid().is_root(),
+            "this scenario needs root and Docker Engine; run tests/run as root"
+        );
+        require("setpriv", "util-linux")?;
+        let docker = DOCKER.get_or_init(|| Docker::find().map_err(|error| format!("{error:#}")));
+        Ok(Machine {
+            docker: Some(docker.as_ref().map_err(|text| anyhow!("{text}"))?),
+            ..Machine::local()?
+        })
+    }
+
+    /// Returns the Docker programs.
     ///
     /// # Errors
-    /// Says what is missing.
-    pub fn look() -> Result<&'static Machine> {
-        static MACHINE: OnceLock<Result<Machine, String>> = OnceLock::new();
-        MACHINE
-            .get_or_init(|| Machine::find().map_err(|error| format!("{error:#}")))
-            .as_ref()
-            .map_err(|text| anyhow::anyhow!("{text}"))
+    /// In a local scenario, even if Docker is installed.
+    pub fn docker(&self) -> Result<&'static Docker> {
+        self.docker.context(NO_DOCKER)
     }
 
     /// The same command on a disk with faults. It is an example, so that `cargo install` finds one
@@ -49,20 +78,17 @@ impl Machine {
     pub fn waxseal_fault(&self) -> Result<PathBuf> {
         built("examples/waxseal-fault")
     }
+}
 
-    fn find() -> Result<Machine> {
-        ensure!(
-            rustix::process::geteuid().is_root(),
-            "the scenarios start Docker Engines and mount file systems; run them as root"
-        );
-        require("setpriv", "util-linux")?;
-        let machine = Machine {
-            waxseal: built("waxseal")?,
+impl Docker {
+    /// Finds the programs and prints the version of each CLI.
+    fn find() -> Result<Docker> {
+        let found = Docker {
             dockerd: require("dockerd", "docker.io")?,
-            docker: require("docker", "docker.io")?,
-            last_docker: candidates("docker").last().context("no docker")?,
+            cli: require("docker", "docker.io")?,
+            last_cli: candidates("docker").last().context("no docker")?,
         };
-        for docker in [&machine.docker, &machine.last_docker] {
+        for docker in [&found.cli, &found.last_cli] {
             let version = std::process::Command::new(docker)
                 .arg("--version")
                 .output()?;
@@ -71,7 +97,7 @@ impl Machine {
                 String::from_utf8_lossy(&version.stdout).trim()
             );
         }
-        Ok(machine)
+        Ok(found)
     }
 }
 
@@ -85,7 +111,7 @@ fn built(name: &str) -> Result<PathBuf> {
     let binary = profile.join(name);
     ensure!(
         binary.is_file(),
-        "{} is not built; run `cargo build --workspace --examples` first",
+        "{} is not built; run `cargo test -- NAME` from the repository root, which builds it",
         binary.display()
     );
     Ok(binary)

@@ -4,7 +4,7 @@ use std::{
     ffi::OsStr,
     fs::{File, OpenOptions},
     io::{Read, Write},
-    os::unix::process::ExitStatusExt,
+    os::unix::process::{CommandExt, ExitStatusExt},
     path::{Path, PathBuf},
     process::{Child, Command, ExitStatus, Stdio},
     sync::mpsc,
@@ -13,7 +13,7 @@ use std::{
 };
 
 use anyhow::{Context, Result, bail};
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Signal, kill_process, set_parent_process_death_signal};
 
 use crate::{Output, checks::wait::stretched};
 
@@ -110,8 +110,15 @@ impl Running {
     /// # Errors
     /// When it cannot be started.
     pub fn start(words: &[String], environment: &[(&str, &str)], log: &Path) -> Result<Running> {
-        let mut command = Command::new("setpriv");
-        command.args(["--pdeathsig", "KILL", "--"]).args(words);
+        let (program, arguments) = words.split_first().context("the command is empty")?;
+        let mut command = Command::new(program);
+        command.args(arguments);
+        let die_with_parent = || Ok(set_parent_process_death_signal(Some(Signal::KILL))?);
+        #[expect(unsafe_code, reason = "only the child can set its parent death signal")]
+        // SAFETY: The closure makes one system call. It doesn't allocate or take a lock.
+        unsafe {
+            command.pre_exec(die_with_parent);
+        }
         command.envs(environment.iter().copied());
         Running::start_command(&mut command, log)
     }

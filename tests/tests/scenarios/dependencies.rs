@@ -92,18 +92,56 @@ fn root() -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("..")
 }
 
-/// Every package that a build for the targets takes, the tests' included, as locked.
-fn packages(targets: &[String]) -> Result<Vec<Package>> {
+fn rules() -> Result<Rules> {
+    let text = fs::read_to_string(root().join(".deny.toml"))?;
+    Ok(toml::from_str(&text)?)
+}
+
+/// Runs Cargo in the workspace, without a network, and returns its output.
+fn cargo<'a>(arguments: impl IntoIterator<Item = &'a str>) -> Result<String> {
     let mut command = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
     command
         .current_dir(root())
-        .args(["metadata", "--format-version=1", "--locked", "--offline"]);
-    for target in targets {
-        command.args(["--filter-platform", target]);
-    }
+        .args(arguments)
+        .args(["--locked", "--offline"]);
     let output = run(&mut command, LIMIT)?;
-    ensure!(output.code == 0, "cargo metadata: {}", output.err());
-    let metadata: Value = serde_json::from_slice(&output.stdout)?;
+    ensure!(output.code == 0, "{command:?}: {}", output.err());
+    Ok(output.out())
+}
+
+/// Returns the crates that `cargo build SELECTION` compiles for the supported platforms, each as
+/// `NAME vVERSION [FEATURES]`.
+fn compiled(selection: &[&str]) -> Result<BTreeSet<String>> {
+    let targets = rules()?.graph.targets;
+    let targets = targets.iter().flat_map(|target| ["--target", target]);
+    let tree = [
+        "tree",
+        "--edges=normal,build",
+        "--prefix=none",
+        "--format={p} [{f}]",
+    ];
+    let tree = cargo(
+        tree.into_iter()
+            .chain(targets)
+            .chain(selection.iter().copied()),
+    )?;
+    let lines = tree.lines().filter(|line| !line.is_empty());
+    Ok(lines
+        .map(|line| line.trim_end_matches(" (*)").to_owned())
+        .collect())
+}
+
+/// Every package that a build for the targets takes, the tests' included, as locked.
+fn packages(targets: &[String]) -> Result<Vec<Package>> {
+    let targets = targets
+        .iter()
+        .flat_map(|target| ["--filter-platform", target]);
+    let metadata = cargo(
+        ["metadata", "--format-version=1"]
+            .into_iter()
+            .chain(targets),
+    )?;
+    let metadata: Value = serde_json::from_str(&metadata)?;
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
     let packages = metadata["packages"].as_array().context("no packages")?;
     let packages = packages.iter().map(|package| Package {
@@ -116,8 +154,9 @@ fn packages(targets: &[String]) -> Result<Vec<Package>> {
 }
 
 #[test]
+#[ignore = "needs the crates of all platforms (cargo fetch); run tests/run"]
 fn dependencies_keep_the_rules() -> Result<()> {
-    let rules: Rules = toml::from_str(&fs::read_to_string(root().join(".deny.toml"))?)?;
+    let rules = rules()?;
     let packages = packages(&rules.graph.targets)?;
     ensure!(packages.len() > 100, "{} packages only", packages.len());
     // No other level is read, so this is what holds for all three.
@@ -269,25 +308,53 @@ fn the_check_finds_what_it_is_to_find() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs the crates of all platforms (cargo fetch); run tests/run"]
 fn the_product_does_not_depend_on_its_tests() -> Result<()> {
-    let mut command = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
-    command.current_dir(root()).args([
-        "tree",
-        "--package",
-        "waxseal",
-        "--edges",
-        "normal,features",
-        "--prefix",
-        "none",
-        "--locked",
-        "--offline",
-    ]);
-    let output = run(&mut command, LIMIT)?;
-    ensure!(output.code == 0, "cargo tree: {}", output.err());
-    let tree = output.out();
-    ensure!(tree.contains("waxseal-raft-store v"), "{tree}");
-    for fault in ["waxseal-tests", "waxseal-raft-store feature \"sim\""] {
-        ensure!(!tree.contains(fault), "the product takes {fault}");
+    let product = compiled(&["--package=waxseal"])?;
+    let store = product
+        .iter()
+        .find(|line| line.starts_with("waxseal-raft-store v"));
+    let store = store.context("the product has no Raft store")?;
+    ensure!(
+        store.ends_with("[]"),
+        "the product enables a test feature: {store}"
+    );
+    let is_for_tests = |line: &&String| line.starts_with("waxseal-test");
+    ensure!(
+        !product.iter().any(|line| is_for_tests(&line)),
+        "{product:#?}"
+    );
+    // A plain `cargo build` selects all members, and Cargo unifies their features.
+    let workspace = compiled(&[])?;
+    let added = workspace.difference(&product);
+    let added: Vec<_> = added
+        .filter(|line| !is_for_tests(line) || !line.ends_with("[]"))
+        .collect();
+    ensure!(
+        added.is_empty(),
+        "`cargo build` compiles more than the product: {added:#?}"
+    );
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs the crates of all platforms (cargo fetch); run tests/run"]
+fn pure_crates_do_not_depend_on_io_crates() -> Result<()> {
+    const IO: [&str; 5] = ["tokio", "tonic", "axum", "hyper", "openraft"];
+    const PURE: [&str; 4] = [
+        "waxseal-ca",
+        "waxseal-autolock",
+        "waxseal-secrets",
+        "waxseal-cluster",
+    ];
+    for pure in PURE {
+        for line in compiled(&["--package", pure])? {
+            let name = line.split(' ').next().unwrap_or_default();
+            // Only `waxseal-cluster` may depend on other crates in the workspace.
+            let is_allowed = name == pure || (pure == "waxseal-cluster" && PURE.contains(&name));
+            let is_forbidden = IO.contains(&name) || (name.starts_with("waxseal") && !is_allowed);
+            ensure!(!is_forbidden, "{pure} depends on {line}");
+        }
     }
     Ok(())
 }

@@ -6,6 +6,7 @@ mod daemon;
 mod dependencies;
 mod engines;
 mod installed;
+mod lifecycle;
 mod managers;
 mod networks;
 mod secrets;

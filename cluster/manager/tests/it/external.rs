@@ -197,6 +197,7 @@ pub(crate) async fn eventually(what: &str, holds: impl Fn() -> bool) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs cfssl and openssl; run tests/run"]
 async fn cfssl_signs_and_the_cluster_runs_while_it_is_down() {
     let world = World::at(SystemClock.now());
     let mut cfssl = Cfssl::of(&world, GOOD);
@@ -252,6 +253,7 @@ async fn cfssl_signs_and_the_cluster_runs_while_it_is_down() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs cfssl and openssl; run tests/run"]
 async fn a_certificate_that_violates_the_profile_is_not_stored() {
     let world = World::at(SystemClock.now());
     let mut cfssl = Cfssl::of(&world, SERVERS_ONLY);
@@ -274,6 +276,7 @@ async fn a_certificate_that_violates_the_profile_is_not_stored() {
 
 /// Checks the harness itself: callers without a manager's certificate get nothing signed.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs cfssl and openssl; run tests/run"]
 async fn cfssl_refuses_callers_without_a_certificate() {
     let world = World::at(SystemClock.now());
     let mut cfssl = Cfssl::of(&world, GOOD);

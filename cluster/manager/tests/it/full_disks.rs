@@ -35,6 +35,7 @@ async fn a_follower_with_a_full_disk_waits_for_space() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; run tests/run"]
 async fn without_a_quorum_that_has_space_writes_are_refused() {
     let group = Group::of(3).await;
     let leader = group.leader().await;

@@ -581,6 +581,7 @@ async fn managers_that_move_find_each_other_again() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; run tests/run"]
 async fn a_short_disk_stall_is_harmless_and_a_slow_disk_transfers_the_leadership() {
     let group = Group::of(3).await;
     let leader = group.leader().await;
@@ -638,6 +639,7 @@ async fn a_manager_with_a_wrong_clock_does_not_lead() {
 /// Five managers lose two at a time, over and over, some by a power failure, while secrets are
 /// created. In the end all managers have every acknowledged one.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; run tests/run"]
 async fn five_managers_keep_every_acknowledged_write() {
     const ROUNDS: u64 = 8;
     let mut group = Group::of(5).await;

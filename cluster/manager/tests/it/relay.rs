@@ -253,6 +253,7 @@ async fn nodes_learn_of_new_managers() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; run tests/run"]
 async fn clients_of_other_managers_see_a_lost_leader_as_a_pause() {
     let mut group = Group::of(3).await;
     let leader = group.leader().await;
@@ -342,6 +343,7 @@ async fn a_dead_connection_to_the_leader_is_detected_and_leaves_no_write_in_doub
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; run tests/run"]
 async fn without_a_leader_writes_and_reads_fail() {
     let mut group = Group::of(3).await;
     let leader = group.leader().await;

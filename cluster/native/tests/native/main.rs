@@ -14,15 +14,47 @@ mod support;
 
 use std::os::unix::process::CommandExt;
 use std::process::{Command, ExitCode};
-use std::time::Instant;
 
 use support::{Case, Setting};
+use waxseal_test_runner::Runner;
 
 /// Debian's `nobody`.
 const UNPRIVILEGED: u32 = 65534;
 
-const AGAIN: &str = "--again-as-user";
-const COVERED: &str = "--with-proc-covered";
+/// Makes this binary run the test that the next argument names.
+const RUN_TEST: &str = "--run-test";
+
+/// The settings in which each case runs, and why `cargo test` skips them.
+const SETTINGS: [(Setting, &str); 3] = [
+    (
+        Setting {
+            root: true,
+            covered: false,
+        },
+        "needs root; run tests/run",
+    ),
+    (
+        Setting {
+            root: false,
+            covered: false,
+        },
+        "needs user namespaces; run tests/run",
+    ),
+    (
+        Setting {
+            root: false,
+            covered: true,
+        },
+        "needs root and user namespaces; run tests/run",
+    ),
+];
+
+struct Test {
+    name: String,
+    case: Case,
+    setting: Setting,
+    ignore: &'static str,
+}
 
 fn main() -> ExitCode {
     let arguments: Vec<_> = std::env::args().skip(1).collect();
@@ -31,90 +63,70 @@ fn main() -> ExitCode {
         Some(lifetime::DAEMON) => return lifetime::daemon_that_dies(&arguments[1..]),
         Some(covers::CONNECT) => return covers::connect(&arguments[1..]),
         Some(secrecy::OTHER_USER) => return secrecy::read_processes(&arguments[1..]),
+        Some(RUN_TEST) => return run(&arguments[1]),
         _ => {}
     }
-    // Like a daemon; the executor must work with it.
-    waxseal_mount::harden::harden_process().unwrap();
-    let words: Vec<_> = arguments
-        .iter()
-        .filter(|word| !word.starts_with('-'))
-        .cloned()
-        .collect();
-    let covered = arguments.iter().any(|word| word == COVERED);
-    let again = covered || arguments.iter().any(|word| word == AGAIN);
-    let setting = Setting {
-        root: rustix::process::geteuid().is_root(),
-        covered,
-    };
-    let runtime = tokio::runtime::Builder::new_multi_thread()
-        .enable_all()
-        .build()
-        .unwrap();
-    let mut failed = runtime.block_on(run(setting, &words));
-    drop(runtime);
-    if setting.root && !again {
-        failed += usize::from(!as_user(&words, AGAIN, None));
-        // Mounts a tmpfs over a part of /proc in a separate mount namespace, as containers have it.
-        failed += usize::from(!as_user(&words, COVERED, Some("/proc/fs")));
+    let mut runner = Runner::from_args();
+    for test in tests() {
+        runner.test(&test.name, Some(test.ignore), || run_in_child(&test));
     }
-    if failed == 0 {
-        ExitCode::SUCCESS
-    } else {
-        ExitCode::FAILURE
-    }
+    runner.finish()
 }
 
-async fn run(setting: Setting, words: &[String]) -> usize {
-    let chosen = [
+/// Returns each case in every setting that it applies to.
+fn tests() -> Vec<Test> {
+    let cases = [
         basics::CASES,
         covers::CASES,
         secrecy::CASES,
         lifetime::CASES,
     ]
     .concat();
-    let chosen = chosen
-        .into_iter()
-        .filter(|(name, _)| words.is_empty() || words.iter().any(|word| name.contains(word)));
-    let mut failed = 0;
-    for (name, case) in chosen {
-        if !case.fits(setting) {
-            println!("{setting}: {name}: ignored (needs root or a PID namespace)");
-            continue;
-        }
-        let began = Instant::now();
-        let Case { run, .. } = case;
-        let passed = tokio::spawn(run(setting)).await.is_ok();
-        let verdict = if passed { "ok" } else { "FAILED" };
-        println!(
-            "{setting}: {name}: {verdict} ({} ms)",
-            began.elapsed().as_millis()
-        );
-        failed += usize::from(!passed);
+    let mut tests = Vec::new();
+    for (setting, ignore) in SETTINGS {
+        let fitting = cases.iter().filter(|(_, case)| case.fits(setting));
+        tests.extend(fitting.map(|(name, case)| Test {
+            name: format!("{setting}::{name}"),
+            case: *case,
+            setting,
+            ignore,
+        }));
     }
-    failed
+    tests
 }
 
-/// Runs this binary again as an unprivileged user.
-fn as_user(words: &[String], how: &str, cover: Option<&str>) -> bool {
-    let id = UNPRIVILEGED.to_string();
-    let mut again = match cover {
-        None => {
-            let mut again = Command::new("/proc/self/exe");
-            again.uid(UNPRIVILEGED).gid(UNPRIVILEGED);
-            again
-        }
-        Some(path) => {
-            let script = format!("mount -t tmpfs none {path} && exec setpriv \"$@\"");
-            let mut again = Command::new("unshare");
-            again.args([
-                "--mount", "sh", "-c", &script, "sh", "--reuid", &id, "--regid", &id,
-            ]);
-            again
-                .args(["--clear-groups", "--"])
-                .arg(std::env::current_exe().unwrap());
-            again
-        }
-    };
-    again.arg(how).args(words).current_dir("/");
+/// Runs a test in this process.
+fn run(name: &str) -> ExitCode {
+    let test = tests().into_iter().find(|test| test.name == name).unwrap();
+    let is_root = rustix::process::geteuid().is_root();
+    assert_eq!(is_root, test.setting.root, "run this test as root");
+    // Like a daemon; the executor must work with it.
+    waxseal_mount::harden::harden_process().unwrap();
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .enable_all()
+        .build()
+        .unwrap();
+    let outcome = runtime.block_on(runtime.spawn((test.case.run)(test.setting)));
+    ExitCode::from(u8::from(outcome.is_err()))
+}
+
+/// Runs this binary again in the test's setting.
+fn run_in_child(test: &Test) -> bool {
+    let mut again = Command::new("/proc/self/exe");
+    if test.setting.covered {
+        // Mounts a tmpfs over a part of /proc in a separate mount namespace, as containers have it.
+        let script = "mount -t tmpfs none /proc/fs && exec setpriv \"$@\"";
+        let id = UNPRIVILEGED.to_string();
+        again = Command::new("unshare");
+        again.args([
+            "--mount", "sh", "-c", script, "sh", "--reuid", &id, "--regid", &id,
+        ]);
+        again
+            .args(["--clear-groups", "--"])
+            .arg(std::env::current_exe().unwrap());
+    } else if !test.setting.root && rustix::process::geteuid().is_root() {
+        again.uid(UNPRIVILEGED).gid(UNPRIVILEGED);
+    }
+    again.args([RUN_TEST, &test.name]).current_dir("/");
     again.status().is_ok_and(|status| status.success())
 }

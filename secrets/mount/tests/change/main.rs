@@ -17,6 +17,7 @@ use waxseal_mount::{
     ChangeError, FilesOf, Forked, NewContent, RunningProcess, TaskFile, View, change_files,
     child_status, fork, signals,
 };
+use waxseal_test_runner::Runner;
 
 /// A name, what the task does, and what is done to it. The task gets an empty directory, and calls
 /// [`ready`] when the test can start. It keeps running until the test ends.
@@ -57,17 +58,17 @@ fn main() -> ExitCode {
     {
         readers::write_until_killed(&RunningProcess::open(pid.parse().unwrap()).unwrap());
     }
-    if !rustix::process::geteuid().is_root() {
-        println!("changing the files of running tasks: FAILED (run this test as root)");
-        return ExitCode::FAILURE;
-    }
-    let mut failed = false;
+    let mut runner = Runner::from_args();
     for (name, task, test) in [readers::CASES, untrusted::CASES, containers::CASES].concat() {
-        let passed = run(task, test);
-        println!("{name}: {}", if passed { "ok" } else { "FAILED" });
-        failed |= !passed;
+        runner.test(name, Some("needs root; run tests/run"), || {
+            assert!(
+                rustix::process::geteuid().is_root(),
+                "run this test as root"
+            );
+            run(task, test)
+        });
     }
-    ExitCode::from(u8::from(failed))
+    runner.finish()
 }
 
 /// Runs `task` in a new process and `test` in this one. Both must succeed.

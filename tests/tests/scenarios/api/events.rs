@@ -7,6 +7,7 @@ use serde_json::Value;
 use waxseal_tests::{Waxseal, eventually, scenario};
 
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn events_tell_what_happened_in_order() -> Result<()> {
     scenario("events", |scene| {
         let node = scene.waxseal("node")?;

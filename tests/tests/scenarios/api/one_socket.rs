@@ -70,6 +70,7 @@ impl Pair {
 }
 
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn containers_and_images_work_through_our_socket() -> Result<()> {
     scenario("one-socket", |scene| {
         let pair = Pair::new(scene)?;
@@ -158,7 +159,10 @@ fn buildkit(scene: &Scene, pair: &Pair) -> Result<Vec<u8>> {
     fs::write(dir.join("data"), vec![b'x'; MUCH])?;
     fs::write(scene.dir().join("pw"), "s3cret\n")?;
     let secret = format!("id=pw,src={}", scene.dir().join("pw").display());
-    let (program, project) = (&scene.machine().last_docker, dir.display().to_string());
+    let (program, project) = (
+        &scene.machine().docker()?.last_cli,
+        dir.display().to_string(),
+    );
     let program = program.display().to_string();
     let build = ["DOCKER_BUILDKIT=1", &program, "build", "--network", "none"];
     let of = ["--secret", &secret, "-t", "kit:1", &project];
@@ -187,6 +191,7 @@ fn facts(pair: &Pair) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn a_swarm_and_an_engine_share_one_socket() -> Result<()> {
     scenario("one-socket-swarm", |scene| {
         let mut pair = Pair::new(scene)?;

@@ -20,6 +20,7 @@ fn says(lines: &[String], line: &str) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn a_node_without_swarm_says_so() -> Result<()> {
     scenario("inactive", |scene| {
         let node = scene.waxseal("node")?;
@@ -64,6 +65,7 @@ fn node_stops(mut node: Waxseal) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn init_nodes_and_leave() -> Result<()> {
     scenario("swarm", |scene| {
         let node = scene.waxseal("node")?;

@@ -59,6 +59,7 @@ impl Authority {
 }
 
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn who_has_a_certificate_may_call_over_tcp_and_nobody_else() -> Result<()> {
     scenario("tcp", |scene| {
         let ours = Authority::new(scene, "ours")?;

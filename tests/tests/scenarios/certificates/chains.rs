@@ -284,6 +284,7 @@ fn judge(
 }
 
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn everybody_verifies_every_chain_in_every_phase() -> Result<()> {
     let brought = Brought::make()?;
     let directory = tempfile::tempdir()?;

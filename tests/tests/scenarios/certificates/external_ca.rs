@@ -176,6 +176,7 @@ fn is_shown_down(manager: &Waxseal, down: bool) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn cfssl_signs_with_the_operators_root_and_the_key_leaves_the_cluster() -> Result<()> {
     scenario("cfssl", |scene| {
         let directory = scene.dir().join("ca");
@@ -242,6 +243,7 @@ fn verifies(root: &Path, chain: &Path) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn the_root_rotates_to_an_external_ca_and_away_from_it() -> Result<()> {
     scenario("external-rotation", |scene| {
         let directory = scene.dir().join("ca");
@@ -387,6 +389,7 @@ fn stranger(
 }
 
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn an_intermediate_signs_and_others_below_its_root_make_no_members() -> Result<()> {
     scenario("intermediate", |scene| {
         let directory = scene.dir().join("ca");

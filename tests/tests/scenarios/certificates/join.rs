@@ -28,6 +28,7 @@ pub(crate) fn refused(node: &Waxseal, token: &str, remote: &str) -> Result<Strin
 }
 
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn joins_are_refused_with_their_reason() -> Result<()> {
     scenario("join", |scene| {
         let manager = scene.waxseal("manager")?;
@@ -94,6 +95,7 @@ fn joins_are_refused_with_their_reason() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn a_join_that_failed_behind_the_callers_back_says_why() -> Result<()> {
     scenario("join-background", |scene| {
         let manager = scene.waxseal("manager")?;
@@ -131,6 +133,7 @@ fn a_join_that_failed_behind_the_callers_back_says_why() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn workers_share_the_tasks_and_say_that_they_are_workers() -> Result<()> {
     scenario("workers", |scene| {
         let manager = scene.waxseal("manager")?;
@@ -271,6 +274,7 @@ fn a_worker_goes(manager: &Waxseal, workers: &mut Vec<Waxseal>) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn a_wrong_clock_is_named_with_its_direction() -> Result<()> {
     scenario("clock", |scene| {
         let manager = scene.waxseal("manager")?;

@@ -166,6 +166,7 @@ fn findings(command: &mut Command) -> Result<Vec<(String, String)>> {
 }
 
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn a_third_party_linter_finds_only_what_the_profile_states() -> Result<()> {
     let mut certificates = Certificates {
         directory: tempfile::tempdir()?,

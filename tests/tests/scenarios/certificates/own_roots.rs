@@ -41,6 +41,7 @@ fn are_ready(manager: &Waxseal, count: usize) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn nodes_follow_to_roots_of_other_kinds_and_join_under_them() -> Result<()> {
     scenario("own-roots", |scene| {
         let directory = scene.dir().join("ca");

@@ -56,6 +56,7 @@ impl Certificates {
 }
 
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn openssl_accepts_our_chain_and_reads_its_fields() -> Result<()> {
     scenario("openssl", |scene| {
         let manager = scene.waxseal("manager")?;

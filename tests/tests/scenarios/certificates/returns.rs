@@ -4,7 +4,9 @@ use std::{fs, path::PathBuf, process::Command, time::Duration};
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
-use waxseal_tests::{DaemonClock, Scene, Waxseal, eventually, node_id, run, scenario};
+use waxseal_tests::{
+    DaemonClock, Scene, Waxseal, eventually, local_scenario, node_id, run, scenario,
+};
 
 const SOON: Duration = Duration::from_secs(60);
 /// Beyond the life of a certificate of an hour.
@@ -62,11 +64,11 @@ fn serial(node: &Waxseal) -> Result<String> {
 /// Gives a node a certificate of an hour; what is issued later lives as before.
 fn shorten(manager: &Waxseal, id: &str) -> Result<()> {
     manager
-        .docker
+        .cli
         .ok(&["swarm", "update", "--cert-expiry", "1h"])?;
     manager.cli.ok(&["node", "renew", id])?;
     manager
-        .docker
+        .cli
         .ok(&["swarm", "update", "--cert-expiry", "2160h"])?;
     Ok(())
 }
@@ -86,6 +88,7 @@ fn miss(clock: &mut WallClock, manager: &Waxseal, node: &mut Waxseal, id: &str) 
 }
 
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn a_worker_whose_certificate_expired_returns_once_and_not_for_ever() -> Result<()> {
     scenario("returns", |scene| {
         let mut clock = WallClock::new(scene)?;
@@ -187,11 +190,11 @@ fn clone_is_refused(
 
 #[test]
 fn a_manager_whose_certificate_expired_returns_to_the_others() -> Result<()> {
-    scenario("manager-returns", |scene| {
+    local_scenario("manager-returns", |scene| {
         let mut clock = WallClock::new(scene)?;
         let first = clock.daemon(scene, "first")?;
         first.init(&[])?;
-        let token = first.docker.ok(&["swarm", "join-token", "-q", "manager"])?;
+        let token = first.cli.ok(&["swarm", "join-token", "-q", "manager"])?;
         let second = clock.daemon(scene, "second")?;
         second.join(&token, &first.remote())?;
         let mut third = clock.daemon(scene, "third")?;
@@ -199,7 +202,7 @@ fn a_manager_whose_certificate_expired_returns_to_the_others() -> Result<()> {
         let id = node_id(&third.engine)?;
         miss(&mut clock, &first, &mut third, &id)?;
         first
-            .docker
+            .cli
             .ok_with_input(&["secret", "create", "meanwhile", "-"], b"x")?;
         third.up()?;
         is_ready(&first, &id)?;
@@ -227,6 +230,7 @@ fn rotate(manager: &Waxseal, more: &[&str]) -> Result<String> {
 }
 
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn a_worker_that_missed_rotations_returns_unless_the_root_was_compromised() -> Result<()> {
     scenario("missed", |scene| {
         let manager = scene.waxseal("manager")?;

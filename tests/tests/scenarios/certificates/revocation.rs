@@ -7,7 +7,7 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
-use waxseal_tests::{Managers, Waxseal, eventually, node_id, scenario, standings};
+use waxseal_tests::{Managers, Waxseal, eventually, local_scenario, node_id, scenario, standings};
 
 const SOON: Duration = Duration::from_secs(40);
 /// A person who looks for what he has just done, on a busy machine.
@@ -29,6 +29,7 @@ fn text(value: &Value) -> String {
 }
 
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn certificates_are_on_record_and_are_revoked_everywhere() -> Result<()> {
     scenario("revoke", |scene| {
         let group = Managers::start(scene, 3, &[])?;
@@ -178,7 +179,7 @@ fn certificates_are_on_record_and_are_revoked_everywhere() -> Result<()> {
 
 #[test]
 fn a_revoked_manager_is_told_to_join_again_and_nothing_else() -> Result<()> {
-    scenario("revoke-manager", |scene| {
+    local_scenario("revoke-manager", |scene| {
         let group = Managers::start(scene, 3, &[])?;
         let leader = &group.nodes[group.leader(0)?];
         let revoked = &group.nodes[group.followers()?[0]];
@@ -205,11 +206,11 @@ fn a_revoked_manager_is_told_to_join_again_and_nothing_else() -> Result<()> {
         ensure!(said.contains("certificate was revoked"), "{said}");
         ensure!(!said.contains("  start "), "{said}");
         // As `cert revoke` said.
-        leader.docker.ok(&["node", "demote", &id])?;
+        leader.cli.ok(&["node", "demote", &id])?;
         eventually("its record is removed", SOON, || {
-            leader.docker.ok(&["node", "rm", "--force", &id]).map(drop)
+            leader.cli.ok(&["node", "rm", "--force", &id]).map(drop)
         })?;
-        revoked.docker.ok(&["swarm", "leave", "--force"])?;
+        revoked.cli.ok(&["swarm", "leave", "--force"])?;
         Ok(())
     })
 }

@@ -5,7 +5,7 @@ use std::{fs, path::Path, process::Command, time::Duration};
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 use waxseal_tests::{
-    Engine, Managers, Scene, Waxseal, eventually, holds_for, require, run, scenario,
+    Engine, Managers, Scene, Waxseal, eventually, holds_for, local_scenario, require, run, scenario,
 };
 
 const SOON: Duration = Duration::from_secs(60);
@@ -77,6 +77,7 @@ fn chain_of(data_root: &Path) -> std::path::PathBuf {
 }
 
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn managers_an_engine_and_our_worker_rotate_with_a_task_running() -> Result<()> {
     scenario("rotation", |scene| {
         let group = Managers::start(scene, 3, &[])?;
@@ -153,6 +154,7 @@ fn managers_an_engine_and_our_worker_rotate_with_a_task_running() -> Result<()> 
 }
 
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn a_rotation_outlives_its_leader_a_second_one_and_an_abort() -> Result<()> {
     scenario("rotation-again", |scene| {
         let mut group = Managers::start(scene, 3, &[])?;
@@ -214,6 +216,21 @@ fn a_rotation_outlives_its_leader_a_second_one_and_an_abort() -> Result<()> {
     })
 }
 
+/// Waits until every node has the cluster's root and issuer. Unlike `all_ready`, it uses the API.
+fn all_trust_the_root(manager: &Waxseal, count: usize) -> Result<()> {
+    eventually("every node trusts the root", SOON, || {
+        let cluster = swarm(&manager.engine)?;
+        let nodes = manager.engine.get("/nodes")?;
+        let nodes = nodes.as_array().context("the response is not a list")?;
+        let is_current = |node: &Value| node["Description"]["TLSInfo"] == cluster["TLSInfo"];
+        ensure!(
+            nodes.len() == count && nodes.iter().all(is_current),
+            "{nodes:?}"
+        );
+        Ok(())
+    })
+}
+
 /// A manager with a worker that is killed and one that is not.
 fn one_is_away(scene: &Scene) -> Result<(Waxseal, Waxseal, Waxseal)> {
     let manager = scene.waxseal("manager")?;
@@ -223,14 +240,14 @@ fn one_is_away(scene: &Scene) -> Result<(Waxseal, Waxseal, Waxseal)> {
     for node in [&away, &here] {
         node.join(&manager.worker_token()?, &manager.remote())?;
     }
-    all_ready(&manager, 3)?;
+    all_trust_the_root(&manager, 3)?;
     away.kill()?;
     Ok((manager, away, here))
 }
 
 #[test]
 fn a_deadline_ends_it_without_those_who_are_away() -> Result<()> {
-    scenario("rotation-deadline", |scene| {
+    local_scenario("rotation-deadline", |scene| {
         let (manager, mut away, _here) = one_is_away(scene)?;
         let old_root = trust_root(&manager.engine)?;
         eventually("it is known to be away", SOON, || {
@@ -257,14 +274,14 @@ fn a_deadline_ends_it_without_those_who_are_away() -> Result<()> {
         ensure!(out.count() == 1, "{status}");
         // Its certificate counts no more: it proves itself by its old key and is back.
         away.up()?;
-        all_ready(&manager, 3)?;
+        all_trust_the_root(&manager, 3)?;
         Ok(())
     })
 }
 
 #[test]
 fn laggards_are_removed_at_the_deadline_if_the_operator_says_so() -> Result<()> {
-    scenario("rotation-evict", |scene| {
+    local_scenario("rotation-evict", |scene| {
         let (manager, mut away, _here) = one_is_away(scene)?;
         let old_root = trust_root(&manager.engine)?;
         // 1. It would wait for ever, one node at a time.
@@ -284,13 +301,13 @@ fn laggards_are_removed_at_the_deadline_if_the_operator_says_so() -> Result<()> 
         let running = ["ca", "rotate", "--running"];
         manager.cli.ok(&[&running[..], &evict].concat())?;
         ensure!(trust_root(&manager.engine)? != old_root, "not rotated");
-        all_ready(&manager, 2)?;
+        all_trust_the_root(&manager, 2)?;
         away.up()?;
         holds_for("it is no member any more", Duration::from_secs(3), || {
-            let rows = manager.docker.ok(&["node", "ls", "--quiet"])?;
+            let rows = manager.cli.ok(&["node", "ls", "--quiet"])?;
             ensure!(rows.lines().count() == 2, "{rows}");
             Ok(())
         })?;
-        all_ready(&manager, 2)
+        all_trust_the_root(&manager, 2)
     })
 }

@@ -4,7 +4,7 @@ use std::{thread::sleep, time::Duration};
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
-use waxseal_tests::{Waxseal, eventually, scenario};
+use waxseal_tests::{Waxseal, eventually, local_scenario, scenario};
 
 const SOON: Duration = Duration::from_secs(30);
 
@@ -26,7 +26,7 @@ fn create(manager: &Waxseal, label: &str, words: &[&str]) -> Result<String> {
 
 #[test]
 fn tokens_that_are_not_made() -> Result<()> {
-    scenario("no-token", |scene| {
+    local_scenario("no-token", |scene| {
         let manager = scene.waxseal("manager")?;
         manager.init(&[])?;
         for (words, text) in [
@@ -42,21 +42,21 @@ fn tokens_that_are_not_made() -> Result<()> {
         }
         let said = manager.cli.fails(&["join-token", "revoke", "none"])?;
         ensure!(said.contains("join token none not found"), "{said}");
-        manager.docker.ok(&["swarm", "leave", "--force"])?;
+        manager.cli.ok(&["swarm", "leave", "--force"])?;
         Ok(())
     })
 }
 
 #[test]
 fn joins_are_refused_for_what_limits_their_token() -> Result<()> {
-    scenario("limits", |scene| {
+    local_scenario("limits", |scene| {
         let manager = scene.waxseal("manager")?;
         manager.init(&[])?;
         let worker = scene.waxseal("worker")?;
         let refused = |token: &str, text: &str| -> Result<()> {
             let remote = manager.remote();
             let said = worker
-                .docker
+                .cli
                 .fails(&["swarm", "join", "--token", token, &remote])?;
             ensure!(said.contains(text), "{said}");
             worker.reaches("inactive")
@@ -64,14 +64,14 @@ fn joins_are_refused_for_what_limits_their_token() -> Result<()> {
         // 1. Its time, its networks, the operator.
         let short = create(&manager, "short", &["--ttl", "1s"])?;
         sleep(Duration::from_secs(2));
-        refused(&short, "has expired; make another")?;
+        refused(&short, "has expired\nhint: make another")?;
         let far = create(&manager, "far", &["--cidr", "192.0.2.0/24"])?;
         refused(&far, "does not admit joins from 127.")?;
         let revoked = create(&manager, "revoked", &[])?;
         let id = token(&manager, "revoked")?["id"].clone();
         let id = id.as_str().context("no id")?;
         manager.cli.ok(&["join-token", "revoke", &id[..12]])?;
-        refused(&revoked, "was revoked; make another")?;
+        refused(&revoked, "was revoked\nhint: make another")?;
         // 2. One use is one node; what is kept of it is not the token.
         let once = create(&manager, "once", &["--cidr", "127.0.0.0/8"])?;
         worker.join(&once, &manager.remote())?;
@@ -81,17 +81,18 @@ fn joins_are_refused_for_what_limits_their_token() -> Result<()> {
         ensure!(!list.contains(secret), "the list shows a token");
         let table = manager.cli.ok(&["join-token", "ls"])?;
         ensure!(table.contains("spent") && table.contains("1/1"), "{table}");
-        worker.docker.ok(&["swarm", "leave"])?;
+        worker.cli.ok(&["swarm", "leave"])?;
         refused(&once, "is spent: 1 of 1 nodes joined")?;
         // 3. The cluster's own tokens have no limits.
         worker.join(&manager.worker_token()?, &manager.remote())?;
-        worker.docker.ok(&["swarm", "leave"])?;
-        manager.docker.ok(&["swarm", "leave", "--force"])?;
+        worker.cli.ok(&["swarm", "leave"])?;
+        manager.cli.ok(&["swarm", "leave", "--force"])?;
         Ok(())
     })
 }
 
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn a_stock_engine_joins_over_a_limited_token() -> Result<()> {
     scenario("engine-token", |scene| {
         let manager = scene.waxseal("manager")?;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
-use waxseal_tests::{Scene, Waxseal, eventually, node_id, scenario};
+use waxseal_tests::{Scene, Waxseal, eventually, local_scenario, node_id, scenario};
 
 const SOON: Duration = Duration::from_secs(30);
 /// Exit code of every verb that a locked manager cannot serve.
@@ -12,7 +12,7 @@ const LOCKED: i32 = 4;
 
 #[test]
 fn every_verb_does_what_its_help_says() -> Result<()> {
-    scenario("own-cli", |scene| {
+    local_scenario("own-cli", |scene| {
         let mut manager = scene.waxseal("manager")?;
         let worker = scene.waxseal("worker")?;
         before_a_cluster(&manager)?;
@@ -24,8 +24,24 @@ fn every_verb_does_what_its_help_says() -> Result<()> {
         join_tokens(scene, &manager)?;
         roots(&manager)?;
         secrets_and_configs(scene, &manager)?;
+        keys(&mut manager)?;
+        the_end(&manager, &worker)
+    })
+}
+
+#[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
+fn service_commands_do_what_their_help_says() -> Result<()> {
+    scenario("own-cli-services", |scene| {
+        let mut manager = scene.waxseal("manager")?;
+        let worker = scene.waxseal("worker")?;
+        found(&manager)?;
+        join(&manager, &worker)?;
+        nodes(&manager)?;
+        secrets_and_configs(scene, &manager)?;
         services(&manager)?;
         keys(&mut manager)?;
+        manager.cli.ok(&["service", "rm", "reader"])?;
         the_end(&manager, &worker)
     })
 }
@@ -247,7 +263,7 @@ fn join_tokens(scene: &Scene, manager: &Waxseal) -> Result<()> {
         "{rows}"
     );
     let late_id = node_id(&late.engine)?;
-    late.docker.ok(&["swarm", "leave"])?;
+    late.cli.ok(&["swarm", "leave"])?;
     manager.cli.ok(&["node", "rm", "--force", &late_id])?;
     let all = json(manager, &["join-token", "ls"])?;
     let open = all.as_array().context("tokens")?.iter();
@@ -482,7 +498,6 @@ fn the_end(manager: &Waxseal, worker: &Waxseal) -> Result<()> {
     ensure!(json(worker, &["status"])?["state"] == "inactive");
     manager.cli.ok(&["node", "rm", "--force", &gone])?;
     ensure!(json(manager, &["node", "ls"])?.as_array().map(Vec::len) == Some(1));
-    manager.cli.ok(&["service", "rm", "reader"])?;
     manager.cli.ok(&["config", "rm", "app"])?;
     manager.cli.ok(&["secret", "rm", "db"])?;
     refused(manager, &["swarm", "leave"], "the last manager")?;

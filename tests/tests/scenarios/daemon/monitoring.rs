@@ -40,6 +40,7 @@ const OF_DOCKERD: [(&str, &str); 18] = [
 ];
 
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn probes_and_scrapers_are_told_how_the_node_is() -> Result<()> {
     scenario("monitoring", |scene| {
         let address = scene.address();

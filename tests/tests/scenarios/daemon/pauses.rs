@@ -22,6 +22,7 @@ pub(crate) fn pause(node: &Waxseal, span: Duration) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn a_pause_of_the_only_manager_is_no_silence_of_its_nodes() -> Result<()> {
     scenario("pauses", |scene| {
         let manager = scene.waxseal("manager")?;

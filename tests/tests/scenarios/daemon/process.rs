@@ -24,6 +24,7 @@ fn logs(daemon: &Waxseal, text: &str) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn a_manager_survives_signals_and_reads_its_configuration_again() -> Result<()> {
     scenario("signals", |scene| {
         let file = scene.dir().join("daemon.json");
@@ -107,6 +108,7 @@ fn ip(network: &NetworkNamespace, words: &str) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn a_cluster_is_joined_where_it_says_that_it_is() -> Result<()> {
     scenario("addresses", |scene| {
         let network = NetworkNamespace::new(scene)?;

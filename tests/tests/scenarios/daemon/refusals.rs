@@ -12,7 +12,9 @@ use anyhow::{Context, Result, ensure};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use rustix::mount::{MountFlags, UnmountFlags, mount, mount_remount, unmount};
 use serde_json::json;
-use waxseal_tests::{DaemonOptions, Scene, Waxseal, eventually, raw_exchange, scenario};
+use waxseal_tests::{
+    DaemonOptions, Scene, Waxseal, eventually, local_scenario, raw_exchange, scenario,
+};
 
 const SOON: Duration = Duration::from_secs(20);
 
@@ -29,6 +31,7 @@ fn does_not_start(scene: &Scene, name: &str, options: &DaemonOptions) -> Result<
 }
 
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn a_daemon_does_not_start_where_it_must_not() -> Result<()> {
     scenario("start", |scene| {
         // 1. A state directory in use.
@@ -118,7 +121,7 @@ fn stopped(scene: &Scene, name: &str) -> Result<Waxseal> {
     node.init(&[])?;
     for number in 0..20 {
         let name = format!("s{number}");
-        node.docker
+        node.cli
             .ok_with_input(&["secret", "create", &name, "-"], &[b'x'; 3000])?;
     }
     node.stop()?;
@@ -174,7 +177,7 @@ fn segment(node: &Waxseal) -> Result<PathBuf> {
 
 #[test]
 fn damaged_files_stop_the_node_and_are_named() -> Result<()> {
-    scenario("damage", |scene| {
+    local_scenario("damage", |scene| {
         let mut node = stopped(scene, "node")?;
         let swarm = node.data_root().join("swarm");
         let log = segment(&node)?;
@@ -227,16 +230,16 @@ fn damaged_files_stop_the_node_and_are_named() -> Result<()> {
         put_back(&log, &good)?;
         node.up()?;
         node.reaches("active")?;
-        ensure!(node.docker.ok(&["secret", "ls", "-q"])?.lines().count() == 20);
+        ensure!(node.cli.ok(&["secret", "ls", "-q"])?.lines().count() == 20);
         // In state error, leaving by force still works.
         node.stop()?;
         fs::write(&log, b"no log")?;
         node.up()?;
         node.reaches("error")?;
-        node.docker.ok(&["swarm", "leave", "--force"])?;
+        node.cli.ok(&["swarm", "leave", "--force"])?;
         node.reaches("inactive")?;
         node.init(&[])?;
-        node.docker.ok(&["swarm", "leave", "--force"])?;
+        node.cli.ok(&["swarm", "leave", "--force"])?;
         Ok(())
     })
 }
@@ -252,6 +255,7 @@ fn helps(error: &str) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn a_full_disk_refuses_writes_and_answers_reads() -> Result<()> {
     scenario("full", |scene| {
         let disk = scene.dir().join("disk");
@@ -355,7 +359,7 @@ fn free(path: &Path) -> String {
 
 #[test]
 fn malformed_requests_are_answered_with_json() -> Result<()> {
-    scenario("http", |scene| {
+    local_scenario("http", |scene| {
         let node = scene.waxseal("node")?;
         node.init(&[])?;
         let mode = fs::metadata(node.engine.socket())?.permissions().mode() & 0o777;
@@ -364,10 +368,10 @@ fn malformed_requests_are_answered_with_json() -> Result<()> {
         bodies(&node)?;
         raw(&node)?;
         ensure!(
-            node.docker.ok(&["secret", "ls", "-q"])?.is_empty(),
+            node.cli.ok(&["secret", "ls", "-q"])?.is_empty(),
             "something was made"
         );
-        node.docker.ok(&["swarm", "leave", "--force"])?;
+        node.cli.ok(&["swarm", "leave", "--force"])?;
         Ok(())
     })
 }

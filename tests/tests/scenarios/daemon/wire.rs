@@ -19,7 +19,7 @@ use tokio::{io::AsyncReadExt, io::AsyncWriteExt, runtime::Runtime, time::timeout
 use tokio_rustls::{TlsConnector, client::TlsStream};
 use tonic::Code;
 use waxseal_cluster::objects::{Availability, NodeRole};
-use waxseal_tests::{Waxseal, eventually, scenario};
+use waxseal_tests::{Waxseal, eventually, local_scenario, standings};
 use waxseal_wire::{
     Credentials, ManagerChannel,
     swarmkit::{IssueNodeCertificateRequest, NodeCertificateStatusRequest},
@@ -36,8 +36,9 @@ const FLOOD: usize = 200;
 const GROWTH_BYTES: u64 = 150 << 20;
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn garbage_and_silence_end_and_harm_nobody() -> Result<()> {
-    scenario("garbage", |scene| {
+    local_scenario("garbage", |scene| {
         let manager = scene.waxseal("manager")?;
         manager.init(&[])?;
         let worker = scene.waxseal("worker")?;
@@ -58,9 +59,9 @@ fn garbage_and_silence_end_and_harm_nobody() -> Result<()> {
         all_ready(&manager, 3)?;
         unharmed(&manager, before)?;
         for node in [&late, &worker] {
-            node.docker.ok(&["swarm", "leave"])?;
+            node.cli.ok(&["swarm", "leave"])?;
         }
-        manager.docker.ok(&["swarm", "leave", "--force"])?;
+        manager.cli.ok(&["swarm", "leave", "--force"])?;
         Ok(())
     })
 }
@@ -88,12 +89,10 @@ fn unharmed(node: &Waxseal, before: u64) -> Result<()> {
 
 fn all_ready(manager: &Waxseal, count: usize) -> Result<()> {
     eventually(format!("{count} nodes are ready"), SOON, || {
-        let rows = manager
-            .docker
-            .ok(&["node", "ls", "--format", "{{.Status}}"])?;
+        let nodes = standings(&manager.engine)?;
         ensure!(
-            rows.lines().count() == count && rows.lines().all(|row| row == "Ready"),
-            "{rows}"
+            nodes.len() == count && nodes.iter().all(|node| node.state == "ready"),
+            "{nodes:?}"
         );
         Ok(())
     })
@@ -268,7 +267,7 @@ fn silence(manager: &Waxseal) -> Result<()> {
 
 #[test]
 fn a_flood_of_wrong_joins_is_slowed_and_good_ones_pass() -> Result<()> {
-    scenario("flood", |scene| {
+    local_scenario("flood", |scene| {
         let manager = scene.waxseal("manager")?;
         manager.init(&[])?;
         let before = resident(&manager)?;
@@ -294,8 +293,8 @@ fn a_flood_of_wrong_joins_is_slowed_and_good_ones_pass() -> Result<()> {
         worker.join(&token, &manager.remote())?;
         all_ready(&manager, 2)?;
         unharmed(&manager, before)?;
-        worker.docker.ok(&["swarm", "leave"])?;
-        manager.docker.ok(&["swarm", "leave", "--force"])?;
+        worker.cli.ok(&["swarm", "leave"])?;
+        manager.cli.ok(&["swarm", "leave", "--force"])?;
         Ok(())
     })
 }
@@ -333,7 +332,7 @@ fn refusals(runtime: &Runtime, manager: &Waxseal, token: &str) -> Result<()> {
             let too_large = csr.len() == 1 << 20 && code == Some(Code::OutOfRange);
             ensure!(too_large || code == Some(Code::InvalidArgument), "{code:?}");
         }
-        let node = manager.docker.ok(&["node", "ls", "-q"])?;
+        let node = manager.cli.ok(&["node", "ls", "-q"])?;
         for id in ["", "none", &node] {
             let request = NodeCertificateStatusRequest {
                 node_id: id.to_owned(),
@@ -344,7 +343,7 @@ fn refusals(runtime: &Runtime, manager: &Waxseal, token: &str) -> Result<()> {
         Ok(())
     })?;
     ensure!(
-        manager.docker.ok(&["node", "ls", "-q"])?.lines().count() == 1,
+        manager.cli.ok(&["node", "ls", "-q"])?.lines().count() == 1,
         "a record was made"
     );
     Ok(())

@@ -17,6 +17,7 @@ const LARGE_BYTES: usize = 480_000;
 const LARGE_COUNT: usize = 11;
 
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn our_agent_serves_a_stock_manager() -> Result<()> {
     scenario("stock-manager", |scene| {
         // A stock manager makes bridges and tunnels: it gets a network of its own.

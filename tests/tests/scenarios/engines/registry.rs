@@ -9,6 +9,7 @@ use waxseal_tests::{Dockerd, Registry, Waxseal, eventually, scenario};
 const SOON: Duration = Duration::from_secs(40);
 
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn an_engine_pulls_with_the_credentials_of_the_service() -> Result<()> {
     scenario("registry", |scene| {
         let manager = scene.waxseal("manager")?;

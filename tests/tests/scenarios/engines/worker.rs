@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, fs, time::Duration};
 use anyhow::{Context, Result, ensure};
 use waxseal_tests::{Dockerd, Scene, Waxseal, eventually, holds_for, scenario};
 
-use super::{carried::carried_to_the_container, texts};
+use crate::{services::container_spec::carried_to_the_container, texts};
 
 /// Until tasks have moved.
 const SOON: Duration = Duration::from_secs(40);
@@ -139,6 +139,7 @@ impl Pair {
 }
 
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn a_wrong_token_is_refused_with_its_reason() -> Result<()> {
     scenario("tokens", |scene| {
         let manager = scene.waxseal("manager")?;
@@ -198,6 +199,7 @@ fn other(text: &str) -> String {
 }
 
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn an_engine_runs_services_with_secrets() -> Result<()> {
     scenario("worker", |scene| {
         let pair = Pair::offering(scene, &[], &["gpu=g1", "gpu=g2", "gpu=g3", "fpga=2"])?;
@@ -487,6 +489,7 @@ fn leaves(pair: &Pair) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn containers_outlive_restarts_of_the_manager() -> Result<()> {
     scenario("survive", |scene| {
         let mut pair = Pair::new(scene, &["--autolock"])?;

@@ -114,6 +114,7 @@ fn is_back(node: &Waxseal, asked: &Waxseal) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn one_wrong_clock_of_three_is_outvoted() -> Result<()> {
     scenario("clocks", |scene| {
         let mut group = Managers { nodes: Vec::new() };
@@ -214,6 +215,7 @@ fn one_wrong_clock_of_three_is_outvoted() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn alone_or_two_a_manager_in_the_past_signs_nothing_and_says_so() -> Result<()> {
     scenario("past", |scene| {
         let (first, clock) = with_clock(scene, "first")?;

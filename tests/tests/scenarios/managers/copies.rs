@@ -23,6 +23,7 @@ fn address(asked: &Waxseal, id: &str) -> Result<String> {
 }
 
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn a_copied_manager_takes_the_first_ones_place_only_when_that_has_left() -> Result<()> {
     scenario("copied-manager", |scene| {
         let switch = Switch::new(scene, 4)?;

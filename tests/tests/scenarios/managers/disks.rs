@@ -14,7 +14,7 @@ use serde_json::json;
 use waxseal_tests::{
     DaemonOptions, Managers, Markers, Waxseal, eventually,
     fault::{Fault, Op},
-    find, holds_for, next_write, node_id, run, scenario, standings,
+    find, holds_for, local_scenario, next_write, node_id, run, scenario, standings,
 };
 
 use super::{
@@ -96,6 +96,7 @@ fn text_without_sealed(bytes: &[u8]) -> Vec<u8> {
 }
 
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn a_restored_disk_does_not_vote_before_it_has_caught_up() -> Result<()> {
     scenario("restored", |scene| {
         let options = DaemonOptions {
@@ -254,8 +255,9 @@ fn becomes(asked: &Waxseal, node: &Waxseal, manager: bool) -> Result<()> {
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn a_demoted_managers_disk_holds_nothing_of_the_cluster() -> Result<()> {
-    scenario("demoted-disk", |scene| {
+    local_scenario("demoted-disk", |scene| {
         let group = Managers::start(scene, 3, &[])?;
         let markers = Markers::new()?;
         fill(&group.nodes[0], &markers)?;
@@ -266,7 +268,7 @@ fn a_demoted_managers_disk_holds_nothing_of_the_cluster() -> Result<()> {
         for locked in [false, true] {
             let mut key = None;
             if locked {
-                one.docker.ok(&["swarm", "update", "--autolock=true"])?;
+                one.cli.ok(&["swarm", "update", "--autolock=true"])?;
                 sealed(&group, true)?;
                 key = Some(one.unlock_key()?);
             }
@@ -278,7 +280,7 @@ fn a_demoted_managers_disk_holds_nothing_of_the_cluster() -> Result<()> {
                 Ok(material)
             })?;
             eventually("it is demoted", SOON, || {
-                one.docker.ok(&["node", "demote", &id]).map(drop)
+                one.cli.ok(&["node", "demote", &id]).map(drop)
             })?;
             becomes(one, node, false)?;
             let raft = node.data_root().join("swarm/raft");
@@ -304,7 +306,7 @@ fn a_demoted_managers_disk_holds_nothing_of_the_cluster() -> Result<()> {
                 ensure!(!text.contains("SWMTKN"), "a token in {}", file.display());
             }
             eventually("it is promoted", SOON, || {
-                one.docker.ok(&["node", "promote", &id]).map(drop)
+                one.cli.ok(&["node", "promote", &id]).map(drop)
             })?;
             becomes(one, node, true)?;
             group.settled()?;

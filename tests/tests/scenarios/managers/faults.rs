@@ -6,7 +6,7 @@ use anyhow::{Result, ensure};
 use waxseal_tests::{
     DaemonOptions, Managers, Workload, eventually,
     fault::{Fault, Op},
-    next_write, scenario,
+    local_scenario, next_write,
 };
 
 use super::{FAILOVER, SOON};
@@ -16,8 +16,9 @@ const STALL: Duration = Duration::from_secs(1);
 const CLIENTS: usize = 2;
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn slow_and_full_disks_lose_nothing() -> Result<()> {
-    scenario("disks", |scene| {
+    local_scenario("disks", |scene| {
         let options = DaemonOptions {
             faults: true,
             quiet: true,

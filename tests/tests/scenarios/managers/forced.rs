@@ -20,6 +20,7 @@ fn says(node: &Waxseal, words: &str) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn former_managers_begin_no_second_swarm() -> Result<()> {
     scenario("former", |scene| {
         let mut group = Managers::start(scene, 3, &[])?;
@@ -69,6 +70,7 @@ fn former_managers_begin_no_second_swarm() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn two_swarms_say_so_and_neither_stops() -> Result<()> {
     scenario("two-swarms", |scene| {
         let (switch, mut group) = on_switch(scene, 3)?;

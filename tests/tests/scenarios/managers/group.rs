@@ -10,8 +10,8 @@ use anyhow::{Context, Result, ensure};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use waxseal_tests::{
-    Engine, Managers, Workload, eventually, long_run, manager_token, next_write, node_id, scenario,
-    standings,
+    Engine, Managers, Workload, eventually, local_scenario, long_run, manager_token, next_write,
+    node_id, scenario, standings,
 };
 
 use super::{FAILOVER, SOON};
@@ -32,6 +32,7 @@ const CLIENTS: usize = 2;
 const LOAD: Duration = Duration::from_millis(700);
 
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn three_managers_as_the_stock_cli_shows_them() -> Result<()> {
     scenario("group", |scene| {
         let group = Managers::start(scene, 3, &[])?;
@@ -114,6 +115,7 @@ fn three_managers_as_the_stock_cli_shows_them() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn an_address_that_nobody_reaches_is_refused_before_it_counts() -> Result<()> {
     scenario("unreachable", |scene| {
         let first = scene.waxseal("first")?;
@@ -161,7 +163,7 @@ fn an_address_that_nobody_reaches_is_refused_before_it_counts() -> Result<()> {
 
 #[test]
 fn a_minority_dies_under_load_and_comes_back() -> Result<()> {
-    scenario("kills", |scene| {
+    local_scenario("kills", |scene| {
         let mut group = Managers::start(scene, 3, &[])?;
         let all = group.engines(0..3);
         let load = Workload::start(&all, CLIENTS, &[])?;
@@ -193,7 +195,7 @@ fn a_minority_dies_under_load_and_comes_back() -> Result<()> {
 
 #[test]
 fn all_die_at_once_and_come_back() -> Result<()> {
-    scenario("all-die", |scene| {
+    local_scenario("all-die", |scene| {
         let mut group = Managers::start(scene, 3, &[])?;
         let all = group.engines(0..3);
         let load = Workload::start(&all, CLIENTS, &[])?;
@@ -212,6 +214,7 @@ fn all_die_at_once_and_come_back() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn without_a_quorum_nothing_is_answered_as_if_there_were() -> Result<()> {
     scenario("no-quorum", |scene| {
         let mut group = Managers::start(scene, 3, &[])?;
@@ -257,8 +260,9 @@ fn without_a_quorum_nothing_is_answered_as_if_there_were() -> Result<()> {
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn five_managers_lose_two() -> Result<()> {
-    scenario("five", |scene| {
+    local_scenario("five", |scene| {
         let mut group = Managers::start(scene, 5, &[])?;
         let all = group.engines(0..5);
         let load = Workload::start(&all, 1, &[])?;
@@ -280,7 +284,7 @@ fn five_managers_lose_two() -> Result<()> {
             Ok(())
         })?;
         let id = node_id(&group.nodes[(leader + 3) % 5].engine)?;
-        let said = group.nodes[asked].docker.fails(&["node", "demote", &id])?;
+        let said = group.nodes[asked].cli.fails(&["node", "demote", &id])?;
         ensure!(
             said.contains("this would result in a loss of quorum"),
             "{said}"
@@ -295,8 +299,9 @@ fn five_managers_lose_two() -> Result<()> {
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn seven_managers_lose_any_three() -> Result<()> {
-    scenario("seven", |scene| {
+    local_scenario("seven", |scene| {
         let mut group = Managers::start(scene, 7, &[])?;
         let all = group.engines(0..7);
         let load = Workload::start(&all, 1, &[])?;
@@ -327,8 +332,9 @@ fn seven_managers_lose_any_three() -> Result<()> {
 
 /// One that was away catches up while the others go on.
 #[test]
+#[ignore = "slow; run tests/run"]
 fn a_manager_that_missed_many_entries_catches_up() -> Result<()> {
-    scenario("catch-up", |scene| {
+    local_scenario("catch-up", |scene| {
         let mut group = Managers::start(scene, 3, &[])?;
         let away = group.followers()?[0];
         group.nodes[away].kill()?;
@@ -372,7 +378,7 @@ fn a_manager_that_missed_many_entries_catches_up() -> Result<()> {
 /// Whoever talks to a manager that stays gets its answers, if late.
 #[test]
 fn managers_are_restarted_one_by_one_and_no_call_fails() -> Result<()> {
-    scenario("rolling", |scene| {
+    local_scenario("rolling", |scene| {
         let mut group = Managers::start(scene, 3, &[])?;
         for restarted in 0..3 {
             let others: Vec<usize> = (0..3).filter(|index| *index != restarted).collect();

@@ -3,8 +3,8 @@
 use anyhow::{Result, ensure};
 use waxseal_cluster::{FEATURE_LEVEL, feature_level_plugin};
 use waxseal_tests::{
-    DaemonOptions, Managers, Waxseal, Workload, eventually, fault::LEVEL_VARIABLE, manager_token,
-    next_write, node_id, scenario,
+    DaemonOptions, Managers, Waxseal, Workload, eventually, fault::LEVEL_VARIABLE, local_scenario,
+    manager_token, next_write, node_id,
 };
 
 use super::{FAILOVER, SOON};
@@ -37,8 +37,9 @@ fn describes(asked: &Waxseal, node: &Waxseal, level: u32) -> Result<()> {
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn managers_of_two_levels_serve_until_all_have_the_newer() -> Result<()> {
-    scenario("levels", |scene| {
+    local_scenario("levels", |scene| {
         let levels = [FEATURE_LEVEL, NEXT, FEATURE_LEVEL];
         let options = levels.map(with_level).to_vec();
         let mut group = Managers::with(scene, options, &[])?;
@@ -85,7 +86,7 @@ fn managers_of_two_levels_serve_until_all_have_the_newer() -> Result<()> {
         let late = Waxseal::start(scene, "late", &with_level(FEATURE_LEVEL))?;
         let own = late.remote();
         let token = manager_token(asked)?;
-        let said = late.docker.fails(&[
+        let said = late.cli.fails(&[
             "swarm",
             "join",
             "--listen-addr",

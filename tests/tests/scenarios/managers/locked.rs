@@ -5,7 +5,7 @@ use std::{fs, path::PathBuf};
 use anyhow::{Context, Result, ensure};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use serde_json::json;
-use waxseal_tests::{Managers, Markers, Waxseal, eventually, next_write, scenario};
+use waxseal_tests::{Managers, Markers, Waxseal, eventually, local_scenario, next_write};
 
 use super::{FAILOVER, SOON};
 
@@ -74,7 +74,7 @@ pub(super) fn fill(node: &Waxseal, markers: &Markers) -> Result<()> {
 
 #[test]
 fn all_lock_and_are_unlocked_one_by_one() -> Result<()> {
-    scenario("all-lock", |scene| {
+    local_scenario("all-lock", |scene| {
         let mut group = Managers::start(scene, 3, &["--autolock"])?;
         let markers = Markers::new()?;
         let key = group.nodes[0].unlock_key()?;
@@ -99,7 +99,7 @@ fn all_lock_and_are_unlocked_one_by_one() -> Result<()> {
         group.nodes[1].unlock(&key)?;
         group.settled()?;
         for node in &group.nodes {
-            let list = node.docker.ok(&["secret", "ls", "-q"])?;
+            let list = node.cli.ok(&["secret", "ls", "-q"])?;
             ensure!(list.lines().count() as u64 >= SECRETS, "{list}");
         }
         clean(&group, &markers, "after the unlock")
@@ -108,7 +108,7 @@ fn all_lock_and_are_unlocked_one_by_one() -> Result<()> {
 
 #[test]
 fn autolock_goes_on_rotates_and_goes_off_on_all() -> Result<()> {
-    scenario("lock-rotate", |scene| {
+    local_scenario("lock-rotate", |scene| {
         let mut group = Managers::start(scene, 3, &[])?;
         let markers = Markers::new()?;
         fill(&group.nodes[0], &markers)?;
@@ -117,7 +117,7 @@ fn autolock_goes_on_rotates_and_goes_off_on_all() -> Result<()> {
         // 1. On, asked of a follower.
         let follower = group.followers()?[0];
         group.nodes[follower]
-            .docker
+            .cli
             .ok(&["swarm", "update", "--autolock=true"])?;
         let first = group.nodes[0].unlock_key()?;
         sealed(&group, true)?;
@@ -127,7 +127,7 @@ fn autolock_goes_on_rotates_and_goes_off_on_all() -> Result<()> {
         let up = (down + 1) % 3;
         group.nodes[down].kill()?;
         group.nodes[up]
-            .docker
+            .cli
             .ok(&["swarm", "unlock-key", "--rotate"])?;
         let second = group.nodes[up].unlock_key()?;
         ensure!(first != second, "the key did not change");
@@ -135,7 +135,7 @@ fn autolock_goes_on_rotates_and_goes_off_on_all() -> Result<()> {
         group.nodes[down].reaches("locked")?;
         let unlock = &["swarm", "unlock"][..];
         group.nodes[down]
-            .docker
+            .cli
             .fails_with_input(unlock, format!("{second}\n").as_bytes())?;
         group.nodes[down].unlock(&first)?;
         group.settled()?;
@@ -153,14 +153,14 @@ fn autolock_goes_on_rotates_and_goes_off_on_all() -> Result<()> {
         })?;
         node.restart()?;
         node.reaches("locked")?;
-        node.docker
+        node.cli
             .fails_with_input(unlock, format!("{first}\n").as_bytes())?;
         node.unlock(&second)?;
         group.settled()?;
         clean(&group, &markers, "rotated")?;
         // 3. Off: a restart needs nobody.
         group.nodes[down]
-            .docker
+            .cli
             .ok(&["swarm", "update", "--autolock=false"])?;
         sealed(&group, false)?;
         group.nodes[up].restart()?;

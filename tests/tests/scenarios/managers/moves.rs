@@ -40,6 +40,7 @@ fn all_know(group: &Managers) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn one_a_minority_and_all_managers_move() -> Result<()> {
     scenario("moves", |scene| {
         let (mut switch, mut group) = on_switch(scene, 5)?;

@@ -13,6 +13,7 @@ const WHILE: Duration = Duration::from_secs(4);
 const CLIENTS: usize = 2;
 
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn a_leader_that_is_cut_off_acknowledges_nothing_more() -> Result<()> {
     scenario("cut-leader", |scene| {
         let (switch, group) = on_switch(scene, 3)?;
@@ -47,6 +48,7 @@ fn a_leader_that_is_cut_off_acknowledges_nothing_more() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn one_way_cuts_and_a_cut_follower_split_nothing() -> Result<()> {
     scenario("one-way", |scene| {
         let (switch, group) = on_switch(scene, 3)?;

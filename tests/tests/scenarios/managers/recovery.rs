@@ -68,6 +68,7 @@ fn has(node: &Waxseal, name: &str) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn a_forced_new_cluster_that_is_cut_short_is_one_or_none() -> Result<()> {
     scenario("force-cut", |scene| {
         let Managers { nodes } = Managers::with(scene, vec![slow(); 2], &[])?;
@@ -135,6 +136,7 @@ fn kill(pid: u32) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn a_join_that_is_cut_short_costs_no_quorum() -> Result<()> {
     scenario("join-cut", |scene| {
         let mut first = Waxseal::start(scene, "first", &slow())?;

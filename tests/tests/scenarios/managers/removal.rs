@@ -168,6 +168,7 @@ fn remove(engine: &Engine, id: &str) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn removal_demotion_and_leave_act_at_once_on_every_manager() -> Result<()> {
     scenario("cut-off", |scene| {
         let runtime = tokio::runtime::Builder::new_multi_thread()

@@ -34,6 +34,7 @@ fn becomes(asked: &Waxseal, node: &Waxseal, reachability: &str) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn a_worker_is_promoted_and_demoted() -> Result<()> {
     scenario("promote", |scene| {
         let first = scene.waxseal("first")?;
@@ -96,6 +97,7 @@ fn has_log(node: &Waxseal) -> Result<bool> {
 }
 
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn the_leader_is_demoted_and_a_dead_manager_removed() -> Result<()> {
     scenario("demote-leader", |scene| {
         let mut group = Managers::start(scene, 3, &[])?;
@@ -159,6 +161,7 @@ fn the_leader_is_demoted_and_a_dead_manager_removed() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn roles_change_in_a_loop_under_load_with_kills() -> Result<()> {
     scenario("role-loop", |scene| {
         let mut group = Managers::start(scene, 3, &[])?;

@@ -4,7 +4,8 @@ use std::fs;
 
 use anyhow::{Context, Result, ensure};
 use waxseal_tests::{
-    DaemonClock, Managers, Switch, Waxseal, eventually, next_write, node_id, scenario, standings,
+    DaemonClock, Managers, Switch, Waxseal, eventually, local_scenario, next_write, node_id,
+    scenario, standings,
 };
 
 use super::{FAILOVER, SOON};
@@ -32,7 +33,7 @@ fn is_ready(asked: &Waxseal, id: &str) -> Result<()> {
 
 #[test]
 fn the_only_manager_outlives_a_clock_that_was_ahead() -> Result<()> {
-    scenario("boot-ahead", |scene| {
+    local_scenario("boot-ahead", |scene| {
         let clock = DaemonClock::new(scene, "all", time::Duration::ZERO)?;
         let mut manager = Waxseal::start(scene, "manager", &clock.options())?;
         let mut worker = Waxseal::start(scene, "worker", &clock.options())?;
@@ -79,7 +80,7 @@ fn the_only_manager_outlives_a_clock_that_was_ahead() -> Result<()> {
 
 #[test]
 fn managers_whose_certificates_all_expired_elect_a_leader() -> Result<()> {
-    scenario("all-expired", |scene| {
+    local_scenario("all-expired", |scene| {
         let clock = DaemonClock::new(scene, "all", time::Duration::ZERO)?;
         let mut group = Managers::with(scene, vec![clock.options(); 3], &[])?;
         for node in &mut group.nodes {
@@ -98,7 +99,7 @@ fn managers_whose_certificates_all_expired_elect_a_leader() -> Result<()> {
 /// As `systemctl restart waxseal && docker secret ls` does.
 #[test]
 fn the_first_request_after_a_restart_finds_the_manager() -> Result<()> {
-    scenario("first-request", |scene| {
+    local_scenario("first-request", |scene| {
         let mut node = scene.waxseal("node")?;
         node.init(&[])?;
         next_write(&node.engine, "kept", SOON)?;
@@ -120,7 +121,7 @@ fn the_first_request_after_a_restart_finds_the_manager() -> Result<()> {
 
 #[test]
 fn a_missing_log_is_damage_and_such_a_manager_does_not_vote() -> Result<()> {
-    scenario("missing-log", |scene| {
+    local_scenario("missing-log", |scene| {
         let mut group = Managers::start(scene, 3, &[])?;
         let (precious, lost) = (0, 2);
         // 1. Acknowledged by two, one of which loses its log; the other is down.
@@ -140,20 +141,16 @@ fn a_missing_log_is_damage_and_such_a_manager_does_not_vote() -> Result<()> {
         for part in ["is its disk mounted?", &format!("node demote {id}")] {
             ensure!(said.contains(part), "no {part:?} in {said}");
         }
-        let refused = group.nodes[1].docker.fails(&["secret", "ls"])?;
+        let refused = group.nodes[1].cli.fails(&["secret", "ls"])?;
         ensure!(refused.contains("leader"), "{refused}");
         // 2. With its log it has all that it had.
         group.nodes[lost].stop()?;
         fs::remove_dir(&log)?;
         fs::rename(&away, &log)?;
         group.nodes[lost].up()?;
-        let names = || {
-            group.nodes[1]
-                .docker
-                .ok(&["secret", "ls", "--format", "{{.Name}}"])
-        };
+        let names = || group.nodes[1].secret_names();
         eventually("it is there again", SOON, || {
-            let names = names()?;
+            let names = names()?.join("\n");
             ensure!(names.contains("precious"), "{names}");
             Ok(())
         })?;
@@ -172,7 +169,7 @@ fn node_id_of_stopped(node: &Waxseal) -> Result<String> {
 
 #[test]
 fn files_beside_the_log_of_the_only_manager_are_made_again() -> Result<()> {
-    scenario("lost-files", |scene| {
+    local_scenario("lost-files", |scene| {
         let mut node = scene.waxseal("node")?;
         node.init(&["--autolock"])?;
         let key = node.unlock_key()?;
@@ -208,11 +205,14 @@ fn files_beside_the_log_of_the_only_manager_are_made_again() -> Result<()> {
         fs::rename(&log, &away)?;
         node.up()?;
         node.reaches("locked")?;
-        let refused = node.docker.fails(&["swarm", "leave"])?;
-        ensure!(refused.contains("locked"), "{refused}");
+        let refused = node.cli.run(&["swarm", "leave"])?;
+        ensure!(
+            refused.code != 0 && refused.err().contains("locked"),
+            "{refused:?}"
+        );
         fs::rename(&away, &log)?;
         node.unlock(&key)?;
-        let names = node.docker.ok(&["secret", "ls", "--format", "{{.Name}}"])?;
+        let names = node.secret_names()?.join(" ");
         ensure!(names.contains("kept"), "{names}");
         Ok(())
     })
@@ -220,7 +220,7 @@ fn files_beside_the_log_of_the_only_manager_are_made_again() -> Result<()> {
 
 #[test]
 fn who_leaves_with_the_only_copy_in_error_keeps_it_aside() -> Result<()> {
-    scenario("aside", |scene| {
+    local_scenario("aside", |scene| {
         let mut node = scene.waxseal("node")?;
         node.init(&[])?;
         next_write(&node.engine, "kept", SOON)?;
@@ -232,9 +232,9 @@ fn who_leaves_with_the_only_copy_in_error_keeps_it_aside() -> Result<()> {
         node.up()?;
         node.reaches("error")?;
         status(&node)?;
-        let refused = node.docker.fails(&["swarm", "leave"])?;
+        let refused = node.cli.fails(&["swarm", "leave"])?;
         ensure!(refused.contains("swarm-node.key"), "{refused}");
-        node.docker.ok(&["swarm", "leave", "--force"])?;
+        node.cli.ok(&["swarm", "leave", "--force"])?;
         node.reaches("inactive")?;
         let said = node.cli.run(&["status"])?.out();
         let mut words = said.split_whitespace();
@@ -247,13 +247,14 @@ fn who_leaves_with_the_only_copy_in_error_keeps_it_aside() -> Result<()> {
         fs::write(&file, whole)?;
         node.up()?;
         node.reaches("active")?;
-        let names = node.docker.ok(&["secret", "ls", "--format", "{{.Name}}"])?;
+        let names = node.secret_names()?.join(" ");
         ensure!(names.contains("kept"), "{names}");
         Ok(())
     })
 }
 
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn the_only_manager_moves_while_it_runs_and_its_worker_is_told_where() -> Result<()> {
     scenario("moved-alone", |scene| {
         let mut switch = Switch::new(scene, 2)?;

@@ -47,6 +47,7 @@ fn by_mark(manager: &Waxseal, service: &str) -> Result<(BTreeSet<String>, BTreeS
 }
 
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn tasks_run_on_through_deaths_locks_and_new_leaders() -> Result<()> {
     scenario("tasks", |scene| {
         let mut group = Managers::start(scene, 3, &["--autolock", "--availability", "drain"])?;

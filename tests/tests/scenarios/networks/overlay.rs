@@ -93,6 +93,7 @@ fn answer_on_their_hosts(swarm: &EngineSwarm, containers: &[Container], port: &s
 }
 
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn services_reach_each_other_whatever_happens_to_managers_and_engines() -> Result<()> {
     scenario("overlay", |scene| {
         let mut swarm = EngineSwarm::start(scene, 3, 2, &[])?;
@@ -152,6 +153,7 @@ fn services_reach_each_other_whatever_happens_to_managers_and_engines() -> Resul
 }
 
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn four_engines_that_join_at_once_all_reach_each_other() -> Result<()> {
     scenario("four", |scene| {
         let swarm = EngineSwarm::start(scene, 1, 4, &[])?;
@@ -166,6 +168,7 @@ fn four_engines_that_join_at_once_all_reach_each_other() -> Result<()> {
 const GOSSIP_PORT: u16 = 7946;
 
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn engines_find_each_other_only_through_a_manager() -> Result<()> {
     scenario("strangers", |scene| {
         let swarm = EngineSwarm::prepare(scene, 1, 2, &[])?;

@@ -44,6 +44,7 @@ fn deploy(docker: &Cli, file: &Path, stack: &str) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn a_stack_with_networks_is_removed_and_deployed_again_at_once() -> Result<()> {
     scenario("networks", |scene| {
         let swarm = EngineSwarm::start(scene, 1, 2, &[])?;

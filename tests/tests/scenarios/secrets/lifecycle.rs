@@ -26,6 +26,7 @@ const CONFIG: Kind = Kind {
 };
 
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn secrets_from_create_to_rm() -> Result<()> {
     scenario("secret", |scene| {
         let node = scene.waxseal("node")?;
@@ -63,6 +64,7 @@ fn secrets_from_create_to_rm() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn configs_from_create_to_rm() -> Result<()> {
     scenario("config", |scene| {
         let node = scene.waxseal("node")?;

@@ -24,6 +24,7 @@ const SHOW: &str = "cat /run/secrets/made; cat /made; echo \"$WHO\"; echo \"$LAB
                     cat /proc/mounts | grep /scratch- | busybox cut -d' ' -f2; echo done; sleep 1000";
 
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn templates_expand_alike_wherever_a_task_runs() -> Result<()> {
     scenario("templates", |scene| {
         // A stock manager makes bridges and tunnels: it gets a network of its own.

@@ -25,7 +25,7 @@ const FLAGS: &str = "--network=none --cap-add=NET_ADMIN --cap-drop=CHOWN --conta
     --sysctl=fs.mqueue.msg_max=20 --tty --ulimit=nofile=100:200 --user=1000:1000 --workdir=/tmp";
 
 /// All of it stands in the container as a Docker Engine's own swarm makes it of the same flags.
-pub(super) fn carried_to_the_container(pair: &Pair) -> Result<()> {
+pub(crate) fn carried_to_the_container(pair: &Pair) -> Result<()> {
     let docker = &pair.manager.docker;
     let info = pair.engine.engine.get("/info")?;
     let mut limits = Vec::new();

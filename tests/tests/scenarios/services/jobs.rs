@@ -12,6 +12,7 @@ use crate::engines::worker::Pair;
 const SOON: Duration = Duration::from_secs(40);
 
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn jobs_complete_and_run_anew() -> Result<()> {
     scenario("jobs", |scene| {
         let pair = Pair::new(scene, &[])?;

@@ -12,11 +12,12 @@ const SHOW: &str = "cat /run/secrets/db_pass; exec sleep 1000";
 const SOON: Duration = Duration::from_secs(20);
 
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn services_from_create_to_rm() -> Result<()> {
     scenario("service", |scene| {
         let mut node = scene.waxseal("node")?;
         // Most scenarios use the first CLI on the PATH, this one the distribution's.
-        node.docker = node.docker.by(&scene.machine().last_docker);
+        node.docker = node.docker.by(&scene.machine().docker()?.last_cli);
         node.init(&[])?;
         let docker = &node.docker;
         docker.ok_with_input(&["secret", "create", "db_pass", "-"], b"s3cret\n")?;

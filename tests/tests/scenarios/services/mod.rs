@@ -1,6 +1,6 @@
 //! Services, jobs, stacks, and their tasks.
 
-mod container_spec;
+pub(crate) mod container_spec;
 mod jobs;
 mod lifecycle;
 mod native_tasks;

@@ -128,6 +128,7 @@ fn counted(node: &Waxseal) -> Result<u64> {
 }
 
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn a_task_outlives_its_daemon() -> Result<()> {
     scenario("adopt", |scene| {
         let (mut node, task) = counting(scene, &["--autolock"], &[])?;
@@ -209,6 +210,7 @@ fn no_mount_anywhere() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn a_task_that_ends_while_the_daemon_is_away_leaves_nothing() -> Result<()> {
     scenario("away", |scene| {
         let none = ["--restart-condition", "none"];
@@ -255,6 +257,7 @@ fn nobody_in(namespace: &Path) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn a_killed_shim_takes_its_task_along() -> Result<()> {
     scenario("shim", |scene| {
         let (node, task) = counting(scene, &[], &["--restart-delay", "100ms"])?;
@@ -285,6 +288,7 @@ fn a_killed_shim_takes_its_task_along() -> Result<()> {
 
 /// User, environment, directory, host name and stop signal are as asked.
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn a_task_is_what_was_asked_for() -> Result<()> {
     scenario("asked", |scene| {
         let node = scene.waxseal("node")?;
@@ -345,6 +349,7 @@ fn a_task_is_what_was_asked_for() -> Result<()> {
 
 /// The main job on one machine, as root and as nobody.
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn the_demo_runs_with_and_without_root() -> Result<()> {
     scenario("demo", |scene| {
         let limit = Duration::from_secs(60);
@@ -392,6 +397,7 @@ fn the_demo_runs_with_and_without_root() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn a_demo_that_is_kept_can_be_used_and_removed() -> Result<()> {
     scenario("demo-kept", |scene| {
         let limit = Duration::from_secs(60);

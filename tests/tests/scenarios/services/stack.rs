@@ -21,6 +21,7 @@ secrets:
 "#;
 
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn a_stack_is_deployed_again_and_removed() -> Result<()> {
     scenario("stack", |scene| {
         let node = scene.waxseal("node")?;
@@ -83,6 +84,7 @@ fn a_stack_is_deployed_again_and_removed() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn the_examples_run_as_they_are() -> Result<()> {
     scenario("examples", |scene| {
         let node = scene.waxseal("node")?;
@@ -162,6 +164,7 @@ const EXTRA: &str = r#"
 "#;
 
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn a_stack_on_two_engines_is_reached_rotated_rolled_back_and_removed() -> Result<()> {
     scenario("compose", |scene| {
         let switch = Switch::new(scene, 3)?;

@@ -17,6 +17,7 @@ const READ: &str = "cat /run/secrets/key; grep -q bad /run/secrets/key && exit 3
 const REPLICAS: usize = 3;
 
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn secrets_are_rotated_task_by_task_and_back() -> Result<()> {
     scenario("rotate", |scene| {
         let pair = Pair::new(scene, &[])?;
@@ -91,6 +92,7 @@ fn rotates(manager: &Waxseal, name: &str) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn an_update_outlives_a_drain_and_a_kill_of_engines() -> Result<()> {
     scenario("fleet", |scene| {
         let mut fleet = Fleet::of_engines(scene)?;
@@ -100,6 +102,7 @@ fn an_update_outlives_a_drain_and_a_kill_of_engines() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn an_update_outlives_restarts_of_engine_and_manager() -> Result<()> {
     scenario("restarts", |scene| {
         let mut fleet = Fleet::of_engines(scene)?;
@@ -115,6 +118,7 @@ fn an_update_outlives_restarts_of_engine_and_manager() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn an_update_of_native_tasks_outlives_what_happens_to_nodes() -> Result<()> {
     scenario("natives", |scene| {
         let mut fleet = Fleet::of_natives(scene)?;

@@ -56,6 +56,7 @@ fn restore(scene: &Scene, name: &str, backup: &str, words: &[&str]) -> Result<(W
 }
 
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn all_managers_are_lost_and_nobody_comes_back_unseen() -> Result<()> {
     scenario("backup-lost", |scene| {
         file(scene, "pass", &format!("\u{feff}{PASSPHRASE}\r\n"))?;
@@ -188,6 +189,7 @@ fn all_managers_are_lost_and_nobody_comes_back_unseen() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn a_backup_proves_itself_and_is_refused_where_it_must_not_run() -> Result<()> {
     scenario("backup-verify", |scene| {
         let pass = file(scene, "pass", PASSPHRASE)?;
@@ -293,6 +295,7 @@ fn a_backup_proves_itself_and_is_refused_where_it_must_not_run() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn a_backup_of_version_1_is_restored() -> Result<()> {
     scenario("backup-golden", |scene| {
         let backup = path(scene, "golden.backup");

@@ -12,7 +12,7 @@ use serde_json::json;
 use waxseal_tests::{
     DaemonOptions, Engine, Scene, SecretLoad, Waxseal, eventually,
     fault::{Effect, Fault, Op, Rule, SOCKET_VARIABLE},
-    scenario,
+    local_scenario, standings,
 };
 
 const SOON: Duration = Duration::from_secs(20);
@@ -50,14 +50,9 @@ fn made(engine: &Engine, name: &str) -> Result<Duration> {
     Ok(time)
 }
 
-fn names(node: &Waxseal) -> Result<Vec<String>> {
-    let list = node.docker.ok(&["secret", "ls", "--format", "{{.Name}}"])?;
-    Ok(list.lines().map(str::to_owned).collect())
-}
-
 #[test]
 fn a_slow_disk_delays_writes_and_nothing_else() -> Result<()> {
-    scenario("slow", |scene| {
+    local_scenario("slow", |scene| {
         let (node, fault) = with_faults(scene, "node")?;
         node.init(&[])?;
         let worker = scene.waxseal("worker")?;
@@ -109,31 +104,31 @@ fn a_slow_disk_delays_writes_and_nothing_else() -> Result<()> {
             })?;
             sleep(2 * STALL);
             let answered = held.is_finished();
-            let ready = node.docker.ok(&["node", "ls", "--format", "{{.Status}}"]);
+            let ready = standings(&node.engine);
             fault.clear()?;
             ensure!(!answered, "acknowledged before the sync");
             let ready = ready?;
             ensure!(
-                ready.lines().filter(|state| *state == "Ready").count() == 2,
-                "{ready}"
+                ready.iter().filter(|node| node.state == "ready").count() == 2,
+                "{ready:?}"
             );
             held.join().map_err(|_| anyhow!("panicked"))?
         })?;
         ensure!(made(&node.engine, "after")? < STALL);
-        let names = names(&node)?;
+        let names = node.secret_names()?;
         ensure!(
             names.len() == CLIENTS + 3 && names.contains(&"held".to_owned()),
             "{names:?}"
         );
-        worker.docker.ok(&["swarm", "leave"])?;
-        node.docker.ok(&["swarm", "leave", "--force"])?;
+        worker.cli.ok(&["swarm", "leave"])?;
+        node.cli.ok(&["swarm", "leave", "--force"])?;
         Ok(())
     })
 }
 
 #[test]
 fn a_broken_disk_stops_the_manager_and_loses_nothing() -> Result<()> {
-    scenario("broken", |scene| {
+    local_scenario("broken", |scene| {
         let (mut node, fault) = with_faults(scene, "node")?;
         node.init(&[])?;
         let mut kept = Vec::new();
@@ -158,14 +153,14 @@ fn a_broken_disk_stops_the_manager_and_loses_nothing() -> Result<()> {
             stopped(&node, &fault).context(rule.to_string())?;
             node.restart()?;
             node.reaches("active")?;
-            let names = names(&node)?;
+            let names = node.secret_names()?;
             for name in &kept {
                 ensure!(names.contains(name), "{rule}: {name} was lost");
             }
             made(&node.engine, &format!("after{number}"))?;
             kept.push(format!("after{number}"));
         }
-        node.docker.ok(&["swarm", "leave", "--force"])?;
+        node.cli.ok(&["swarm", "leave", "--force"])?;
         Ok(())
     })
 }
@@ -207,7 +202,7 @@ fn stopped(node: &Waxseal, fault: &Fault) -> Result<()> {
 
 #[test]
 fn short_writes_are_no_faults() -> Result<()> {
-    scenario("short", |scene| {
+    local_scenario("short", |scene| {
         let (mut node, fault) = with_faults(scene, "node")?;
         for part in ["raft/", "certificates/", "node.pb"] {
             fault.set(&Rule::new(Effect::Short(61), Op::Write, part))?;
@@ -222,15 +217,15 @@ fn short_writes_are_no_faults() -> Result<()> {
         node.up()?;
         node.reaches("locked")?;
         node.unlock(&key)?;
-        ensure!(names(&node)?.len() == 10);
-        node.docker.ok(&["swarm", "leave", "--force"])?;
+        ensure!(node.secret_names()?.len() == 10);
+        node.cli.ok(&["swarm", "leave", "--force"])?;
         Ok(())
     })
 }
 
 #[test]
 fn a_key_file_is_replaced_whole_or_not_at_all() -> Result<()> {
-    scenario("keyfile", |scene| {
+    local_scenario("keyfile", |scene| {
         let (mut node, fault) = with_faults(scene, "node")?;
         // 1. An init that cannot write is none.
         for (part, op) in [
@@ -256,7 +251,7 @@ fn a_key_file_is_replaced_whole_or_not_at_all() -> Result<()> {
         let file = key_file(&node);
         let open = fs::read(&file)?;
         fault.full("swarm-node.key", Op::Sync)?;
-        let said = node.docker.fails(&["swarm", "update", "--autolock=true"])?;
+        let said = node.cli.fails(&["swarm", "update", "--autolock=true"])?;
         for part in ["swarm-node.key", "o space left", "it is tried again"] {
             ensure!(said.contains(part), "no {part:?} in {said}");
         }
@@ -287,18 +282,19 @@ fn a_key_file_is_replaced_whole_or_not_at_all() -> Result<()> {
         fault.clear()?;
         node.unlock(&key)?;
         ensure!(
-            names(&node)? == ["before", "meanwhile"],
+            node.secret_names()? == ["before", "meanwhile"],
             "{:?}",
-            names(&node)?
+            node.secret_names()?
         );
-        node.docker.ok(&["swarm", "leave", "--force"])?;
+        node.cli.ok(&["swarm", "leave", "--force"])?;
         Ok(())
     })
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn a_snapshot_waits_for_room_and_names_a_broken_disk() -> Result<()> {
-    scenario("snapshot", |scene| {
+    local_scenario("snapshot", |scene| {
         let (mut node, fault) = with_faults(scene, "node")?;
         node.init(&["--autolock"])?;
         made(&node.engine, "before")?;
@@ -321,7 +317,7 @@ fn a_snapshot_waits_for_room_and_names_a_broken_disk() -> Result<()> {
         let first = snapshots(&node)?;
         // 1. Without room it waits, and nothing else does.
         fault.full("raft/snapshot-", Op::Allocate)?;
-        node.docker.ok(&rotate)?;
+        node.cli.ok(&rotate)?;
         eventually("it is tried", SOON, || {
             ensure!(fault.hits()? > 0, "not yet");
             Ok(())
@@ -336,7 +332,7 @@ fn a_snapshot_waits_for_room_and_names_a_broken_disk() -> Result<()> {
         // The delay gives the client time to fetch the new key.
         fault.delay("raft/snapshot-", Op::Allocate, Duration::from_secs(5))?;
         fault.broken("raft/snapshot-", Op::Sync)?;
-        let key = node.docker.ok(&rotate)?;
+        let key = node.cli.ok(&rotate)?;
         node.reaches("error")?;
         let error = node.engine.get("/info")?["Swarm"]["Error"].to_string();
         ensure!(
@@ -360,14 +356,14 @@ fn a_snapshot_waits_for_room_and_names_a_broken_disk() -> Result<()> {
         );
         fault.clear()?;
         node.unlock(&key)?;
-        let mut names = names(&node)?;
+        let mut names = node.secret_names()?;
         names.sort();
         ensure!(names == ["before", "meanwhile"], "{names:?}");
         eventually("a snapshot under the new key", SOON, || {
             ensure!(snapshots(&node)? != former, "{former:?}");
             Ok(())
         })?;
-        node.docker.ok(&["swarm", "leave", "--force"])?;
+        node.cli.ok(&["swarm", "leave", "--force"])?;
         Ok(())
     })
 }
@@ -386,19 +382,19 @@ fn forgotten(file: &Path, held: &[u8]) -> Result<()> {
 
 #[test]
 fn rotations_that_overtake_each_other_lose_no_key() -> Result<()> {
-    scenario("overtaken", |scene| {
+    local_scenario("overtaken", |scene| {
         let (mut node, fault) = with_faults(scene, "node")?;
         node.init(&["--autolock"])?;
         made(&node.engine, "before")?;
         // 1. The next rotation begins while the snapshot of this one is on its way to the disk.
         let rotate = ["swarm", "unlock-key", "--rotate", "-q"];
         fault.delay("raft/snapshot-", Op::Sync, FOREVER)?;
-        node.docker.ok(&rotate)?;
+        node.cli.ok(&rotate)?;
         eventually("the sync is held", SOON, || {
             ensure!(fault.hits()? > 0, "no sync");
             Ok(())
         })?;
-        let key = node.docker.ok(&rotate)?;
+        let key = node.cli.ok(&rotate)?;
         // 2. Once no file needs a former key, the key file is written without it.
         let file = key_file(&node);
         let held = fs::read(&file)?;
@@ -408,17 +404,17 @@ fn rotations_that_overtake_each_other_lose_no_key() -> Result<()> {
         node.restart()?;
         node.reaches("locked")?;
         node.unlock(&key)?;
-        let mut names = names(&node)?;
+        let mut names = node.secret_names()?;
         names.sort();
         ensure!(names == ["after", "before"], "{names:?}");
-        node.docker.ok(&["swarm", "leave", "--force"])?;
+        node.cli.ok(&["swarm", "leave", "--force"])?;
         Ok(())
     })
 }
 
 #[test]
 fn a_forced_cluster_that_is_cut_short_can_be_left() -> Result<()> {
-    scenario("forced", |scene| {
+    local_scenario("forced", |scene| {
         let (mut node, fault) = with_faults(scene, "node")?;
         node.init(&[])?;
         made(&node.engine, "before")?;
@@ -426,29 +422,30 @@ fn a_forced_cluster_that_is_cut_short_can_be_left() -> Result<()> {
         //    not of what is to come.
         fault.broken("raft/", Op::Sync)?;
         let force = ["swarm", "init", "--force-new-cluster"];
-        let said = node.docker.fails(&force)?;
+        let said = node.cli.fails(&force)?;
         // Or a write of its own came first, and it had stopped by then.
         let is_told = ["could not be started", "does not run"];
         ensure!(is_told.iter().any(|text| said.contains(text)), "{said}");
         // 2. What it was to become is given up.
-        node.docker.ok(&["swarm", "leave", "--force"])?;
+        node.cli.ok(&["swarm", "leave", "--force"])?;
         node.reaches("inactive")?;
         fault.clear()?;
         // 3. Nothing of it is left.
         node.init(&[])?;
-        ensure!(names(&node)?.is_empty());
+        ensure!(node.secret_names()?.is_empty());
         made(&node.engine, "after")?;
         node.restart()?;
         node.reaches("active")?;
-        ensure!(names(&node)? == ["after"]);
-        node.docker.ok(&["swarm", "leave", "--force"])?;
+        ensure!(node.secret_names()? == ["after"]);
+        node.cli.ok(&["swarm", "leave", "--force"])?;
         Ok(())
     })
 }
 
 #[test]
+#[ignore = "slow; run tests/run"]
 fn the_product_knows_no_faults() -> Result<()> {
-    scenario("nofault", |scene| {
+    local_scenario("nofault", |scene| {
         // It opens no such socket,
         let socket = scene.dir().join("faults");
         let options = DaemonOptions {
@@ -458,7 +455,7 @@ fn the_product_knows_no_faults() -> Result<()> {
         let node = Waxseal::start(scene, "node", &options)?;
         node.init(&[])?;
         ensure!(!socket.exists(), "{} was made", socket.display());
-        node.docker.ok(&["swarm", "leave", "--force"])?;
+        node.cli.ok(&["swarm", "leave", "--force"])?;
         // and does not even hold the name of the variable, which the other build does.
         let machine = scene.machine();
         let fault = machine.waxseal_fault()?;

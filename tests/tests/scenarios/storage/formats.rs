@@ -277,12 +277,14 @@ fn unpack(bytes: &[u8], into: &Path) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn a_state_directory_of_version_1_is_opened() -> Result<()> {
     is_opened("state-v1")
 }
 
 /// `node.pb` is at format 2 there.
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn a_state_directory_of_version_2_is_opened() -> Result<()> {
     is_opened("state-v2")
 }
@@ -375,6 +377,7 @@ fn newer_file(name: &str, bytes: &[u8]) -> Result<Vec<u8>> {
 }
 
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn a_state_directory_of_a_newer_version_is_refused_and_kept() -> Result<()> {
     scenario("newer", |scene| {
         let bytes = golden("state-v1.tar.gz", Vec::new)?;

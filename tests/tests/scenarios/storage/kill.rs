@@ -38,6 +38,7 @@ struct Counts {
 }
 
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn every_acknowledged_secret_outlives_a_kill() -> Result<()> {
     let seed = seed()?;
     let played = scenario("kill", |scene| {

@@ -3,21 +3,17 @@
 use std::{fs, time::Duration};
 
 use anyhow::{Result, ensure};
-use waxseal_tests::{Waxseal, eventually, scenario};
+use waxseal_tests::{eventually, local_scenario};
 
 const SOON: Duration = Duration::from_secs(30);
 
-fn secrets(node: &Waxseal) -> Result<String> {
-    node.docker.ok(&["secret", "ls", "--format", "{{.Name}}"])
-}
-
 #[test]
 fn a_swarm_that_comes_after_the_start_is_not_replaced() -> Result<()> {
-    scenario("late-state", |scene| {
+    local_scenario("late-state", |scene| {
         let mut node = scene.waxseal("node")?;
         node.init(&[])?;
         let create = ["secret", "create", "precious", "-"];
-        node.docker.ok_with_input(&create, b"x")?;
+        node.cli.ok_with_input(&create, b"x")?;
         let token = node.worker_token()?;
         node.stop()?;
         // A disk that is mounted late, or a backup that is copied in.
@@ -44,24 +40,24 @@ fn a_swarm_that_comes_after_the_start_is_not_replaced() -> Result<()> {
             ],
             &["swarm", "join", "--token", &token, "127.0.0.1:1"],
         ] {
-            let said = node.docker.fails(words)?;
+            let said = node.cli.fails(words)?;
             ensure!(said.contains("restart the daemon"), "{words:?}: {said}");
         }
         node.restart()?;
         node.reaches("active")?;
-        ensure!(secrets(&node)? == "precious");
+        ensure!(node.secret_names()? == ["precious"]);
         Ok(())
     })
 }
 
 #[test]
 fn files_that_are_removed_under_a_manager_come_back() -> Result<()> {
-    scenario("removed-files", |scene| {
+    local_scenario("removed-files", |scene| {
         let mut node = scene.waxseal("node")?;
         node.init(&["--autolock"])?;
         let key = node.unlock_key()?;
         let create = ["secret", "create", "precious", "-"];
-        node.docker.ok_with_input(&create, b"x")?;
+        node.cli.ok_with_input(&create, b"x")?;
         let swarm = node.data_root().join("swarm");
         fs::remove_dir_all(swarm.join("certificates"))?;
         fs::remove_file(swarm.join("node.pb"))?;
@@ -78,7 +74,7 @@ fn files_that_are_removed_under_a_manager_come_back() -> Result<()> {
         })?;
         node.restart()?;
         node.unlock(&key)?;
-        ensure!(secrets(&node)? == "precious");
+        ensure!(node.secret_names()? == ["precious"]);
         Ok(())
     })
 }

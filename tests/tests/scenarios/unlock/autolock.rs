@@ -11,6 +11,7 @@ use crate::texts;
 const STRANGE_KEY: &str = "SWMKEY-1-7c37Cc8654o6p38HnroywCi19pllOnGtbdZEgtKxZu8";
 
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn a_restarted_manager_stays_locked_until_it_is_unlocked() -> Result<()> {
     scenario("autolock", |scene| {
         let mut node = scene.waxseal("node")?;
@@ -187,6 +188,7 @@ fn wrong_keys(node: &Waxseal) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn the_unlock_key_rotates_and_autolock_goes_off_and_on() -> Result<()> {
     scenario("rotate", |scene| {
         let mut node = scene.waxseal("node")?;

@@ -13,6 +13,7 @@ const SOON: Duration = Duration::from_secs(40);
 const NO_LEADER: &str = "The swarm does not have a leader.";
 
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn keys_follow_roles_and_the_cluster_on_every_manager() -> Result<()> {
     scenario("managers-keys", |scene| {
         let mut nodes = [
@@ -29,6 +30,7 @@ fn keys_follow_roles_and_the_cluster_on_every_manager() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn what_is_left_of_a_cluster_goes_on_alone() -> Result<()> {
     scenario("managers-force-new", |scene| {
         let mut nodes = [scene.waxseal("one")?, scene.waxseal("two")?];

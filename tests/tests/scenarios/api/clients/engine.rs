@@ -34,6 +34,7 @@ CMD ["sh", "-c", "cat /page; exec sleep 1000"]
 "#;
 
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn clients_of_a_whole_engine_find_it_at_our_socket() -> Result<()> {
     scenario("engine-clients", |scene| {
         let swarm = EngineSwarm::gated(scene, 1, 0, &[], &[])?;

@@ -13,6 +13,7 @@ use crate::installed::installed;
 const LIMIT: Duration = Duration::from_secs(180);
 
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn the_library_for_python_finds_what_it_expects() -> Result<()> {
     scenario("python", |scene| {
         let node = scene.waxseal("node")?;

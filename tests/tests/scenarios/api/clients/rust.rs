@@ -39,6 +39,7 @@ const LIMIT: Duration = Duration::from_secs(60);
 const SCRIPT: &str = "cat /run/secrets/a_secret /cfg; echo to stderr >&2; exec sleep 1000";
 
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn the_library_for_rust_reads_all_answers() -> Result<()> {
     scenario("rust", |scene| {
         let node = scene.waxseal("node")?;

@@ -6,6 +6,7 @@ use waxseal_tests::{EngineSwarm, eventually, scenario};
 use super::{SOON, say};
 
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn containers_with_a_restart_policy_come_back_after_a_reboot_and_an_unlock() -> Result<()> {
     scenario("gate-attach", |scene| {
         let mut swarm = EngineSwarm::gated(scene, 1, 0, &[], &[])?;

@@ -36,6 +36,7 @@ fn end_task(swarm: &EngineSwarm, service: &str) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn containers_outlive_restarts_and_locks_of_the_daemon() -> Result<()> {
     scenario("gate-daemon", |scene| {
         let mut swarm = EngineSwarm::gated(scene, 1, 0, &[], &[])?;

@@ -20,6 +20,7 @@ fn runs(dir: &Path) -> Result<Vec<String>> {
 }
 
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn the_tasks_of_an_engine_come_back_or_move_and_finished_ones_stay_so() -> Result<()> {
     scenario("gate-engine", |scene| {
         let mut swarm = EngineSwarm::gated(scene, 1, 1, &[], &[])?;

@@ -175,6 +175,7 @@ fn survives(
 }
 
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn a_killed_update_leaves_all_tasks_with_one_version() -> Result<()> {
     scenario("gate-killed", |scene| {
         let mut swarm = EngineSwarm::gated(scene, HOSTS, 0, &[], &[])?;

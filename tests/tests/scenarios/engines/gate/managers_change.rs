@@ -21,6 +21,7 @@ fn certificates(swarm: &EngineSwarm) -> Result<BTreeMap<PathBuf, Vec<u8>>> {
 }
 
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn containers_live_through_new_roots_leaders_and_roles() -> Result<()> {
     scenario("gate-managers", |scene| {
         let mut swarm = EngineSwarm::gated(scene, 2, 1, &["--orphan-tasks=stop"], &[])?;

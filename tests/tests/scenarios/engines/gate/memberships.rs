@@ -10,6 +10,7 @@ use waxseal_tests::{EngineSwarm, eventually, holds_for, scenario};
 use super::{SOON, WAIT, create, has_address, is_content, nothing_runs, pids, warns};
 
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn an_engine_follows_its_node_and_leaves_no_swarm_of_its_own() -> Result<()> {
     scenario("gate-members", |scene| {
         let settings = scene.dir().join("daemon.json");
@@ -102,6 +103,7 @@ fn an_engine_follows_its_node_and_leaves_no_swarm_of_its_own() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn an_engine_that_is_a_node_moves_to_its_hosts_node_with_its_containers() -> Result<()> {
     scenario("gate-adopt", |scene| {
         let mut swarm = EngineSwarm::gated(scene, 1, 1, &[], &[])?;

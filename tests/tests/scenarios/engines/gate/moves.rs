@@ -7,6 +7,7 @@ use super::{has_address, is_content, pids, warns};
 use crate::networks::overlay::{create_with, meet};
 
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn an_engine_follows_the_address_of_its_host() -> Result<()> {
     scenario("gate-moves", |scene| {
         let mut swarm = EngineSwarm::gated(scene, 1, 1, &[], &[])?;

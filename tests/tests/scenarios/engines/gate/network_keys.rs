@@ -7,6 +7,7 @@ use super::say;
 use crate::networks::overlay::{create_with, meet};
 
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn networks_outlive_changes_of_the_keys_while_a_daemon_is_away() -> Result<()> {
     scenario("gate-keys", |scene| {
         let mut swarm = EngineSwarm::gated(scene, 1, 1, &[], &[])?;

@@ -17,6 +17,7 @@ use crate::networks::overlay::{create_with, meet};
 const SECRET: &[u8] = b"s3cret for a container\n";
 
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn a_host_is_one_node_with_containers_and_native_tasks() -> Result<()> {
     scenario("gate-services", |scene| {
         let declared = ["--node-generic-resource=gpu=2"];

@@ -9,6 +9,7 @@ use super::{SOON, create, say, tasks_are};
 use crate::secrets::versions::{READ, has_said, lines, running, update};
 
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn containers_see_new_versions_of_a_secret() -> Result<()> {
     scenario("gate-versions", |scene| {
         let swarm = EngineSwarm::gated(scene, 1, 0, &[], &[])?;
@@ -69,6 +70,7 @@ fn containers_see_new_versions_of_a_secret() -> Result<()> {
 
 /// Root in such a container is nobody outside, also to the engine's file system with the secrets.
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn containers_in_user_namespaces_see_new_versions() -> Result<()> {
     scenario("gate-userns", |scene| {
         // The engine's data is below it.

@@ -14,6 +14,7 @@ use super::{LIMIT, SOON, answers, clean, disk, memory};
 
 /// While services hold them, and after an engine was given them.
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn credentials_of_registries_are_in_no_answer_memory_or_file() -> Result<()> {
     scenario("marker-registry", |scene| {
         let markers = Markers::new()?;

@@ -82,6 +82,7 @@ fn are_gone(scene: &Scene, node: &Waxseal, wanted: &Wanted, when: &str) -> Resul
 }
 
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn keys_are_gone_from_memory_after_their_use() -> Result<()> {
     scenario("marker-keys", |scene| {
         let mut node = scene.waxseal("node")?;

@@ -34,11 +34,13 @@ const SOON: Duration = Duration::from_secs(30);
 const NOBODY: u32 = 65534;
 
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn no_marker_is_found_with_autolock() -> Result<()> {
     scenario("marker-on", |scene| search(scene, &["--autolock"]))
 }
 
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn no_marker_is_found_without_autolock() -> Result<()> {
     scenario("marker-off", |scene| search(scene, &[]))
 }
@@ -79,6 +81,7 @@ fn search(scene: &Scene, init: &[&str]) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn nothing_stays_in_memory_after_a_task() -> Result<()> {
     scenario("marker-used", |scene| {
         let markers = Markers::new()?;
@@ -122,6 +125,7 @@ fn nothing_stays_in_memory_after_a_task() -> Result<()> {
 
 /// Connections between managers last: what is replicated over them lies sealed in their buffers.
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn nothing_stays_in_memory_of_several_managers() -> Result<()> {
     scenario("marker-group", |scene| {
         let markers = Markers::new()?;
@@ -170,6 +174,7 @@ fn nothing_stays_in_memory_of_several_managers() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn nothing_stays_in_memory_after_a_task_of_an_engine() -> Result<()> {
     scenario("marker-engine", |scene| {
         let markers = Markers::new()?;
@@ -195,6 +200,7 @@ fn nothing_stays_in_memory_after_a_task_of_an_engine() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn nothing_stays_in_memory_of_an_engines_worker() -> Result<()> {
     scenario("marker-stock", |scene| {
         let markers = Markers::new()?;
@@ -235,6 +241,7 @@ fn nothing_stays_in_memory_of_an_engines_worker() -> Result<()> {
 
 /// A live connection keeps what was sent last in its buffers; all of it goes with the connection.
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn nothing_stays_in_memory_after_clients_have_left() -> Result<()> {
     scenario("marker-left", |scene| {
         let markers = Markers::new()?;
@@ -655,6 +662,7 @@ fn refused(pid: u32, user: u32) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn another_user_learns_nothing_of_daemon_shim_and_task() -> Result<()> {
     scenario("proc", |scene| {
         let node = scene.waxseal("node")?;
@@ -703,6 +711,7 @@ fn no_descriptor_is_inherited(node: &Waxseal, task: u32) -> Result<()> {
 
 /// A daemon of another user is closed to that user's other processes: it is not dumpable.
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn a_daemon_without_root_is_not_dumpable() -> Result<()> {
     scenario("dumpable", |scene| {
         let nobody = NOBODY.to_string();

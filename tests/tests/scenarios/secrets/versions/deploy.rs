@@ -27,6 +27,7 @@ configs: {conf: {file: ./conf}}
 "#;
 
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn a_deploy_follows_changed_files_and_keeps_rotations() -> Result<()> {
     scenario("versions-deploy", |scene| {
         let node = scene.waxseal("node")?;

@@ -24,6 +24,7 @@ pub(crate) fn lines(word: &str, count: usize) -> Vec<u8> {
 }
 
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn native_tasks_see_new_versions_of_a_secret() -> Result<()> {
     scenario("versions", |scene| {
         let mut node = scene.waxseal("node")?;

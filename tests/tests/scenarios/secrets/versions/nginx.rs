@@ -95,6 +95,7 @@ impl Client {
 }
 
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn nginx_serves_each_new_certificate_and_fails_no_handshake() -> Result<()> {
     scenario("nginx", |scene| {
         let nginx = installed("nginx/usr/sbin/nginx", "tests/nginx/install")?;

@@ -8,6 +8,7 @@ use waxseal_tests::scenario;
 use super::{READ, create, has_said, update};
 
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn a_task_keeps_data_that_is_newer_than_the_backup() -> Result<()> {
     scenario("versions-restore", |scene| {
         let (mut manager, mut worker) = (scene.waxseal("manager")?, scene.waxseal("worker")?);

@@ -3,13 +3,15 @@
 use std::fs;
 
 use anyhow::{Result, ensure};
-use waxseal_tests::{DaemonOptions, Managers, Switch, Waxseal, eventually, scenario};
+use waxseal_tests::{
+    DaemonOptions, Managers, Switch, Waxseal, eventually, local_scenario, scenario,
+};
 
 use super::{SOON, options, warns, works, write};
 
 #[test]
 fn a_manager_unlocks_itself_with_a_command() -> Result<()> {
-    scenario("unlock-command", |scene| {
+    local_scenario("unlock-command", |scene| {
         let path = |name: &str| scene.dir().join(name);
         let (vault, fetch, store) = (path("vault"), path("fetch"), path("store"));
         let fetched = format!("#!/bin/sh\nexec cat {}\n", vault.display());
@@ -33,7 +35,7 @@ fn a_manager_unlocks_itself_with_a_command() -> Result<()> {
         works(&node)?;
         node.restart()?;
         node.reaches("active")?;
-        node.docker.ok(&["swarm", "unlock-key", "--rotate"])?;
+        node.cli.ok(&["swarm", "unlock-key", "--rotate"])?;
         let key = node.unlock_key()?;
         ensure!(fs::read_to_string(&vault)?.starts_with(&key));
         node.kill()?;
@@ -50,12 +52,13 @@ fn a_manager_unlocks_itself_with_a_command() -> Result<()> {
         eventually("it unlocks itself", SOON, || node.reaches("active"))?;
         let log = fs::read_to_string(node.log())?;
         ensure!(!log.contains(&key), "a key in the log");
-        node.docker.ok(&["swarm", "leave", "--force"])?;
+        node.cli.ok(&["swarm", "leave", "--force"])?;
         Ok(())
     })
 }
 
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn a_shared_store_holds_exactly_the_keys_that_managers_need() -> Result<()> {
     scenario("unlock-shared-store", |scene| {
         let path = |name: &str| scene.dir().join(name);

@@ -6,7 +6,7 @@ use anyhow::{Result, anyhow, ensure};
 use waxseal_tests::{
     Cli, DaemonOptions, Scene, Waxseal, eventually,
     fault::{Fault, Op},
-    scenario,
+    local_scenario, scenario,
 };
 
 use super::{SOON, options, peers, works, write};
@@ -28,7 +28,7 @@ const STEPS: [(&str, Op); 8] = [
 
 #[test]
 fn a_rotation_that_is_killed_locks_nobody_out_with_a_file() -> Result<()> {
-    scenario("unlock-killed-file", |scene| {
+    local_scenario("unlock-killed-file", |scene| {
         let file = scene.dir().join("saved");
         write(&file, "", 0o600)?;
         let file = file.display().to_string();
@@ -38,7 +38,7 @@ fn a_rotation_that_is_killed_locks_nobody_out_with_a_file() -> Result<()> {
 
 #[test]
 fn a_rotation_that_is_killed_locks_nobody_out_with_a_command() -> Result<()> {
-    scenario("unlock-killed-command", |scene| {
+    local_scenario("unlock-killed-command", |scene| {
         let path = |name: &str| scene.dir().join(name);
         let (vault, fetch, store) = (path("vault"), path("fetch"), path("store"));
         let text = format!("#!/bin/sh\nexec cat {}\n", vault.display());
@@ -60,6 +60,7 @@ fn a_rotation_that_is_killed_locks_nobody_out_with_a_command() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn a_rotation_that_is_killed_locks_nobody_out_with_other_managers() -> Result<()> {
     scenario("unlock-killed-peers", |scene| {
         let (_switch, mut group) = peers::helpful(scene)?;
@@ -84,21 +85,20 @@ fn alone(scene: &Scene, options: &DaemonOptions, steps: &[(&str, Op)]) -> Result
     let mut node = Waxseal::start(scene, "node", &options)?;
     node.init(&["--autolock"])?;
     works(&node)?;
-    let docker = node.docker.clone();
-    killed_at_each_step(&mut node, &docker, steps)?;
-    node.docker.ok(&["swarm", "leave", "--force"])?;
+    let cli = node.cli.clone();
+    killed_at_each_step(&mut node, &cli, steps)?;
+    node.cli.ok(&["swarm", "leave", "--force"])?;
     Ok(())
 }
 
 /// Rotates the key once for each step, and kills the daemon while it is at that step.
-fn killed_at_each_step(node: &mut Waxseal, docker: &Cli, steps: &[(&str, Op)]) -> Result<()> {
+fn killed_at_each_step(node: &mut Waxseal, cli: &Cli, steps: &[(&str, Op)]) -> Result<()> {
     for (part, op) in steps {
         let fault = Fault::on(node);
         fault.delay(part, *op, HELD)?;
         thread::scope(|scope| {
             // It is cut off by the kill.
-            let rotating =
-                scope.spawn(move || drop(docker.run(&["swarm", "unlock-key", "--rotate"])));
+            let rotating = scope.spawn(move || drop(cli.run(&["swarm", "unlock-key", "--rotate"])));
             let reached = eventually(format!("{op:?} of {part}"), SOON, || {
                 ensure!(fault.hits()? > 0, "the rotation is not there yet");
                 Ok(())

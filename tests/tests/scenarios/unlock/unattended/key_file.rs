@@ -3,13 +3,13 @@
 use std::{fs, os::unix::fs::PermissionsExt};
 
 use anyhow::{Result, ensure};
-use waxseal_tests::{Waxseal, eventually, scenario};
+use waxseal_tests::{Waxseal, eventually, local_scenario};
 
 use super::{SOON, options, warns, works, write};
 
 #[test]
 fn a_manager_unlocks_itself_with_a_file() -> Result<()> {
-    scenario("unlock-file", |scene| {
+    local_scenario("unlock-file", |scene| {
         let file = scene.dir().join("unlock key");
         let shown = file.display().to_string();
         let mut node = Waxseal::start(scene, "node", &options(&["--unlock-key-file", &shown]))?;
@@ -29,10 +29,10 @@ fn a_manager_unlocks_itself_with_a_file() -> Result<()> {
         ensure!(fs::read_to_string(&file)?.trim() == first);
         node.restart()?;
         node.reaches("active")?;
-        let info = node.docker.ok(&["info"])?;
+        let info = node.engine.get("/info")?.to_string();
         ensure!(!info.contains(&first), "a key in docker info");
         // 3. A rotation is followed at once.
-        node.docker.ok(&["swarm", "unlock-key", "--rotate"])?;
+        node.cli.ok(&["swarm", "unlock-key", "--rotate"])?;
         let second = node.unlock_key()?;
         ensure!(fs::read_to_string(&file)?.starts_with(&second));
         node.kill()?;
@@ -49,7 +49,7 @@ fn a_manager_unlocks_itself_with_a_file() -> Result<()> {
         // 5. A file that the daemon leaves alone is outdated after a rotation.
         write(&file, &format!("\u{feff}KEY = \"{second}\"\r\n"), 0o600)?;
         works(&node)?;
-        node.docker.ok(&["swarm", "unlock-key", "--rotate"])?;
+        node.cli.ok(&["swarm", "unlock-key", "--rotate"])?;
         let third = node.unlock_key()?;
         warns(&node, "is not the present unlock key")?;
         node.restart()?;
@@ -59,7 +59,7 @@ fn a_manager_unlocks_itself_with_a_file() -> Result<()> {
         write(&file, &third, 0o600)?;
         works(&node)?;
         // 6. With autolock off there is nothing to unlock.
-        node.docker.ok(&["swarm", "update", "--autolock=false"])?;
+        node.cli.ok(&["swarm", "update", "--autolock=false"])?;
         eventually("nothing is shown", SOON, || {
             let status = node.engine.get("/waxseal/v1/status")?;
             ensure!(status["unlock_ways"].is_null(), "{status}");
@@ -69,14 +69,14 @@ fn a_manager_unlocks_itself_with_a_file() -> Result<()> {
         for key in [&first, &second, &third] {
             ensure!(!log.contains(key.as_str()), "a key in the log");
         }
-        node.docker.ok(&["swarm", "leave", "--force"])?;
+        node.cli.ok(&["swarm", "leave", "--force"])?;
         Ok(())
     })
 }
 
 #[test]
 fn a_manager_unlocks_itself_with_a_credential() -> Result<()> {
-    scenario("unlock-credential", |scene| {
+    local_scenario("unlock-credential", |scene| {
         let credentials = scene.dir().join("credentials");
         fs::create_dir(&credentials)?;
         let credential = credentials.join("key");
@@ -88,15 +88,17 @@ fn a_manager_unlocks_itself_with_a_credential() -> Result<()> {
         node.init(&["--autolock"])?;
         let key = node.unlock_key()?;
         warns(&node, "cannot be used: it is empty")?;
+        // Only root could overwrite the read-only file.
+        fs::remove_file(&credential)?;
         write(&credential, &key, 0o440)?;
         works(&node)?;
         node.restart()?;
         node.reaches("active")?;
         // systemd passes a copy: the daemon says how the original is made again.
-        node.docker.ok(&["swarm", "unlock-key", "--rotate"])?;
+        node.cli.ok(&["swarm", "unlock-key", "--rotate"])?;
         warns(&node, "systemd-creds encrypt --name=key")?;
         ensure!(fs::read_to_string(&credential)? == key);
-        node.docker.ok(&["swarm", "leave", "--force"])?;
+        node.cli.ok(&["swarm", "leave", "--force"])?;
         Ok(())
     })
 }

@@ -65,6 +65,7 @@ fn unlocks_itself(node: &Waxseal) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn a_restart_of_any_minority_needs_nobody() -> Result<()> {
     scenario("unlock-peers", |scene| {
         let (_switch, mut group) = helpful(scene)?;
@@ -109,6 +110,7 @@ fn a_restart_of_any_minority_needs_nobody() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn a_copied_disk_stays_shut_and_a_full_outage_needs_somebody() -> Result<()> {
     scenario("unlock-copied", |scene| {
         let (switch, mut group) = helpful(scene)?;
@@ -151,6 +153,7 @@ fn a_copied_disk_stays_shut_and_a_full_outage_needs_somebody() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn a_disk_in_other_hardware_stays_shut() -> Result<()> {
     scenario("unlock-hardware", |scene| {
         let id = scene.dir().join("hardware");
@@ -180,6 +183,7 @@ fn a_disk_in_other_hardware_stays_shut() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root and Docker Engine; run tests/run"]
 fn a_new_manager_can_be_restarted_immediately() -> Result<()> {
     scenario("unlock-new-manager", |scene| {
         let (switch, group) = helpful(scene)?;

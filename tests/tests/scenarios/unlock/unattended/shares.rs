@@ -1,7 +1,7 @@
 //! Shares of the unlock key, entered one by one.
 
 use anyhow::{Result, ensure};
-use waxseal_tests::{Waxseal, scenario};
+use waxseal_tests::{Waxseal, local_scenario};
 
 use super::{options, warns};
 
@@ -40,12 +40,12 @@ fn refused(node: &Waxseal, share: &str, why: &str) -> Result<()> {
 
 #[test]
 fn shares_unlock_a_manager_together_until_the_key_is_rotated() -> Result<()> {
-    scenario("unlock-shares", |scene| {
+    local_scenario("unlock-shares", |scene| {
         let mut node = Waxseal::start(scene, "node", &options(&[]))?;
         node.init(&[])?;
         let said = node.cli.fails(&["unlock-key", "split"])?;
         ensure!(said.contains("autolock is off"), "{said}");
-        node.docker.ok(&["swarm", "update", "--autolock=true"])?;
+        node.cli.ok(&["swarm", "update", "--autolock=true"])?;
         let said = node
             .cli
             .fails(&["unlock-key", "split", "--threshold", "1"])?;
@@ -65,7 +65,7 @@ fn shares_unlock_a_manager_together_until_the_key_is_rotated() -> Result<()> {
         );
         std::fs::write(&file, old[2..].join("\n"))?;
         node.cli.ok(&verify)?;
-        node.docker.ok(&["swarm", "unlock-key", "--rotate"])?;
+        node.cli.ok(&["swarm", "unlock-key", "--rotate"])?;
         ensure!(!node.cli.ok(&["status"])?.contains("3 of 5 shares"));
         warns(&node, "its 5 shares are invalid")?;
         let said = node.cli.run(&["unlock-key", "--rotate", "-q"])?.err();
@@ -103,7 +103,7 @@ fn shares_unlock_a_manager_together_until_the_key_is_rotated() -> Result<()> {
         for share in old.iter().chain(&new).chain(&other) {
             ensure!(!text.contains(share.as_str()), "a share in the log");
         }
-        node.docker.ok(&["swarm", "leave", "--force"])?;
+        node.cli.ok(&["swarm", "leave", "--force"])?;
         Ok(())
     })
 }
