@@ -8,6 +8,7 @@ mod engines;
 mod installed;
 mod lifecycle;
 mod managers;
+mod manual;
 mod networks;
 mod secrets;
 mod services;
