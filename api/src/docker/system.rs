@@ -139,6 +139,8 @@ struct Component<'a> {
 #[derive(Serialize, JsonSchema)]
 #[serde(rename_all = "PascalCase")]
 #[schemars(rename = "ComponentDetails")]
+// A Docker Engine's components have other details.
+#[schemars(extend("additionalProperties" = {"type": "string"}))]
 struct Details<'a> {
     api_version: String,
     arch: &'a str,
