@@ -34,11 +34,11 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let mut config = tonic_prost_build::Config::new();
     config.btree_map(["."]).skip_debug(redacted);
     tonic_prost_build::configure()
-        .codec_path("crate::codec::SmallBufferCodec")
+        .codec_path("crate::grpc::codec::SmallBufferCodec")
         .extern_path(".waxseal.objects.v1", "::waxseal_cluster::objects")
         .extern_path(
             ".docker.swarmkit.v1.UpdateTaskStatusRequest",
-            "crate::updates::UpdateTaskStatusRequest",
+            "crate::grpc::updates::UpdateTaskStatusRequest",
         )
         .compile_fds_with_config(files, config)?;
     Ok(())

@@ -10,17 +10,16 @@ use waxseal_cluster::objects::TaskStatus;
 use waxseal_engine::Gate;
 
 use crate::{
-    contents::keep_contents,
-    executor::Executor,
-    managers::ManagerAddress,
-    node_description::HostFacts,
-    reclaim::check_manager,
-    renew::run_renewals,
-    session::hold_sessions,
-    shared::Shared,
+    context::Shared,
+    identity::{reclaim::check_manager, renew::run_renewals},
+    session::{hold_sessions, managers::ManagerAddress, node_description::HostFacts},
     status::AgentStatus,
     store::{IdentityStore, LocalCa},
-    worker::{NotRemoved, Worker},
+    tasks::{
+        executor::Executor,
+        versions::keep_contents,
+        worker::{NotRemoved, Worker},
+    },
 };
 
 /// Settings and dependencies of an agent.

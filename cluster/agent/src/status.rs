@@ -5,7 +5,7 @@ use std::sync::Arc;
 use time::OffsetDateTime;
 use waxseal_cluster::objects::Node;
 
-use crate::managers::ManagerAddress;
+use crate::session::managers::ManagerAddress;
 
 /// The agent's status.
 #[derive(Clone, Debug, Default)]

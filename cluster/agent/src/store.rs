@@ -5,7 +5,7 @@ use std::{io, sync::Arc};
 use futures::future::BoxFuture;
 use waxseal_ca::{IssuerRules, NodeCredentials, TrustBundle};
 
-use crate::managers::ManagerAddress;
+use crate::session::managers::ManagerAddress;
 
 /// The CA of this node, if it is a manager.
 pub trait LocalCa: Send + Sync {

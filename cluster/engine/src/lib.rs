@@ -8,24 +8,17 @@
 // `println!` and `eprintln!` panic if the output is full or closed.
 #![deny(clippy::print_stdout, clippy::print_stderr)]
 
-mod assignments;
-mod attach;
-mod ca;
+mod adopt;
 mod certificates;
+mod context;
+mod dispatcher;
 mod docker;
-mod gossip;
-mod keys;
-mod local_peer;
 mod logs;
 mod membership;
-mod messages;
 mod presence;
 mod record;
 mod restart;
-mod session;
-mod shared;
-mod statuses;
-mod takeover;
+mod services;
 
 use std::{
     net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener},
@@ -50,21 +43,23 @@ use waxseal_wire::{
     },
 };
 
-use crate::{
-    certificates::Certificates,
-    docker::DockerSocket,
-    membership::Wanted,
-    record::{GateRecord, RecordError},
-    shared::Shared,
-};
 pub use crate::{
+    adopt::GateOffer,
+    context::EngineStatus,
+    dispatcher::statuses::StatusReceiver,
     docker::{ContainerState, DockerError as EngineCallError},
     logs::LogStream,
     membership::Membership,
     record::GateStore,
-    shared::EngineStatus,
-    statuses::StatusReceiver,
-    takeover::GateOffer,
+};
+use crate::{
+    certificates::Certificates,
+    context::Shared,
+    dispatcher::service::Dispatcher,
+    docker::DockerSocket,
+    membership::Wanted,
+    record::{GateRecord, RecordError},
+    services::{attach, ca, gossip},
 };
 
 /// The gate's port. Only root can listen below 1024, so that no other user takes it while the daemon
@@ -278,7 +273,7 @@ fn routes(shared: &Arc<Shared>) -> Routes {
                 .max_decoding_message_size(limits::JOIN_MESSAGE_LIMIT),
         )
         .add_service(
-            DispatcherServer::new(session::Dispatcher(Arc::clone(shared)))
+            DispatcherServer::new(Dispatcher(Arc::clone(shared)))
                 .max_decoding_message_size(limits::SERVER_MESSAGE_LIMIT)
                 .max_encoding_message_size(limits::CLIENT_MESSAGE_LIMIT),
         )

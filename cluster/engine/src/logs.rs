@@ -15,7 +15,7 @@ use waxseal_wire::{
     },
 };
 
-use crate::shared::Shared;
+use crate::context::Shared;
 
 /// Batches between the engine and a reader; beyond that the engine waits.
 const QUEUE: usize = 2;

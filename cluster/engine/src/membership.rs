@@ -5,9 +5,9 @@ use std::{net::IpAddr, path::Path, sync::Arc, time::Duration};
 use tokio::time::sleep;
 
 use crate::{
+    adopt::correct_addresses,
+    context::{FromCluster, OpenJoin, Shared},
     docker::{DockerError, DockerSocket, Info, Join, SwarmInfo},
-    shared::{FromCluster, OpenJoin, Shared},
-    takeover::correct_addresses,
 };
 
 /// Interval between checks while the engine is where it should be.

@@ -10,7 +10,7 @@ use waxseal_cluster::{
     timestamp,
 };
 
-use crate::shared::Shared;
+use crate::context::Shared;
 
 /// Interval between checks.
 const INTERVAL: Duration = Duration::from_secs(1);

@@ -10,8 +10,8 @@ use serde::Deserialize;
 use tokio::time::sleep;
 
 use crate::{
+    context::Shared,
     docker::{DockerError, DockerSocket},
-    shared::Shared,
 };
 
 /// Delay before each attempt. The first lets the engine finish its own attempt. The last outlasts

@@ -11,7 +11,7 @@ use waxseal_cluster::{
 };
 
 use crate::{
-    engine_ports::ClosedPorts, error::ProposeError, forward::LeaderClient,
+    engines::ports::ClosedPorts, error::ProposeError, forward::LeaderClient,
     health::metrics::Timings, manager, unknown_nodes::UnknownNodes,
 };
 

@@ -11,7 +11,7 @@ use waxseal_cluster::{
 };
 use waxseal_wire::Connections;
 
-use crate::{authorize, consensus::engine::Engine, context::Core, election::leader::Leader};
+use crate::{authorize, consensus::node::Engine, context::Core, election::leader::Leader};
 
 /// Interval at which a starting manager checks whether it has caught up.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);

@@ -18,7 +18,7 @@ use waxseal_cluster::{
 use waxseal_raft_store::{LogFull, LogStore};
 
 use crate::{
-    consensus::{RaftId, TypeConfig, engine::Engine},
+    consensus::{RaftId, TypeConfig, node::Engine},
     context::Core,
     election::leader::Leader,
     error::ProposeError,

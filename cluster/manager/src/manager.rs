@@ -22,7 +22,7 @@ use waxseal_wire::{
 
 use crate::{
     ca::{ExternalConfigError, ExternalSigner, OwnCertificate, OwnNode, certify_for_now},
-    consensus::engine::Engine,
+    consensus::node::Engine,
     context::Core,
     election::leader::{CLOCK_WARNING, Leader},
     error::{Failure, ProposeError},

@@ -28,14 +28,12 @@ use crate::{
     consensus::service::RaftService,
     context::Core,
     dispatcher::Dispatcher,
-    engines::Engines,
+    engines::{attachments::ResourceAllocator, service::Engines},
     error::StartError,
     forward::{ControlService, RelayedCallerVerifier},
     hello::HelloService,
-    leader::{LeaderOnly, LeaderTasks},
+    leader::{LeaderOnly, LeaderTasks, machines::Machines},
     log_broker::LogBroker,
-    machines::Machines,
-    resources::ResourceAllocator,
 };
 
 /// Starts the server with all services, each for the callers that may use it.

@@ -16,7 +16,9 @@ use waxseal_cluster::{
     timestamp,
 };
 
-use crate::{context::Core, engine_ports::ClosedPorts, forward::LeaderClient, manager::component};
+use crate::{
+    context::Core, engines::ports::ClosedPorts, forward::LeaderClient, manager::component,
+};
 
 pub(crate) const NOW: i64 = 1_800_000_000;
 pub(crate) const CLUSTER: &str = "cluster1";

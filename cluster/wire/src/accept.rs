@@ -5,6 +5,7 @@
 
 mod body;
 mod connection_limit;
+mod envelope;
 mod handshakes;
 mod known_addresses;
 mod preface;
@@ -53,8 +54,10 @@ pub use self::{
 use crate::{
     limits,
     peer::Peer,
-    reclaim::channel_binding,
-    sealing::{Sealing, Side},
+    tls::{
+        binding::channel_binding,
+        sealing::{Sealing, Side},
+    },
 };
 
 /// Pause after `accept` failed for lack of descriptors or memory.

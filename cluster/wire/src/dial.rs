@@ -35,12 +35,14 @@ pub use self::{
 use self::{first_byte::FirstByte, tcp::host_and_port};
 use crate::{
     limits,
-    reclaim::channel_binding,
-    sealing::{Sealing, Side},
     swarmkit::{
         ca_client::CaClient, dispatcher_client::DispatcherClient,
         log_broker_client::LogBrokerClient, node_ca_client::NodeCaClient,
         resource_allocator_client::ResourceAllocatorClient,
+    },
+    tls::{
+        binding::channel_binding,
+        sealing::{Sealing, Side},
     },
     waxseal::{
         control_client::ControlClient, engines_client::EnginesClient, hello_client::HelloClient,

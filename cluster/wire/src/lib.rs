@@ -5,7 +5,7 @@
 #[expect(missing_docs, reason = "the fields are documented in proto/")]
 #[allow(clippy::all, unreachable_pub, reason = "generated")]
 pub mod swarmkit {
-    pub use crate::updates::UpdateTaskStatusRequest;
+    pub use crate::grpc::updates::UpdateTaskStatusRequest;
 
     include!(concat!(env!("OUT_DIR"), "/docker.swarmkit.v1.rs"));
 }
@@ -30,21 +30,14 @@ mod docker {
 
 mod accept;
 pub mod assignments;
-mod codec;
 mod dial;
-mod dispatcher;
-mod envelope;
-mod features;
 mod gossip;
+mod grpc;
 pub mod limits;
 pub mod logs;
 mod peer;
-mod reclaim;
-mod redact;
-mod sealing;
-mod status;
 mod text;
-mod updates;
+mod tls;
 mod writes;
 
 pub use accept::{
@@ -52,15 +45,15 @@ pub use accept::{
     RemoteLeader, Retain, listen,
 };
 pub use dial::{Credentials, DialError, ManagerChannel, Unreachable, connect_tcp};
-pub use dispatcher::DispatcherService;
-pub use features::{
+pub use gossip::{GOSSIP_PORT, MAX_INTRODUCTIONS, connect_engine, introduce};
+pub use grpc::dispatcher::DispatcherService;
+pub use grpc::features::{
     FEATURE_LEVEL, FEATURE_MANAGER, FEATURES, announce_features, announce_time, announced_features,
     announced_time,
 };
-pub use gossip::{GOSSIP_PORT, MAX_INTRODUCTIONS, connect_engine, introduce};
-pub use peer::Peer;
-pub use sealing::Sealing;
-pub use status::{
+pub use grpc::status::{
     UNKNOWN_NODE, engine_text, issuance_status, reclaim_status, refusal_status, unknown_node_status,
 };
+pub use peer::Peer;
 pub use text::{PEER_TEXT_LIMIT, clean_name, clean_text, peer_text};
+pub use tls::sealing::Sealing;

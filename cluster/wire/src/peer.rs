@@ -6,7 +6,7 @@ use rustls::pki_types::CertificateDer;
 use tonic::{Request, Status};
 use waxseal_ca::{NodeIdentity, reclaim::ChannelBinding};
 
-use crate::sealing::Sealing;
+use crate::tls::sealing::Sealing;
 
 /// The caller of a request, found in the request's extensions.
 ///

@@ -5,14 +5,12 @@ mod endpoint;
 mod external;
 mod health;
 mod issuer;
-mod limited_token;
 mod reclaim;
 mod records;
 mod refusals;
 mod rotation;
 mod self_issue;
 mod service;
-mod signing;
 mod withdraw;
 
 pub use external::{ExternalConfigError, ExternalError, ExternalSigner};

@@ -1,5 +1,7 @@
 //! The CA and NodeCA services.
 
+mod limited_token;
+mod signing;
 mod status_calls;
 
 use std::{
@@ -37,15 +39,14 @@ use waxseal_wire::{
     },
 };
 
+use signing::{SigningNodes, is_pending};
 use status_calls::check_status_caller;
 
 use super::{
     external::ExternalError,
     health::{Health, NotSigned},
     issuer::{IssuedChain, Issuer, IssuerError, Signer},
-    limited_token,
     refusals::Refusals,
-    signing::{SigningNodes, is_pending},
     withdraw,
 };
 use crate::{
@@ -87,7 +88,7 @@ pub(crate) struct Ca {
     pub(super) refusals: Refusals,
     /// State of the external CA, if one signs.
     pub(super) health: Health,
-    pub(super) signing_nodes: SigningNodes,
+    signing_nodes: SigningNodes,
     /// Times of the nodes' recent requests for a new certificate.
     renewals: Mutex<HashMap<String, VecDeque<Instant>>>,
     /// Certificates for which nodes were already disconnected, to make them use the new one.

@@ -23,7 +23,7 @@ use waxseal_wire::{peer_text, waxseal::ProbeRequest};
 
 use crate::{
     ca::clones::{self, Sighting, held_elsewhere},
-    consensus::{RaftId, engine::Engine},
+    consensus::{RaftId, node::Engine},
     context::Core,
     election::leader::Leader,
 };

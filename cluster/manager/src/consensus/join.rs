@@ -13,7 +13,7 @@ use waxseal_wire::{
 };
 
 use crate::{
-    consensus::{clones::REFUSED_RETRY_INTERVAL, engine::Engine},
+    consensus::{clones::REFUSED_RETRY_INTERVAL, node::Engine},
     election::leader::Leader,
     error::{MembershipError, StartError},
 };

@@ -25,7 +25,7 @@ use waxseal_wire::{
 };
 
 use crate::{
-    consensus::{RaftId, clones::Arrival, codec, engine::Engine},
+    consensus::{RaftId, clones::Arrival, codec, node::Engine},
     context::Core,
     election::leader::Leader,
     error::MembershipError,

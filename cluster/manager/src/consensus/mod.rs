@@ -3,12 +3,11 @@
 pub(crate) mod clones;
 pub(crate) mod codec;
 pub(crate) mod commits;
-pub(crate) mod engine;
 pub(crate) mod failure;
 pub(crate) mod join;
-pub(crate) mod log_content;
 pub(crate) mod membership;
 pub(crate) mod network;
+pub(crate) mod node;
 pub(crate) mod peers;
 pub(crate) mod proposer;
 pub(crate) mod service;

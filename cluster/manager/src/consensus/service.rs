@@ -34,7 +34,7 @@ pub(crate) use admission::{is_former_refusal, is_refusal};
 
 use super::{RaftId, TypeConfig, codec};
 use crate::{
-    consensus::{clones::Arrival, engine::Engine},
+    consensus::{clones::Arrival, node::Engine},
     context::Core,
     election::{lease::NoVote, quorum::Quorum},
     health::conditions::Condition,

@@ -15,7 +15,7 @@ use waxseal_cluster::{Change, ChangeRecord, objects::RaftConfig};
 use waxseal_raft_store::SnapshotPolicy;
 
 use crate::{
-    consensus::{RaftId, engine::Engine},
+    consensus::{RaftId, node::Engine},
     context::Core,
 };
 

@@ -27,7 +27,7 @@ use crate::{
         RaftId,
         clones::REFUSED_RETRY_INTERVAL,
         codec,
-        engine::Engine,
+        node::Engine,
         peers::{Lane, PeerError},
         service::{is_former_refusal, is_refusal},
     },

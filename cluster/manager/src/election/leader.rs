@@ -21,7 +21,7 @@ use waxseal_wire::waxseal::{BeatRequest, RaftMatched};
 use crate::{
     consensus::{
         RaftId, codec,
-        engine::{Engine, HEARTBEAT_INTERVAL},
+        node::{Engine, HEARTBEAT_INTERVAL},
         peers::Lane,
     },
     election::{clock::LeaderClock, lease::NoVote},

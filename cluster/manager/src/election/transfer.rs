@@ -10,7 +10,7 @@ use tokio::time;
 use waxseal_wire::waxseal::CampaignRequest;
 
 use crate::{
-    consensus::{RaftId, codec, engine::Engine, peers::Lane},
+    consensus::{RaftId, codec, node::Engine, peers::Lane},
     election::{leader::Leader, lease::PROMISE_DURATION},
     error::MembershipError,
 };

@@ -32,7 +32,7 @@ use crate::forward::{
 use crate::{
     consensus::{
         RaftId,
-        engine::Engine,
+        node::Engine,
         proposer::{Proposer, Rejected},
     },
     election::{clock::LeaderClock, leader::Leader},

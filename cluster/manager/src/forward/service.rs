@@ -17,7 +17,7 @@ use waxseal_wire::{
 
 use super::wire_result;
 use crate::{
-    authorize, consensus::engine::Engine, context::Core, leader::LeaderSlot,
+    authorize, consensus::node::Engine, context::Core, leader::LeaderSlot,
     log_broker::IncompleteLogs,
 };
 

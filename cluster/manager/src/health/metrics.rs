@@ -5,7 +5,7 @@ use std::sync::Arc;
 use waxseal_cluster::{Change, ChangeRecord, date_time, objects::TaskState};
 use waxseal_raft_store::Durations;
 
-use crate::{consensus::engine::Engine, context::Core, leader::LeaderSlot};
+use crate::{consensus::node::Engine, context::Core, leader::LeaderSlot};
 
 /// Durations measured since the manager started.
 #[derive(Debug, Default)]

@@ -6,6 +6,7 @@
 //! another manager leads.
 
 pub(crate) mod attendance;
+pub(crate) mod machines;
 mod networks;
 pub(crate) mod reconcile;
 pub(crate) mod roles;
@@ -42,13 +43,15 @@ use waxseal_wire::{
 
 use crate::{
     ca::{Ca, IssuerError, NodeCaService, ReclaimService, Rotation},
-    consensus::engine::Engine,
+    consensus::node::Engine,
     context::Core,
     dispatcher::{Dispatcher, Sessions},
     election::leader::Leader,
-    leader::{attendance::Attendance, networks::Networks, reconcile::Loops, roles::Roles},
+    leader::{
+        attendance::Attendance, machines::Machines, networks::Networks, reconcile::Loops,
+        roles::Roles,
+    },
     log_broker::{LogBroker, Subscriptions},
-    machines::Machines,
 };
 
 /// Interval between attempts to start the leader's tasks.

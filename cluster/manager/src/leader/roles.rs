@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 use waxseal_cluster::plan::{MemberView, RoleStep, plan_roles};
 
 use crate::{
-    consensus::{RaftId, engine::Engine},
+    consensus::{RaftId, node::Engine},
     context::Core,
     error::{MembershipError, ProposeError},
 };

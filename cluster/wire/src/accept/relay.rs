@@ -23,8 +23,8 @@ use tonic::Status;
 use tower::Service;
 use waxseal_ca::{NodeIdentity, reclaim::ChannelBinding};
 
-use super::body::Bounded;
-use crate::{dial::ManagerChannel, envelope, peer::Peer};
+use super::{body::Bounded, envelope};
+use crate::{dial::ManagerChannel, peer::Peer};
 
 /// Path prefix of relayed calls, before their own path.
 pub(super) const RELAY_PREFIX: &str = "/waxseal.v1.Relay/";

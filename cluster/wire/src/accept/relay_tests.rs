@@ -29,7 +29,9 @@ use super::{
     *,
 };
 use crate::{
-    Credentials, ManagerChannel, Peer, announced_features, envelope,
+    Credentials, ManagerChannel, Peer,
+    accept::envelope,
+    announced_features,
     swarmkit::{
         AssignmentsMessage, AssignmentsRequest, HeartbeatRequest, HeartbeatResponse,
         IssueNodeCertificateRequest, IssueNodeCertificateResponse, ListenSubscriptionsRequest,

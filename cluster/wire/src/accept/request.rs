@@ -25,11 +25,11 @@ use waxseal_ca::{Clock, NodeIdentity, Role};
 use super::{
     body::{Bound, Bounded, Budget, HeldBytes},
     connection_limit::{Call, Slot},
+    envelope,
     registry::{Connections, Registration},
     relay::{self, CancellableBody, LeaderRoute, RELAY_PREFIX, Relay, Relayed},
 };
 use crate::{
-    envelope,
     limits::{MANAGER_STREAM_MESSAGE_LIMIT, RESET_WINDOW, RESETS_PER_WINDOW, STREAM_MESSAGE_LIMIT},
     peer::Peer,
 };

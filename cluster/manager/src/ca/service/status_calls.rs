@@ -18,7 +18,7 @@ const ANONYMOUS_STATUS_PERIOD: Duration = Duration::from_secs(10 * 60);
 
 impl Ca {
     /// The certificate's status once it is final, or the current one after the timeout.
-    pub(in crate::ca) async fn wait_final(
+    pub(crate) async fn wait_final(
         &self,
         node_id: &str,
         hold: Duration,

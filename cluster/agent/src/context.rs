@@ -1,0 +1,276 @@
+//! State that the agent's loops share: session, renewal and worker.
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+
+use parking_lot::{Mutex, MutexGuard};
+use prost_types::Timestamp;
+use time::OffsetDateTime;
+use tokio::{
+    sync::{Notify, watch},
+    time as timer,
+};
+use waxseal_ca::{Clock, LiveTls};
+use waxseal_cluster::objects::NodeDescription;
+use waxseal_wire::{Credentials, DialError, ManagerChannel, Unreachable, assignments::AssignedSet};
+
+use crate::{
+    identity::reclaim::Verifier,
+    random::random,
+    session::{
+        managers::{ManagerAddress, RecentFailures},
+        node_description::HostFacts,
+        reports::Reports,
+    },
+    status::AgentStatus,
+    store::{IdentityStore, LocalCa},
+    tasks::{containers::Containers, executor::Executor},
+};
+
+/// Time limit for connecting to a manager if another one can be tried.
+const FAILOVER_TIMEOUT: Duration = Duration::from_secs(2);
+
+pub(crate) struct Shared {
+    pub(crate) clock: Arc<dyn Clock>,
+    pub(crate) tls: Arc<LiveTls>,
+    pub(crate) store: Arc<dyn IdentityStore>,
+    pub(crate) local_ca: Option<Arc<dyn LocalCa>>,
+    pub(crate) executor: Arc<dyn Executor>,
+    pub(crate) containers: Containers,
+    pub(crate) facts: HostFacts,
+    pub(crate) node_id: String,
+    pub(crate) status: watch::Sender<AgentStatus>,
+    pub(crate) reports: Reports,
+    /// All assigned tasks, native ones and containers; `None` until a manager has named them.
+    pub(crate) assigned: watch::Sender<Option<AssignedSet>>,
+    /// A manager requests a renewal before it is due.
+    pub(crate) renew: Notify,
+    /// No manager accepts this node's certificate, or this node trusts no manager's.
+    pub(crate) reclaim_needed: Notify,
+    /// An operator has added managers.
+    pub(crate) new_managers: Notify,
+    /// Requests of this node itself for a renewal.
+    pub(crate) renewal_requests: RenewalRequests,
+    /// Counts renewals; a session with an older identity is restarted.
+    pub(crate) renewals: watch::Sender<u64>,
+    /// The latest certificate request, to distinguish its answers from those to others.
+    newest_csr: Mutex<Option<String>>,
+    /// Recent failures of managers.
+    recent_failures: Mutex<RecentFailures>,
+}
+
+impl Shared {
+    pub(crate) fn new(
+        parts: crate::agent::AgentConfig,
+        node_id: String,
+        managers: Vec<ManagerAddress>,
+    ) -> Shared {
+        Shared {
+            clock: parts.clock,
+            tls: parts.tls,
+            store: parts.store,
+            local_ca: parts.local_ca,
+            executor: parts.executor,
+            containers: Containers(parts.gate),
+            facts: parts.facts,
+            node_id,
+            status: watch::Sender::new(AgentStatus {
+                managers,
+                ..AgentStatus::default()
+            }),
+            reports: Reports::default(),
+            assigned: watch::Sender::default(),
+            renew: Notify::new(),
+            reclaim_needed: Notify::new(),
+            new_managers: Notify::new(),
+            renewal_requests: RenewalRequests::default(),
+            renewals: watch::Sender::new(0),
+            newest_csr: Mutex::default(),
+            recent_failures: Mutex::default(),
+        }
+    }
+
+    /// Returns true if the current certificate has expired, or is not yet valid because it was
+    /// issued while a clock was ahead.
+    pub(crate) fn is_out_of_validity(&self) -> bool {
+        let identity = self.tls.identity();
+        identity.is_some_and(|identity| !identity.is_valid_at(self.now()))
+    }
+
+    /// Returns true if this node has a session.
+    pub(crate) fn has_session(&self) -> bool {
+        self.status.borrow().session.is_registered()
+    }
+
+    /// This node's description, with what its Docker Engine adds.
+    pub(crate) fn describe(&self) -> NodeDescription {
+        let engine = self.containers.description();
+        self.facts.describe(&self.tls, engine.as_deref())
+    }
+
+    /// What managers are verified with, also without a valid certificate.
+    pub(crate) fn verifier(&self) -> Verifier<'_> {
+        Verifier {
+            tls: &self.tls,
+            clock: &self.clock,
+        }
+    }
+
+    /// The cluster of this node's certificate.
+    pub(crate) fn cluster_id(&self) -> Option<String> {
+        let identity = self.tls.identity();
+        identity.map(|identity| identity.cluster_id.clone())
+    }
+
+    pub(crate) fn now(&self) -> OffsetDateTime {
+        self.clock.now()
+    }
+
+    /// Chooses a manager, if possible one that was not tried. Also returns true if another untried
+    /// one is left.
+    pub(crate) fn choose_manager(&self, tried: &[String]) -> Option<(ManagerAddress, bool)> {
+        let status = self.status.borrow();
+        let managers = &status.managers;
+        let chosen = self.recent_failures().choose(managers, tried, random())?;
+        let is_other = |manager: &ManagerAddress| {
+            manager.address != chosen.address && !tried.contains(&manager.address)
+        };
+        Some((chosen.clone(), managers.iter().any(is_other)))
+    }
+
+    /// The recent failures of managers.
+    pub(crate) fn recent_failures(&self) -> MutexGuard<'_, RecentFailures> {
+        self.recent_failures.lock()
+    }
+
+    /// Connects to a manager, with a shorter time limit if another one can be tried.
+    ///
+    /// # Errors
+    /// [`DialError`], which is recorded as a failure of the manager.
+    pub(crate) async fn dial(
+        &self,
+        manager: &ManagerAddress,
+        is_another: bool,
+    ) -> Result<ManagerChannel, DialError> {
+        let address = &manager.address;
+        let dialling = ManagerChannel::dial(address, Credentials::Member(&self.tls));
+        let dialled = match is_another {
+            false => dialling.await,
+            true => match timer::timeout(FAILOVER_TIMEOUT, dialling).await {
+                Ok(dialled) => dialled,
+                Err(_) => Err(DialError {
+                    address: address.clone(),
+                    cause: Unreachable::Timeout,
+                }),
+            },
+        };
+        if dialled.is_err() {
+            self.recent_failures().failed(address);
+        }
+        dialled
+    }
+
+    pub(crate) fn newest_csr(&self) -> Option<String> {
+        self.newest_csr.lock().clone()
+    }
+
+    pub(crate) fn note_csr(&self, csr_pem: &str) {
+        *self.newest_csr.lock() = Some(csr_pem.to_owned());
+    }
+}
+
+/// Requests for a renewal. Only a key that is made after a request fulfils it.
+#[derive(Debug, Default)]
+pub(crate) struct RenewalRequests {
+    open: AtomicBool,
+    changed: Notify,
+}
+
+impl RenewalRequests {
+    pub(crate) fn request(&self) {
+        self.open.store(true, Ordering::Release);
+        self.changed.notify_one();
+    }
+
+    /// Clears the requests; called before a new key is made.
+    pub(crate) fn clear(&self) {
+        self.open.store(false, Ordering::Release);
+    }
+
+    /// Completes when there is an open request. Cancel-safe.
+    pub(crate) async fn wait(&self) {
+        while !self.open.load(Ordering::Acquire) {
+            self.changed.notified().await;
+        }
+    }
+}
+
+/// Converts a time to the protobuf type.
+pub(crate) fn timestamp(time: OffsetDateTime) -> Timestamp {
+    Timestamp {
+        seconds: time.unix_timestamp(),
+        nanos: i32::try_from(time.nanosecond()).unwrap_or(0),
+    }
+}
+
+/// Converts a protobuf time; `None` if it is out of range.
+pub(crate) fn from_timestamp(time: &Timestamp) -> Option<OffsetDateTime> {
+    let seconds = OffsetDateTime::from_unix_timestamp(time.seconds).ok()?;
+    seconds
+        .replace_nanosecond(u32::try_from(time.nanos).ok()?)
+        .ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt;
+
+    use super::*;
+
+    #[test]
+    fn times_out_of_range_are_refused() {
+        assert_eq!(
+            from_timestamp(&Timestamp {
+                seconds: i64::MAX,
+                nanos: 0
+            }),
+            None
+        );
+        assert_eq!(
+            from_timestamp(&Timestamp {
+                seconds: 0,
+                nanos: -1
+            }),
+            None
+        );
+        assert_eq!(
+            from_timestamp(&Timestamp {
+                seconds: 0,
+                nanos: i32::MAX
+            }),
+            None
+        );
+    }
+
+    #[tokio::test]
+    async fn a_request_during_a_renewal_stays_open() {
+        let requests = RenewalRequests::default();
+        requests.request();
+        requests.wait().await;
+        requests.clear();
+        assert_eq!(requests.wait().now_or_never(), None);
+        requests.request();
+        assert_eq!(requests.wait().now_or_never(), Some(()));
+    }
+
+    #[test]
+    fn a_time_round_trips() {
+        let time = OffsetDateTime::from_unix_timestamp_nanos(1_700_000_000_123_456_789).unwrap();
+        assert_eq!(from_timestamp(&timestamp(time)), Some(time));
+    }
+}

@@ -1,0 +1,7 @@
+//! The node's certificate: joining a cluster, renewing the certificate, and reclaiming it.
+
+pub(crate) mod certificate;
+pub(crate) mod join;
+pub(crate) mod reclaim;
+pub(crate) mod renew;
+pub(crate) mod withdraw;

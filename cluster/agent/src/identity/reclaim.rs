@@ -1,0 +1,334 @@
+//! Reclaims this node's identity when its certificate is no longer accepted, or updates an outdated
+//! trust bundle.
+//!
+//! 1. Trust: if the trusted root does not verify the managers, the node asks any of them for the
+//!    chain from it to the current root, over an unverified connection. Each root in the chain is
+//!    signed by the previous one ([`follow_root_path`]).
+//! 2. If that root verifies the current certificate, nothing else is needed.
+//! 3. Otherwise the node proves to a manager, which it verifies by that root, that it holds the old
+//!    key ([`waxseal_ca::reclaim`]), and gets a certificate for a new one.
+//!
+//! The node repeats the same request until it is answered; the manager recognizes it.
+
+use std::sync::Arc;
+
+use tracing::{debug, info};
+use waxseal_ca::{
+    Clock, IssuerRules, KeyError, LiveTls, NodeCredentials, TrustBundle,
+    reclaim::ReclaimStatement,
+    root_path::{RootPathError, follow_root_path},
+};
+use waxseal_wire::{
+    Credentials, DialError, ManagerChannel, Unreachable, engine_text, peer_text,
+    waxseal::{PathRequest, ReclaimRequest, reclaim_response::Outcome},
+};
+
+use crate::{
+    context::Shared,
+    identity::{
+        certificate::{CertificateError, IssuedChain, PreparedRequest, call_with_timeout},
+        renew::is_valid_under,
+    },
+    session::managers::ManagerAddress,
+};
+
+/// This node could not reclaim its identity.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ReclaimError {
+    #[error("no manager is known; name one with `waxseal manager peer HOST:2377`")]
+    NoManager,
+    #[error(transparent)]
+    Unreachable(#[from] DialError),
+    #[error(
+        "the managers do not accept a node whose certificate is no longer valid, like Docker \
+         Engines; run `docker swarm leave --force` here, then join again with a token"
+    )]
+    Unsupported,
+    #[error("no manager of this cluster answers there; check the address")]
+    OtherServer,
+    #[error(
+        "the manager is of another cluster, {found}; check that the managers' addresses are right"
+    )]
+    OtherCluster { found: String },
+    #[error(
+        "the manager's root is not signed by the one that this node trusts: {0}; check that it is \
+         this cluster's, or run `docker swarm leave --force` here and join again"
+    )]
+    Path(#[from] RootPathError),
+    /// An operator must approve the node.
+    #[error("{0}")]
+    Waiting(String),
+    #[error("{}", engine_text(.0))]
+    Call(tonic::Status),
+    #[error(transparent)]
+    Certificate(#[from] CertificateError),
+    #[error(transparent)]
+    Key(#[from] KeyError),
+    #[error("the connection does not support the proof of the old key; update the manager")]
+    NoBinding,
+}
+
+impl ReclaimError {
+    /// Returns true if the node waits for approval.
+    pub(crate) fn is_waiting(&self) -> bool {
+        matches!(self, ReclaimError::Waiting(_))
+    }
+
+    /// Returns true if another manager would give the same answer.
+    pub(crate) fn is_final(&self) -> bool {
+        match self {
+            ReclaimError::Waiting(_) | ReclaimError::Certificate(_) | ReclaimError::Key(_) => true,
+            ReclaimError::Call(status) => !matches!(
+                status.code(),
+                tonic::Code::Unavailable
+                    | tonic::Code::DeadlineExceeded
+                    | tonic::Code::Unknown
+                    | tonic::Code::Cancelled
+            ),
+            _ => false,
+        }
+    }
+}
+
+/// The result of a reclaim.
+pub(crate) enum Reclaimed {
+    /// The current certificate is valid under the current root.
+    Trust(Arc<TrustBundle>),
+    /// A new certificate.
+    Identity {
+        credentials: Arc<NodeCredentials>,
+        trust: Arc<TrustBundle>,
+    },
+}
+
+/// Tries each manager once. `prepared` is taken once it is answered.
+pub(crate) async fn reclaim_from_any(
+    shared: &Shared,
+    prepared: &mut Option<PreparedRequest>,
+) -> Result<Reclaimed, ReclaimError> {
+    let mut tried = Vec::new();
+    let mut best_error = None;
+    loop {
+        let chosen = shared.choose_manager(&tried);
+        let (manager, is_another) = chosen.ok_or(ReclaimError::NoManager)?;
+        tried.push(manager.address.clone());
+        let error = match reclaim_from(shared, &manager, prepared).await {
+            Ok(returned) => return Ok(returned),
+            Err(error) => error,
+        };
+        debug!(%error, manager = %manager.address, "this manager did not accept the reclaim");
+        if error.is_final() {
+            return Err(error);
+        }
+        // A manager's answer is more useful than the fact that another one cannot be reached.
+        let tells_more = |known: &ReclaimError| matches!(known, ReclaimError::Unreachable(_));
+        if best_error.as_ref().is_none_or(tells_more) {
+            best_error = Some(error);
+        }
+        if !is_another {
+            return Err(best_error.unwrap_or(ReclaimError::NoManager));
+        }
+    }
+}
+
+/// What a node verifies managers with. It needs no certificate of its own.
+#[derive(Clone, Copy)]
+pub(crate) struct Verifier<'a> {
+    pub(crate) tls: &'a LiveTls,
+    pub(crate) clock: &'a Arc<dyn Clock>,
+}
+
+/// No manager of the cluster answers at an address.
+#[derive(Debug, thiserror::Error)]
+#[error(transparent)]
+pub struct ConnectError(ReclaimError);
+
+/// Connects to a manager of this cluster without a certificate, for a node whose key is sealed.
+///
+/// # Errors
+/// [`ConnectError`] says who answers instead, or why there is no answer.
+pub async fn connect_without_certificate(
+    tls: &LiveTls,
+    clock: &Arc<dyn Clock>,
+    cluster_id: &str,
+    manager: &str,
+) -> Result<ManagerChannel, ConnectError> {
+    let manager = ManagerAddress::from_address(manager.to_owned());
+    let connected = connect_verified(Verifier { tls, clock }, &manager).await;
+    let (channel, _) = connected.map_err(ConnectError)?;
+    check_cluster(Some(cluster_id), &channel).map_err(ConnectError)?;
+    Ok(channel)
+}
+
+/// Connects to a manager that the current trust bundle verifies, or the current root to which a
+/// signed chain leads. This node's own certificate is not needed.
+async fn connect_verified(
+    verifier: Verifier<'_>,
+    manager: &ManagerAddress,
+) -> Result<(ManagerChannel, Arc<TrustBundle>), ReclaimError> {
+    let held = verifier.tls.trust();
+    match dial(verifier, manager, &held).await {
+        Ok(channel) => Ok((channel, held)),
+        Err(error) if matches!(error.cause, Unreachable::UnknownIssuer) => {
+            let trust = fetch_trust(verifier, manager).await?;
+            Ok((dial(verifier, manager, &trust).await?, trust))
+        }
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// Checks that a manager of this node's cluster answers at an address.
+///
+/// # Errors
+/// [`ReclaimError`] says who answers instead, or why there is no answer.
+pub(crate) async fn check_manager(
+    shared: &Shared,
+    manager: &ManagerAddress,
+) -> Result<(), ReclaimError> {
+    let (channel, _) = connect_verified(shared.verifier(), manager)
+        .await
+        .map_err(|error| match error {
+            ReclaimError::Unsupported => ReclaimError::OtherServer,
+            error => error,
+        })?;
+    check_cluster(shared.cluster_id().as_deref(), &channel)
+}
+
+/// Checks the manager's cluster id, since clusters can share a root that an operator provided.
+fn check_cluster(own: Option<&str>, channel: &ManagerChannel) -> Result<(), ReclaimError> {
+    match (channel.server(), own) {
+        (Some(server), Some(own)) if server.cluster_id != own => {
+            let found = peer_text(&server.cluster_id);
+            Err(ReclaimError::OtherCluster { found })
+        }
+        _ => Ok(()),
+    }
+}
+
+async fn reclaim_from(
+    shared: &Shared,
+    manager: &ManagerAddress,
+    prepared: &mut Option<PreparedRequest>,
+) -> Result<Reclaimed, ReclaimError> {
+    // 1. Connect to a manager of this cluster.
+    let (channel, trust) = connect_verified(shared.verifier(), manager).await?;
+    // 2. A newer trust bundle may be all that was missing.
+    let is_newer = trust.digest() != shared.tls.trust().digest();
+    if is_newer && is_valid_under(shared, &trust) {
+        return Ok(Reclaimed::Trust(trust));
+    }
+    // 3. Prove possession of the old key.
+    let request = match prepared {
+        Some(request) => request,
+        None => prepared.insert(PreparedRequest::new()?),
+    };
+    let chain = prove(shared, &channel, request).await?;
+    // 4. The manager's certificate may be from the root before the one that signs now.
+    let now = shared.now();
+    let trust = match chain.leads_to(&trust, now) {
+        true => trust,
+        false => fetch_root_path(shared.verifier(), &channel).await?,
+    };
+    let request = prepared.take().ok_or(ReclaimError::NoBinding)?;
+    let credentials = chain.check(request, &trust, now)?;
+    Ok(Reclaimed::Identity { credentials, trust })
+}
+
+/// Verifies the manager as members do, including the rules about issuers, but presents no
+/// certificate.
+async fn dial(
+    verifier: Verifier<'_>,
+    manager: &ManagerAddress,
+    trust: &Arc<TrustBundle>,
+) -> Result<ManagerChannel, DialError> {
+    let anonymous = LiveTls::new(Arc::clone(trust), None, Arc::clone(verifier.clock));
+    anonymous.set_issuer_rules(rules_under(verifier.tls, trust));
+    ManagerChannel::dial(&manager.address, Credentials::Member(&anonymous)).await
+}
+
+/// Returns the rules about issuers under a root. The list of accepted issuers applies only to the
+/// root that it was sent for.
+pub(crate) fn rules_under(tls: &LiveTls, trust: &TrustBundle) -> IssuerRules {
+    let rules = tls.issuer_rules();
+    let is_held = trust.digest() == tls.trust().digest();
+    IssuerRules {
+        only: rules.only.clone().filter(|_| is_held),
+        refused: rules.refused.clone(),
+    }
+}
+
+/// Fetches the current root, to which a signed chain leads from the trusted one.
+async fn fetch_trust(
+    verifier: Verifier<'_>,
+    manager: &ManagerAddress,
+) -> Result<Arc<TrustBundle>, ReclaimError> {
+    let channel = ManagerChannel::dial(&manager.address, Credentials::FetchRoot).await?;
+    let trust = fetch_root_path(verifier, &channel).await?;
+    info!(digest = %trust.digest(), "the cluster has a new root, which the trusted one has signed");
+    Ok(trust)
+}
+
+/// Requests the chain to the current root and verifies it. The manager itself need not be trusted.
+async fn fetch_root_path(
+    verifier: Verifier<'_>,
+    channel: &ManagerChannel,
+) -> Result<Arc<TrustBundle>, ReclaimError> {
+    let held = verifier.tls.trust();
+    let request = PathRequest {
+        held: held.digest().as_bytes().to_vec(),
+    };
+    let mut root_path = channel.root_path();
+    let answer = call_with_timeout(request, |request| root_path.path(request)).await;
+    let answer = answer.map_err(from_status)?;
+    let (rules, now) = (verifier.tls.issuer_rules(), verifier.clock.now());
+    let trust = follow_root_path(&held, &answer.steps, &answer.root, &rules, now)?;
+    Ok(Arc::new(trust))
+}
+
+/// Proves over this connection that this node holds the key of its current certificate.
+async fn prove(
+    shared: &Shared,
+    channel: &ManagerChannel,
+    prepared: &PreparedRequest,
+) -> Result<IssuedChain, ReclaimError> {
+    let own = shared.tls.credentials().ok_or(ReclaimError::NoManager)?;
+    let identity = own.identity();
+    check_cluster(Some(&identity.cluster_id), channel)?;
+    let unix_seconds = shared.now().unix_timestamp();
+    let statement = ReclaimStatement {
+        binding: channel.binding().ok_or(ReclaimError::NoBinding)?,
+        csr_pem: prepared.csr_pem().as_bytes(),
+        cluster_id: &identity.cluster_id,
+        node_id: &identity.node_id,
+        unix_seconds,
+    };
+    let signature = statement.sign(own.key())?;
+    let leaf = own.chain().first().map(|leaf| leaf.to_vec());
+    let request = ReclaimRequest {
+        certificate: leaf.unwrap_or_default(),
+        csr: prepared.csr_pem().as_bytes().to_vec(),
+        unix_seconds,
+        signature,
+    };
+    let mut reclaim = channel.reclaim();
+    let answer = call_with_timeout(request, |request| reclaim.reclaim(request)).await;
+    match answer.map_err(from_status)?.outcome {
+        Some(Outcome::Chain(chain_pem)) => Ok(IssuedChain::new(chain_pem)),
+        Some(Outcome::Waiting(waiting)) => Err(ReclaimError::Waiting(peer_text(&waiting.text))),
+        None => Err(CertificateError::Incomplete {
+            missing: "certificate",
+        }
+        .into()),
+    }
+}
+
+fn from_status(status: tonic::Status) -> ReclaimError {
+    match status.code() {
+        tonic::Code::Unimplemented => ReclaimError::Unsupported,
+        // The answer of earlier Waxseal releases to callers without a certificate.
+        tonic::Code::Unauthenticated if status.message().contains("needs a node certificate") => {
+            ReclaimError::Unsupported
+        }
+        _ => ReclaimError::Call(status),
+    }
+}

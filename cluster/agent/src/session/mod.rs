@@ -1,0 +1,640 @@
+//! The session with a manager, over which the node describes itself, sends heartbeats and receives
+//! its tasks.
+//!
+//! There is one session at a time, with one manager. If any part of it ends, the whole session
+//! ends; the next one starts with a complete set of assignments. Running tasks are not affected.
+
+mod logs;
+pub(crate) mod managers;
+pub(crate) mod node_description;
+pub(crate) mod reports;
+
+use std::{convert::Infallible, sync::Arc, time::Duration};
+
+use tokio::{sync::watch, time};
+use tonic::{Code, Request, Status, Streaming};
+use tracing::{debug, info, warn};
+use waxseal_ca::{IssuerRules, PublicKeyDigest, Role, TrustBundle};
+use waxseal_cluster::objects::{Node, NodeDescription, NodeRole, NodeSpec};
+use waxseal_wire::{
+    DialError, ManagerChannel, UNKNOWN_NODE, Unreachable, announce_time,
+    assignments::{AssignedSet, AssignmentStream, SequenceError},
+    engine_text,
+    swarmkit::{AssignmentsRequest, HeartbeatRequest, SessionMessage, SessionRequest},
+    waxseal::HelloRequest,
+};
+
+use crate::{
+    backoff::SessionBackoff,
+    context::Shared,
+    identity::{
+        certificate::{call_with_timeout, is_role_change},
+        renew::{check_own_certificate, role_of, wants_renewal},
+    },
+    random::random,
+    session::managers::managers_of,
+    status::SessionStatus,
+};
+
+/// Time limit for the first message of a session.
+const FIRST_MESSAGE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Interval of heartbeats if the manager sends none.
+const DEFAULT_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
+/// Shortest interval of heartbeats; a shorter one would be a busy loop.
+const MIN_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(100);
+/// Interval at which the description is checked for changes.
+const DESCRIPTION_CHECK_INTERVAL: Duration = Duration::from_secs(20);
+
+const IGNORED_KEYS: &str =
+    "network keys: this node has no Docker Engine, and so no overlay networks";
+const IGNORED_ROLE: &str = "promotion to manager by a Docker Engine: this node stays a worker; if the manager cannot demote \
+     it, remove it with `docker node rm --force` and join again";
+const IGNORED_ISSUERS: &str =
+    "invalid rules about certificate issuers: the earlier ones still apply; update the managers";
+const IGNORED_ROOT: &str =
+    "a root certificate that does not cover this node's own: see the managers' root rotation";
+
+/// Limit on the keys in one list of issuers, more than a manager keeps on record.
+const MAX_ISSUERS: usize = 256;
+
+/// The text with which managers, stock ones too, refuse a removed node.
+pub(crate) const REMOVED: &str = "was removed from swarm";
+
+/// The reason why a session ended.
+#[derive(Debug, thiserror::Error)]
+enum SessionEnd {
+    #[error("no manager is known; name one with `waxseal manager peer HOST:2377`")]
+    NoManager,
+    #[error(transparent)]
+    Unreachable(#[from] DialError),
+    #[error("the manager sent nothing for 5 s; see the manager's log")]
+    Silent,
+    #[error("{call}: {}{}", engine_text(.status), hint(.status))]
+    Call { call: &'static str, status: Status },
+    #[error("the manager ended {0}; its log says why")]
+    Ended(&'static str),
+    #[error(transparent)]
+    Chain(#[from] SequenceError),
+    /// Not a failure: the session must be restarted with new data.
+    #[error("{0}")]
+    Renewed(&'static str),
+}
+
+/// A hint, unless the manager's message has one.
+fn hint(status: &Status) -> &'static str {
+    match status.message().contains("; ") {
+        true => "",
+        false => "; the manager's log says more",
+    }
+}
+
+impl SessionEnd {
+    /// Returns true if managers no longer accept this node as a member.
+    fn is_refusal(&self) -> bool {
+        match self {
+            SessionEnd::Unreachable(error) => {
+                matches!(error.cause, Unreachable::CertificateRefused { .. })
+            }
+            SessionEnd::Call { status, .. } if status.code() == Code::NotFound => {
+                status.message().contains(UNKNOWN_NODE)
+            }
+            SessionEnd::Call { status, .. } => {
+                matches!(
+                    status.code(),
+                    Code::PermissionDenied | Code::Unauthenticated
+                ) && !self.is_role_change()
+            }
+            _ => false,
+        }
+    }
+
+    /// Returns true if either side refused the other's certificate.
+    fn is_certificate_failure(&self) -> bool {
+        matches!(self, SessionEnd::Unreachable(error) if error.is_certificate_failure())
+    }
+
+    /// Returns true if the managers have recorded another role for this node. They still accept its
+    /// current certificate for the renewal, which changes the role.
+    fn is_role_change(&self) -> bool {
+        matches!(
+            self,
+            SessionEnd::Call { status, .. } if is_role_change(status)
+        )
+    }
+
+    /// Returns true if the manager's message has a hint.
+    fn has_advice(&self) -> bool {
+        matches!(self, SessionEnd::Call { status, .. } if hint(status).is_empty())
+    }
+
+    /// Returns true if another host has a session as this node.
+    fn is_held_elsewhere(&self) -> bool {
+        matches!(self, SessionEnd::Call { status, .. } if status.code() == Code::AlreadyExists)
+    }
+
+    /// Returns true if a verified manager says that this node was removed.
+    fn is_removal(&self) -> bool {
+        matches!(
+            self,
+            SessionEnd::Call { status, .. } if status.code() == Code::PermissionDenied
+                && status.message().contains(REMOVED)
+        )
+    }
+}
+
+/// Keeps a session with one of the managers. Never returns.
+pub(crate) async fn hold_sessions(
+    shared: Arc<Shared>,
+    assigned: watch::Sender<Option<AssignedSet>>,
+) {
+    let mut session_loop = SessionLoop {
+        shared,
+        assigned,
+        session_id: String::new(),
+        backoff: SessionBackoff::default(),
+        failures: 0,
+        logged_refusal: false,
+        tried: Vec::new(),
+    };
+    loop {
+        let end = match session_loop.session().await {
+            Ok(never) => match never {},
+            Err(end) => end,
+        };
+        session_loop.note_end(&end);
+        if !matches!(end, SessionEnd::Renewed(_)) {
+            tokio::select! {
+                () = time::sleep(session_loop.pause()) => {}
+                () = session_loop.shared.new_managers.notified() => {}
+            }
+        }
+    }
+}
+
+struct SessionLoop {
+    shared: Arc<Shared>,
+    assigned: watch::Sender<Option<AssignedSet>>,
+    /// Id of the last session, so that a manager can resume it.
+    session_id: String,
+    backoff: SessionBackoff,
+    failures: u32,
+    /// Set if it was logged since the last session that managers refuse this node.
+    logged_refusal: bool,
+    /// The managers that were tried without success since the last pause.
+    tried: Vec<String>,
+}
+
+impl SessionLoop {
+    /// Runs one session, from connecting to its end.
+    async fn session(&mut self) -> Result<Infallible, SessionEnd> {
+        let shared = Arc::clone(&self.shared);
+        let mut renewals = shared.renewals.subscribe();
+        renewals.mark_unchanged();
+        let (manager, is_another) = shared
+            .choose_manager(&self.tried)
+            .ok_or(SessionEnd::NoManager)?;
+        self.tried.push(manager.address.clone());
+        let channel = shared.dial(&manager, is_another).await?;
+        let description = shared.describe();
+        let registering = self.register(&channel, description.clone());
+        let (messages, first) = registering
+            .await
+            .inspect_err(|_| shared.recent_failures().failed(&manager.address))?;
+        info!(manager = %manager.address, session = %first.session_id, "session registered");
+        self.session_id.clone_from(&first.session_id);
+        self.backoff.reset();
+        self.failures = 0;
+        self.logged_refusal = false;
+        self.tried.clear();
+        shared.recent_failures().served(&manager.address);
+        let since = shared.now();
+        let registered = SessionStatus::Registered {
+            manager: manager.address,
+            since,
+        };
+        shared
+            .status
+            .send_modify(|status| status.session = registered);
+
+        let session_id = &self.session_id;
+        let _lease = shared.containers.lend_manager(&channel);
+        tokio::select! {
+            end = follow_messages(&shared, &channel, first, messages) => end,
+            end = send_heartbeats(&channel, session_id) => end,
+            end = follow_assignments(&shared, &channel, session_id, &self.assigned) => end,
+            end = shared.reports.send_all(&channel, session_id) => {
+                end.map_err(|status| SessionEnd::Call { call: "UpdateTaskStatus", status })
+            }
+            end = logs::serve(&shared, &channel, &self.assigned) => {
+                end.map_err(|status| SessionEnd::Call { call: "ListenSubscriptions", status })
+            }
+            never = shared.containers.take_engines(&shared, &channel) => match never {},
+            () = description_changes(&shared, &description) => {
+                Err(SessionEnd::Renewed("this node's description changed"))
+            }
+            _ = renewals.changed() => {
+                Err(SessionEnd::Renewed("this node's certificate was renewed"))
+            }
+            () = channel.closed() => Err(SessionEnd::Ended("the connection")),
+        }
+    }
+
+    /// Delay before the next attempt: short while there are managers that were not tried, then
+    /// longer with each round.
+    fn pause(&mut self) -> Duration {
+        let managers = self.shared.status.borrow().managers.len();
+        if !self.tried.is_empty() && self.tried.len() < managers {
+            return SessionBackoff::default().next(random());
+        }
+        // The last manager is tried last in the next round.
+        let last = self.tried.pop();
+        self.tried.clear();
+        self.tried.extend(last.filter(|_| managers > 1));
+        self.backoff.next(random())
+    }
+
+    async fn register(
+        &self,
+        channel: &ManagerChannel,
+        description: NodeDescription,
+    ) -> Result<(Streaming<SessionMessage>, SessionMessage), SessionEnd> {
+        let call = "Session";
+        let mut request = Request::new(SessionRequest {
+            description: Some(description),
+            session_id: self.session_id.clone(),
+        });
+        announce_time(&mut request, self.shared.now());
+        let mut dispatcher = channel.dispatcher();
+        let registering = async {
+            let mut messages = dispatcher.session(request).await?.into_inner();
+            let first = messages.message().await?;
+            Ok((messages, first))
+        };
+        let (messages, first) = time::timeout(FIRST_MESSAGE_TIMEOUT, registering)
+            .await
+            .map_err(|_| SessionEnd::Silent)?
+            .map_err(|status| SessionEnd::Call { call, status })?;
+        Ok((messages, first.ok_or(SessionEnd::Ended("the session"))?))
+    }
+
+    fn note_end(&mut self, end: &SessionEnd) {
+        if matches!(end, SessionEnd::Renewed(_)) {
+            debug!(%end, "starting a new session");
+            return;
+        }
+        self.failures = self.failures.saturating_add(1);
+        let failures = self.failures;
+        if end.is_role_change() {
+            self.shared.renew.notify_one();
+        }
+        let tasks_end = end.is_removal() && self.shared.executor.stops_orphans();
+        if tasks_end && self.end_all_tasks() {
+            warn!("this node was removed from its cluster; its tasks are stopped");
+        }
+        let session = if end.is_refusal() {
+            let tasks = if tasks_end { "stopped" } else { "kept" };
+            let advice = match end.has_advice() {
+                true => "",
+                false => {
+                    ": if it was removed, leave the cluster with `docker swarm leave` and join it \
+                     again"
+                }
+            };
+            let error =
+                format!("the managers refuse this node ({end}); its tasks are {tasks}{advice}");
+            SessionStatus::Refused { error }
+        } else {
+            SessionStatus::Failing {
+                failures,
+                error: end.to_string(),
+            }
+        };
+        // A closed connection has no reason; the next attempt shows it.
+        let is_refused = end.is_refusal() || end.is_held_elsewhere();
+        if failures == 1 || (is_refused && !self.logged_refusal) {
+            self.logged_refusal = is_refused;
+            warn!(%end, "session ended, trying again");
+        } else {
+            debug!(%end, failures, "session failed, trying again");
+        }
+        self.shared
+            .status
+            .send_modify(|status| status.session = session);
+        // Every manager has been tried since the last session.
+        let managers = self.shared.status.borrow().managers.len();
+        if end.is_certificate_failure() && failures as usize >= managers {
+            self.shared.reclaim_needed.notify_one();
+        }
+    }
+
+    /// Returns false if this node had no tasks.
+    fn end_all_tasks(&self) -> bool {
+        let had_containers = self.shared.containers.end_all();
+        let had_native = self.assigned.send_if_modified(|assigned| {
+            let had_tasks = assigned.as_ref().is_none_or(|set| !set.tasks.is_empty());
+            *assigned = Some(AssignedSet::default());
+            had_tasks
+        });
+        had_containers || had_native
+    }
+}
+
+/// Handles messages about this node, the managers and the root.
+async fn follow_messages(
+    shared: &Shared,
+    channel: &ManagerChannel,
+    first: SessionMessage,
+    mut messages: Streaming<SessionMessage>,
+) -> Result<Infallible, SessionEnd> {
+    let mut message = first;
+    loop {
+        follow_message(shared, channel, message).await?;
+        message = match messages.message().await {
+            Ok(Some(message)) => message,
+            Ok(None) => return Err(SessionEnd::Ended("the session")),
+            Err(status) => {
+                return Err(SessionEnd::Call {
+                    call: "Session",
+                    status,
+                });
+            }
+        };
+    }
+}
+
+async fn follow_message(
+    shared: &Shared,
+    channel: &ManagerChannel,
+    mut message: SessionMessage,
+) -> Result<(), SessionEnd> {
+    let is_used = shared.containers.follow(&mut message);
+    note_ignored(shared, IGNORED_KEYS, !is_used);
+    follow_issuers(shared, &message).await;
+    if let Some(node) = message.node {
+        follow_role(shared, channel, &node).await;
+        follow_node(shared, node);
+    }
+    let managers = managers_of(&message.managers);
+    // With an empty list this node could not reconnect.
+    if !managers.is_empty() && shared.status.borrow().managers != managers {
+        shared.recent_failures().retain(&managers);
+        // Used even if it cannot be stored.
+        if let Err(error) = shared.store.save_managers(&managers).await {
+            warn!(%error, "cannot store the list of managers");
+        }
+        shared
+            .status
+            .send_modify(|status| status.managers = managers);
+    }
+    if message.root_ca.is_empty() || message.root_ca == shared.tls.trust().pem() {
+        note_ignored(shared, IGNORED_ROOT, false);
+        return Ok(());
+    }
+    follow_root(shared, &message.root_ca).await
+}
+
+/// Takes the rules about accepted issuers from the manager. They apply until a manager sends
+/// others; a message without rules, as from a stock manager, or with invalid ones changes nothing.
+/// On a manager the node uses the rules of its own state, and stores these in case it becomes a
+/// worker.
+async fn follow_issuers(shared: &Shared, message: &SessionMessage) {
+    let rules = rules_of(message);
+    if let Err(InvalidRules) = rules
+        && !shared.status.borrow().ignored.contains(&IGNORED_ISSUERS)
+    {
+        warn!("the manager sent invalid rules about certificate issuers");
+    }
+    note_ignored(shared, IGNORED_ISSUERS, rules.is_err());
+    let Ok(Some(rules)) = rules else {
+        return;
+    };
+    // Used even if they cannot be stored.
+    let trust = shared.tls.trust();
+    if let Err(error) = shared.store.save_issuers(&rules, &trust).await {
+        warn!(%error, "cannot store the rules about certificate issuers");
+    }
+    let role = shared.tls.identity().map(|identity| identity.role);
+    if role == Some(Role::Worker) && *shared.tls.issuer_rules() != rules {
+        shared.tls.set_issuer_rules(rules);
+    }
+}
+
+/// A list of issuers has an invalid key or too many keys.
+#[derive(Debug, PartialEq)]
+struct InvalidRules;
+
+/// Returns the rules in a message; `None` if it has none.
+fn rules_of(message: &SessionMessage) -> Result<Option<IssuerRules>, InvalidRules> {
+    if !message.issuer_rules {
+        return Ok(None);
+    }
+    let only = keys_of(&message.issuers)?;
+    Ok(Some(IssuerRules {
+        only: (!only.is_empty()).then_some(only),
+        refused: keys_of(&message.refused_issuers)?,
+    }))
+}
+
+fn keys_of(keys: &[Vec<u8>]) -> Result<Vec<PublicKeyDigest>, InvalidRules> {
+    if keys.len() > MAX_ISSUERS {
+        return Err(InvalidRules);
+    }
+    let key = |bytes: &Vec<u8>| <[u8; 32]>::try_from(bytes.as_slice()).map_err(|_| InvalidRules);
+    let keys = keys.iter().map(key);
+    keys.map(|key| key.map(PublicKeyDigest::from_bytes))
+        .collect()
+}
+
+/// Requests a renewal if the node's record has another role than its certificate. A Waxseal node
+/// cannot become a manager of a stock cluster, whose Raft protocol it does not support.
+async fn follow_role(shared: &Shared, channel: &ManagerChannel, node: &Node) {
+    let Some(identity) = shared.tls.identity() else {
+        return;
+    };
+    let recorded = role_of(node);
+    let desired = node.spec.as_ref().map(NodeSpec::desired_role);
+    let promoted = recorded == Role::Manager || desired == Some(NodeRole::Manager);
+    let refused = promoted && identity.role == Role::Worker && is_stock(channel).await;
+    note_ignored(shared, IGNORED_ROLE, refused);
+    if recorded != identity.role && !refused {
+        info!(role = recorded.ou(), "this node has another role now");
+        shared.renew.notify_one();
+    }
+}
+
+/// Returns true for a stock manager, which does not implement our `Hello`.
+async fn is_stock(channel: &ManagerChannel) -> bool {
+    let mut hello = channel.hello();
+    let answer = call_with_timeout(HelloRequest::default(), |request| hello.greet(request)).await;
+    matches!(answer, Err(status) if status.code() == Code::Unimplemented)
+}
+
+fn follow_node(shared: &Shared, node: Node) {
+    if wants_renewal(&node, shared.newest_csr().as_deref()) {
+        shared.renew.notify_one();
+    }
+    shared
+        .status
+        .send_modify(|status| status.node = Some(Arc::new(node)));
+}
+
+/// Uses a new trust bundle if it covers this node's own certificate.
+async fn follow_root(shared: &Shared, pem: &[u8]) -> Result<(), SessionEnd> {
+    let trust = match TrustBundle::from_pem(pem, shared.now()) {
+        Ok(trust) => trust,
+        Err(error) => {
+            warn!(%error, "the manager sent a root certificate that cannot be used");
+            note_ignored(shared, IGNORED_ROOT, true);
+            return Ok(());
+        }
+    };
+    if let Err(error) = check_own_certificate(shared, &trust) {
+        warn!(%error, "the manager sent a root certificate that does not cover this node's own");
+        note_ignored(shared, IGNORED_ROOT, true);
+        return Ok(());
+    }
+    note_ignored(shared, IGNORED_ROOT, false);
+    if let Err(error) = shared.store.save_trust(&trust).await {
+        warn!(%error, "cannot keep the cluster's new root certificate, using the old one");
+        return Ok(());
+    }
+    info!(digest = %trust.digest(), "the cluster's root certificate changed");
+    shared.tls.swap_trust(Arc::new(trust));
+    Err(SessionEnd::Renewed(
+        "the cluster's root certificate changed",
+    ))
+}
+
+fn note_ignored(shared: &Shared, what: &'static str, ignored: bool) {
+    shared.status.send_if_modified(|status| {
+        let noted = status.ignored.contains(&what);
+        if ignored && !noted {
+            status.ignored.push(what);
+        } else if !ignored && noted {
+            status.ignored.retain(|other| *other != what);
+        }
+        ignored != noted
+    });
+}
+
+/// Sends a heartbeat at once, and then at the interval in each answer.
+async fn send_heartbeats(
+    channel: &ManagerChannel,
+    session_id: &str,
+) -> Result<Infallible, SessionEnd> {
+    loop {
+        let request = HeartbeatRequest {
+            session_id: session_id.to_owned(),
+        };
+        let mut dispatcher = channel.dispatcher();
+        let answer = call_with_timeout(request, |request| dispatcher.heartbeat(request))
+            .await
+            .map_err(|status| SessionEnd::Call {
+                call: "Heartbeat",
+                status,
+            })?;
+        let period = answer
+            .period
+            .and_then(|period| Duration::try_from(period).ok());
+        let period = period
+            .filter(|period| !period.is_zero())
+            .unwrap_or(DEFAULT_HEARTBEAT_INTERVAL);
+        time::sleep(period.max(MIN_HEARTBEAT_INTERVAL)).await;
+    }
+}
+
+async fn follow_assignments(
+    shared: &Shared,
+    channel: &ManagerChannel,
+    session_id: &str,
+    assigned: &watch::Sender<Option<AssignedSet>>,
+) -> Result<Infallible, SessionEnd> {
+    let failed = |status| SessionEnd::Call {
+        call: "Assignments",
+        status,
+    };
+    let request = AssignmentsRequest {
+        session_id: session_id.to_owned(),
+    };
+    let answer = channel.dispatcher().assignments(request).await;
+    let mut messages = answer.map_err(failed)?.into_inner();
+    let mut stream = AssignmentStream::default();
+    while let Some(message) = messages.message().await.map_err(failed)? {
+        let set = stream.apply(message)?;
+        shared.assigned.send_replace(Some(set.clone()));
+        assigned.send_replace(Some(shared.containers.take(shared, set)));
+    }
+    Err(SessionEnd::Ended("the assignments"))
+}
+
+/// Completes when this node's description has changed.
+async fn description_changes(shared: &Shared, sent: &NodeDescription) {
+    let mut declared = shared.facts.declared.clone();
+    let mut engine = shared.containers.status();
+    while shared.describe() == *sent {
+        let engine_changes = async {
+            match &mut engine {
+                Some(engine) => engine.changed().await,
+                None => std::future::pending().await,
+            }
+        };
+        tokio::select! {
+            Ok(()) = engine_changes => {}
+            // Changes by the operator are sent at once.
+            Ok(()) = declared.changed() => {}
+            () = time::sleep(DESCRIPTION_CHECK_INTERVAL) => {}
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_unknown_node_is_told_to_join_again_and_keeps_its_tasks() {
+        let end = |status| SessionEnd::Call {
+            call: "Session",
+            status,
+        };
+        let unknown = end(waxseal_wire::unknown_node_status(&"n".repeat(25)));
+        assert!(unknown.is_refusal() && !unknown.is_removal());
+        assert!(unknown.to_string().ends_with("then join it again"));
+        // A Docker manager responds this way when only the session has ended.
+        assert!(!end(Status::not_found("node not registered")).is_refusal());
+    }
+
+    #[test]
+    fn issuer_rules_are_all_valid_or_ignored() {
+        let key = |byte: u8| vec![byte; 32];
+        let digest = |byte: u8| PublicKeyDigest::from_bytes([byte; 32]);
+        let message = |issuers: &[Vec<u8>], refused: &[Vec<u8>]| SessionMessage {
+            issuers: issuers.to_vec(),
+            refused_issuers: refused.to_vec(),
+            issuer_rules: true,
+            ..SessionMessage::default()
+        };
+        for lists in [
+            message(&[key(1), vec![1; 31]], &[]),
+            message(&[key(1)], &[vec![]]),
+            message(&[], &[vec![2; 33]]),
+            message(&vec![key(1); MAX_ISSUERS + 1], &[]),
+        ] {
+            assert_eq!(rules_of(&lists), Err(InvalidRules));
+        }
+        // Without the `issuer_rules` flag the lists are ignored; this does not mean that all
+        // issuers are accepted.
+        let silent = SessionMessage {
+            issuer_rules: false,
+            ..message(&[key(1)], &[])
+        };
+        assert_eq!(rules_of(&silent), Ok(None));
+        let open = rules_of(&message(&[], &[]));
+        assert_eq!(open, Ok(Some(IssuerRules::default())));
+        let rules = IssuerRules {
+            only: Some(vec![digest(1)]),
+            refused: vec![digest(2)],
+        };
+        assert_eq!(rules_of(&message(&[key(1)], &[key(2)])), Ok(Some(rules)));
+    }
+}

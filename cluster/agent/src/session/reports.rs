@@ -1,0 +1,189 @@
+//! Sends task statuses to the manager.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use parking_lot::Mutex;
+use tokio::{sync::Notify, time};
+use tonic::{Code, Status};
+use waxseal_cluster::objects::{TaskStatus, VersionReport};
+use waxseal_wire::{
+    ManagerChannel,
+    swarmkit::{TaskStatusUpdate, UpdateTaskStatusRequest},
+};
+
+use crate::identity::certificate::call_with_timeout;
+
+/// Statuses in one call; even with error texts far below the message limit.
+const BATCH_SIZE: usize = 256;
+/// Delay before a call, so that statuses in quick succession are sent together.
+const COALESCE_DELAY: Duration = Duration::from_millis(20);
+
+/// The last status of each task that is running or has ended here, and the set of those that are
+/// not yet sent.
+#[derive(Default)]
+pub(crate) struct Reports {
+    kept: Mutex<Kept>,
+    changed: Notify,
+}
+
+#[derive(Default)]
+struct Kept {
+    last: BTreeMap<String, TaskStatus>,
+    unsent: BTreeSet<String>,
+    /// What is known of the changes of each task's files.
+    contents: BTreeMap<String, VersionReport>,
+}
+
+impl Reports {
+    /// Records a task's status; an earlier state than the last one is ignored.
+    pub(crate) fn report(&self, task_id: &str, status: TaskStatus) {
+        let mut kept = self.kept.lock();
+        if kept
+            .last
+            .get(task_id)
+            .is_some_and(|last| last.state > status.state)
+        {
+            return;
+        }
+        kept.last.insert(task_id.to_owned(), status);
+        kept.unsent.insert(task_id.to_owned());
+        drop(kept);
+        self.changed.notify_one();
+    }
+
+    /// Records the report about a task's files without sending it. It goes with the next status.
+    pub(crate) fn set_contents(&self, task_id: &str, report: Option<VersionReport>) {
+        let contents = &mut self.kept.lock().contents;
+        match report {
+            Some(report) => contents.insert(task_id.to_owned(), report),
+            None => contents.remove(task_id),
+        };
+    }
+
+    /// Records the report about a task's files, and sends it with the task's last status.
+    pub(crate) fn report_contents(&self, task_id: &str, report: VersionReport) {
+        self.set_contents(task_id, Some(report));
+        self.kept.lock().unsent.insert(task_id.to_owned());
+        self.changed.notify_one();
+    }
+
+    /// The last status of a task.
+    pub(crate) fn last(&self, task_id: &str) -> Option<TaskStatus> {
+        self.kept.lock().last.get(task_id).cloned()
+    }
+
+    /// Forgets a task that is no longer assigned.
+    pub(crate) fn forget(&self, task_id: &str) {
+        let mut kept = self.kept.lock();
+        kept.last.remove(task_id);
+        kept.unsent.remove(task_id);
+        kept.contents.remove(task_id);
+    }
+
+    /// The last status of each task.
+    pub(crate) fn all(&self) -> BTreeMap<String, TaskStatus> {
+        self.kept.lock().last.clone()
+    }
+
+    /// Sends all statuses, since the manager of a new session may have missed some, and then each
+    /// new one.
+    ///
+    /// # Errors
+    /// The first error other than `NotFound`. Unsent statuses are kept.
+    pub(crate) async fn send_all(
+        &self,
+        channel: &ManagerChannel,
+        session_id: &str,
+    ) -> Result<std::convert::Infallible, Status> {
+        self.resend_all();
+        loop {
+            let batch = self.take();
+            if batch.is_empty() {
+                self.changed.notified().await;
+                time::sleep(COALESCE_DELAY).await;
+                continue;
+            }
+            let request = UpdateTaskStatusRequest::new(session_id, batch);
+            let mut dispatcher = channel.dispatcher();
+            match call_with_timeout(request, |request| dispatcher.update_task_status(request)).await
+            {
+                Ok(_) => {}
+                // The manager no longer knows the task, so its status does not matter.
+                Err(status) if status.code() == Code::NotFound => {}
+                Err(status) => return Err(status),
+            }
+        }
+    }
+
+    fn resend_all(&self) {
+        let mut kept = self.kept.lock();
+        kept.unsent = kept.last.keys().cloned().collect();
+    }
+
+    fn take(&self) -> Vec<TaskStatusUpdate> {
+        let mut kept = self.kept.lock();
+        let mut batch = Vec::new();
+        while batch.len() < BATCH_SIZE
+            && let Some(task_id) = kept.unsent.pop_first()
+        {
+            if let Some(mut status) = kept.last.get(&task_id).cloned() {
+                status.contents = kept.contents.get(&task_id).cloned().map(Box::new);
+                batch.push(TaskStatusUpdate {
+                    task_id,
+                    status: Some(status),
+                });
+            }
+        }
+        batch
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use waxseal_cluster::objects::TaskState;
+
+    use super::*;
+
+    fn status(state: TaskState) -> TaskStatus {
+        TaskStatus {
+            state: state.into(),
+            ..Default::default()
+        }
+    }
+
+    #[test]
+    fn an_earlier_state_is_ignored() {
+        let reports = Reports::default();
+        reports.report("a", status(TaskState::Running));
+        reports.report("a", status(TaskState::Preparing));
+        let sent = reports.take();
+        assert_eq!(sent.len(), 1);
+        assert_eq!(sent[0].status.as_ref().unwrap().state(), TaskState::Running);
+    }
+
+    #[test]
+    fn only_the_last_status_is_sent_and_a_new_session_gets_all() {
+        let reports = Reports::default();
+        reports.report("a", status(TaskState::Accepted));
+        reports.report("a", status(TaskState::Running));
+        reports.report("b", status(TaskState::Running));
+        assert_eq!(reports.take().len(), 2);
+        assert!(reports.take().is_empty());
+        reports.resend_all();
+        reports.forget("b");
+        assert_eq!(reports.take().len(), 1);
+    }
+
+    #[test]
+    fn a_batch_is_bounded() {
+        let reports = Reports::default();
+        for task in 0..BATCH_SIZE + 1 {
+            reports.report(&task.to_string(), status(TaskState::Running));
+        }
+        assert_eq!(reports.take().len(), BATCH_SIZE);
+        assert_eq!(reports.take().len(), 1);
+    }
+}

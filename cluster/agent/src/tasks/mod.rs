@@ -1,0 +1,10 @@
+//! Runs the tasks that are assigned to this node, as host processes or as containers.
+
+pub(crate) mod containers;
+pub(crate) mod executor;
+pub(crate) mod generic_resources;
+mod launch;
+mod task;
+mod templates;
+pub(crate) mod versions;
+pub(crate) mod worker;

@@ -1,0 +1,394 @@
+//! Starts, supervises, stops and removes one task.
+//!
+//! The worker moves a task towards its desired state and never back. Only the manager decides
+//! whether a new task replaces it.
+
+use std::{sync::Arc, time::Duration};
+
+use prost_types::Timestamp;
+use tokio::{sync::watch, time};
+use tokio_util::sync::CancellationToken;
+use tracing::{info, warn};
+use waxseal_cluster::objects::{ContainerStatus, Task, TaskState, TaskStatus};
+use waxseal_native::{Exit, LaunchError, TaskLaunch};
+use waxseal_wire::assignments::AssignedSet;
+
+use crate::{
+    context::{Shared, timestamp},
+    tasks::{
+        executor::{Execution, Found},
+        launch::{NodeNames, SpecError, launch_of},
+    },
+};
+
+/// Interval between attempts after a local failure.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Attempts to delete a task's records when the node leaves its cluster.
+const LEAVE_ATTEMPTS: u32 = 5;
+/// Time limit after the grace period when the node leaves its cluster: SIGKILL was sent, and a
+/// process that is stuck in the kernel may never end.
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Default grace period, as in the engine.
+const DEFAULT_GRACE: Duration = Duration::from_secs(10);
+/// Assumed grace period of a task of an earlier daemon, of which only the shim knows the real one.
+const UNKNOWN_GRACE: Duration = Duration::from_secs(120);
+
+/// The manager's request for a task.
+#[derive(Clone)]
+pub(crate) enum Wanted {
+    /// The task is assigned, with a desired state.
+    Assigned(Arc<Task>),
+    /// The task is no longer assigned: stop it and delete its records.
+    Removed,
+}
+
+impl Wanted {
+    fn desired(&self) -> TaskState {
+        match self {
+            Wanted::Assigned(task) => task.desired_state(),
+            Wanted::Removed => TaskState::Remove,
+        }
+    }
+
+    fn ends_task(&self) -> bool {
+        self.desired() >= TaskState::Shutdown
+    }
+}
+
+/// Runs one task.
+pub(crate) struct TaskDriver {
+    pub(crate) shared: Arc<Shared>,
+    pub(crate) task: Arc<Task>,
+    pub(crate) wanted: watch::Receiver<Wanted>,
+    pub(crate) assigned: watch::Receiver<Option<AssignedSet>>,
+    /// The task, if an earlier daemon started it.
+    pub(crate) found: Option<Found>,
+    /// Cancelled when the node leaves its cluster, which limits the time for stopping tasks.
+    pub(crate) leaving: CancellationToken,
+}
+
+/// A task was not started: the state and the error to report.
+struct NotStarted {
+    state: TaskState,
+    /// The step that failed, in the engine's words.
+    message: &'static str,
+    error: String,
+}
+
+impl TaskDriver {
+    /// Runs the task, and deletes it once it is no longer assigned.
+    ///
+    /// # Errors
+    /// When the node leaves: the reason why the task could not be removed.
+    pub(crate) async fn run(mut self) -> Result<(), String> {
+        self.run_to_end().await;
+        // The worker drops the sender only when it ends itself; then the task keeps running.
+        if self
+            .wanted
+            .wait_for(|wanted| matches!(wanted, Wanted::Removed))
+            .await
+            .is_err()
+        {
+            return Ok(());
+        }
+        let removed = self.remove().await;
+        self.shared.reports.forget(&self.task.id);
+        removed
+    }
+
+    /// Retries until it succeeds, or [`LEAVE_ATTEMPTS`] times when the node leaves.
+    async fn remove(&self) -> Result<(), String> {
+        let mut attempts = 0;
+        while let Err(error) = self.shared.executor.remove(&self.task.id).await {
+            attempts += 1;
+            if self.leaving.is_cancelled() && attempts >= LEAVE_ATTEMPTS {
+                return Err(error.to_string());
+            }
+            warn!(task = %self.task.id, %error, "cannot delete a task's records, trying again");
+            time::sleep(RETRY_INTERVAL).await;
+        }
+        Ok(())
+    }
+
+    async fn run_to_end(&mut self) {
+        let mut running_since = None;
+        let execution = match self.found.take() {
+            Some(Found::Ended(exit)) => {
+                let stopped = self.wanted.borrow().ends_task();
+                return self.report_exit(0, &exit, stopped);
+            }
+            Some(Found::Running(execution)) => {
+                running_since = self.known_running_since();
+                if let Err(error) = self.shared.executor.restore_limits(&self.task).await {
+                    warn!(task = %self.task.id, %error, "the limits of a running task could not be restored");
+                }
+                execution
+            }
+            None => match self.start().await {
+                Ok(Some(execution)) => execution,
+                Ok(None) => return,
+                Err(NotStarted {
+                    state,
+                    message,
+                    error,
+                }) => {
+                    info!(task = %self.task.id, ?state, error, "task did not start");
+                    return self.report(state, message, &error, None);
+                }
+            },
+        };
+        self.supervise(execution.as_ref(), running_since).await;
+    }
+
+    /// The start time known to managers. A new daemon does not change it.
+    fn known_running_since(&self) -> Option<Timestamp> {
+        let known = self.task.status.as_ref()?;
+        match known.state() {
+            TaskState::Running => known.timestamp,
+            _ => None,
+        }
+    }
+
+    /// Starts a task, or ends it if it must not run.
+    async fn start(&mut self) -> Result<Option<Box<dyn Execution>>, NotStarted> {
+        // 1. A task that managers have already seen running or ended never runs twice.
+        let seen = self
+            .task
+            .status
+            .as_ref()
+            .map_or(TaskState::New, TaskStatus::state);
+        if seen > TaskState::Running {
+            return Ok(None);
+        }
+        if seen >= TaskState::Starting {
+            return Err(NotStarted {
+                state: TaskState::Failed,
+                message: "started",
+                error: "the task's process is gone, as after a restart of the host".to_owned(),
+            });
+        }
+        self.report(TaskState::Accepted, "accepted", "", None);
+        if self.stopped_before_start() {
+            return Ok(None);
+        }
+        // 2. Check whether it can run here.
+        self.report(TaskState::Preparing, "preparing", "", None);
+        self.launch_parameters("preparing")?;
+        self.report(TaskState::Ready, "prepared", "", None);
+        // 3. The manager may request it to be ready first, and to run later.
+        let decided =
+            |wanted: &Wanted| wanted.desired() >= TaskState::Running || wanted.ends_task();
+        if self.wanted.wait_for(decided).await.is_err() || self.stopped_before_start() {
+            return Ok(None);
+        }
+        // 4. Secrets are collected only now, so that copies exist no longer than needed.
+        let launch = self.launch_parameters("starting")?;
+        self.report(TaskState::Starting, "starting", "", None);
+        match self.shared.executor.launch(launch).await {
+            Ok(execution) => {
+                for note in execution.notes() {
+                    warn!(task = %self.task.id, "{note}");
+                }
+                Ok(Some(execution))
+            }
+            Err(error) => Err(not_launched("starting", &error)),
+        }
+    }
+
+    /// Reports a task that is stopped before it was started.
+    fn stopped_before_start(&self) -> bool {
+        let ends = self.wanted.borrow().ends_task();
+        if ends {
+            self.report(TaskState::Shutdown, "shutdown", "", None);
+        }
+        ends
+    }
+
+    fn launch_parameters(&self, message: &'static str) -> Result<TaskLaunch, NotStarted> {
+        let assigned = self.assigned.borrow();
+        let nothing = AssignedSet::default();
+        let set = assigned.as_ref().unwrap_or(&nothing);
+        let node = NodeNames {
+            node_id: &self.shared.node_id,
+            hostname: &self.shared.facts.hostname,
+            architecture: &self.shared.facts.architecture,
+        };
+        let executor = &self.shared.executor;
+        let launch = launch_of(&self.task, set, &node, |image| executor.runs_image(image));
+        let launch = launch.map_err(|error| NotStarted {
+            state: match error {
+                SpecError::Rejected(_) => TaskState::Rejected,
+                SpecError::Failed(_) => TaskState::Failed,
+            },
+            message,
+            error: error.to_string(),
+        })?;
+        executor
+            .check(&launch)
+            .map_err(|error| not_launched(message, &error))?;
+        Ok(launch)
+    }
+
+    /// Waits until a running task ends, and stops it when requested.
+    async fn supervise(&mut self, execution: &dyn Execution, running_since: Option<Timestamp>) {
+        let pid = i32::try_from(execution.pid()).unwrap_or(0);
+        let _running = Running::count(&self.shared);
+        let container = ContainerStatus {
+            container_id: self.task.id.clone(),
+            pid,
+            exit_code: 0,
+        };
+        let since = running_since.unwrap_or_else(|| timestamp(self.shared.now()));
+        self.report_since(since, TaskState::Running, "started", "", Some(container));
+        let ended_by_itself = tokio::select! {
+            exit = execution.wait() => Some(exit),
+            wanted = ends(&mut self.wanted) => match wanted {
+                Ok(()) => None,
+                Err(_) => return,
+            },
+        };
+        let stopped = ended_by_itself.is_none();
+        let exit = match ended_by_itself {
+            Some(exit) => exit,
+            None => tokio::select! {
+                exit = execution.wait() => exit,
+                never = stop_with_retries(execution, &self.task.id) => match never {},
+                // `remove` then kills the rest, and reports if that fails.
+                () = self.leave_deadline() => return,
+            },
+        };
+        self.report_exit(pid, &exit, stopped);
+    }
+
+    /// Completes when the node is leaving and the task's grace period is over.
+    async fn leave_deadline(&self) {
+        self.leaving.cancelled().await;
+        let spec = self.task.spec.as_ref();
+        let grace = match spec.and_then(|spec| spec.container.as_ref()) {
+            None => UNKNOWN_GRACE,
+            Some(container) => container
+                .stop_grace_period
+                .and_then(|period| Duration::try_from(period).ok())
+                .unwrap_or(DEFAULT_GRACE),
+        };
+        time::sleep(grace.saturating_add(LEAVE_TIMEOUT)).await;
+    }
+
+    fn report_exit(&self, pid: i32, exit: &Exit, stopped: bool) {
+        let container = ContainerStatus {
+            container_id: self.task.id.clone(),
+            pid,
+            exit_code: exit.code,
+        };
+        let (state, message, error) = if stopped {
+            (TaskState::Shutdown, "shutdown", String::new())
+        } else if exit.code == 0 {
+            (TaskState::Complete, "finished", String::new())
+        } else {
+            (TaskState::Failed, "started", exit_error(exit))
+        };
+        self.report(state, message, &error, Some(container));
+    }
+
+    /// Reports a status that begins now.
+    fn report(
+        &self,
+        state: TaskState,
+        message: &str,
+        error: &str,
+        container: Option<ContainerStatus>,
+    ) {
+        let now = timestamp(self.shared.now());
+        self.report_since(now, state, message, error, container);
+    }
+
+    /// Reports a status, unless the task is no longer assigned to this node.
+    fn report_since(
+        &self,
+        since: Timestamp,
+        state: TaskState,
+        message: &str,
+        error: &str,
+        container: Option<ContainerStatus>,
+    ) {
+        if matches!(*self.wanted.borrow(), Wanted::Removed) {
+            return;
+        }
+        let status = TaskStatus {
+            timestamp: Some(since),
+            state: state.into(),
+            message: message.to_owned(),
+            err: error.to_owned(),
+            container,
+            port_status: None,
+            applied_by: self.shared.node_id.clone(),
+            applied_at: Some(timestamp(self.shared.now())),
+            contents: None,
+        };
+        self.shared.reports.report(&self.task.id, status);
+    }
+}
+
+/// Completes when the task must end; fails when the worker has ended.
+async fn ends(wanted: &mut watch::Receiver<Wanted>) -> Result<(), watch::error::RecvError> {
+    wanted.wait_for(Wanted::ends_task).await.map(drop)
+}
+
+/// The engine's text for an exit code, with more details if known.
+fn exit_error(exit: &Exit) -> String {
+    let mut text = format!("task: non-zero exit ({})", exit.code);
+    if exit.oom {
+        text.push_str(": out of memory; raise the service's --limit-memory");
+    }
+    if let Some(message) = &exit.message {
+        text.push_str(": ");
+        text.push_str(message);
+    }
+    text
+}
+
+fn not_launched(message: &'static str, error: &LaunchError) -> NotStarted {
+    let state = if error.is_rejected() {
+        TaskState::Rejected
+    } else {
+        TaskState::Failed
+    };
+    let mut text = error.to_string();
+    if let Some(cause) = std::error::Error::source(error) {
+        text = format!("{text}: {cause}");
+    }
+    NotStarted {
+        state,
+        message,
+        error: text,
+    }
+}
+
+async fn stop_with_retries(execution: &dyn Execution, task_id: &str) -> std::convert::Infallible {
+    while let Err(error) = execution.stop().await {
+        warn!(task = task_id, %error, "cannot stop a task, trying again");
+        time::sleep(RETRY_INTERVAL).await;
+    }
+    std::future::pending().await
+}
+
+/// Counts a running task in the agent's status.
+struct Running<'s>(&'s Shared);
+
+impl Running<'_> {
+    fn count(shared: &Shared) -> Running<'_> {
+        shared
+            .status
+            .send_modify(|status| status.running_tasks += 1);
+        Running(shared)
+    }
+}
+
+impl Drop for Running<'_> {
+    fn drop(&mut self) {
+        self.0
+            .status
+            .send_modify(|status| status.running_tasks -= 1);
+    }
+}

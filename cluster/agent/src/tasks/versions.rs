@@ -1,0 +1,375 @@
+//! Carries out the managers' orders for the files of running tasks: writes new versions of secrets
+//! and configs and sends the reload signal, or compares the files after a restore.
+//!
+//! Each task is handled independently, so a task that hangs doesn't delay the others.
+
+use std::{collections::HashMap, convert::Infallible, sync::Arc, thread, time::Duration};
+
+use tokio::{
+    sync::{Mutex, Semaphore, oneshot, watch},
+    time::{Instant, sleep, timeout, timeout_at},
+};
+use tokio_util::task::AbortOnDropHandle;
+use tracing::{info, warn};
+use waxseal_cluster::{
+    objects::{Task, TaskState, TaskStatus, VersionReport},
+    task_name,
+    versions::{FileWork, UNKNOWN_VERSION, objects_of, report_of},
+    wanted_version,
+};
+use waxseal_engine::ContainerState;
+use waxseal_mount::{
+    ChangeError, FilesOf, NewContent, RunningProcess, change_files, differing_files,
+};
+use waxseal_native::signal_number;
+use waxseal_secrets::Kind;
+use waxseal_wire::assignments::AssignedSet;
+
+use crate::{
+    context::{Shared, timestamp},
+    tasks::launch::{NodeNames, SpecError, new_contents},
+};
+
+/// Limit on the changes that start concurrently, because each needs a thread.
+const MAX_CHANGES: usize = 16;
+/// A change that takes longer than this no longer counts toward [`MAX_CHANGES`].
+const SLOW_CHANGE: Duration = Duration::from_millis(250);
+/// Interval between checks of a task that is about to run.
+const START_INTERVAL: Duration = Duration::from_millis(200);
+/// Interval between attempts after a failure.
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
+/// How long a change can fail or hang before the node reports it as impossible.
+const GIVE_UP_TIMEOUT: Duration = Duration::from_secs(15);
+
+type Assignments = watch::Receiver<Option<AssignedSet>>;
+
+/// Why the work on a task's files isn't done.
+enum Obstacle {
+    /// The task doesn't run yet.
+    NotStarted,
+    /// Nothing can be done until the assignments change.
+    Idle,
+    /// Something outside the task prevents it for now, and replacing the task wouldn't help.
+    Blocked(String),
+    /// It failed, and may succeed later.
+    Failed(String),
+    /// It can't succeed in this task.
+    Impossible(String),
+}
+
+impl From<ChangeError> for Obstacle {
+    fn from(error: ChangeError) -> Obstacle {
+        match error {
+            ChangeError::Ended => Obstacle::NotStarted,
+            error if error.is_permanent() => Obstacle::Impossible(error.to_string()),
+            error => Obstacle::Failed(error.to_string()),
+        }
+    }
+}
+
+/// Follows the orders for all assigned tasks. Never returns.
+pub(crate) async fn keep_contents(shared: Arc<Shared>, mut assigned: Assignments) -> Infallible {
+    let permits = Arc::new(Semaphore::new(MAX_CHANGES));
+    let mut followers: HashMap<String, AbortOnDropHandle<()>> = HashMap::new();
+    loop {
+        let tasks = assigned
+            .borrow_and_update()
+            .as_ref()
+            .map(|set| set.tasks.clone());
+        let tasks = tasks.unwrap_or_default();
+        followers.retain(|id, _| tasks.contains_key(id));
+        for (id, task) in tasks {
+            // A daemon that has just started continues from what the managers recorded.
+            let report = report_of(&task).cloned().unwrap_or_default();
+            if followers.contains_key(&id) || report.due(&task).is_none() {
+                continue;
+            }
+            let follower = Follower {
+                shared: Arc::clone(&shared),
+                permits: Arc::clone(&permits),
+                task_id: id.clone(),
+                sent: report.clone(),
+                report,
+                files_lock: Arc::default(),
+                failing_since: None,
+            };
+            let following = tokio::spawn(follower.run(assigned.clone()));
+            followers.insert(id, AbortOnDropHandle::new(following));
+        }
+        if assigned.changed().await.is_err() {
+            std::future::pending::<()>().await;
+        }
+    }
+}
+
+/// Follows the orders for one task, for as long as the task is assigned.
+struct Follower {
+    shared: Arc<Shared>,
+    permits: Arc<Semaphore>,
+    task_id: String,
+    report: VersionReport,
+    /// The report that the managers have. A problem that persists is reported only once.
+    sent: VersionReport,
+    /// Held by the thread that works on the files, even after it has timed out.
+    files_lock: Arc<Mutex<()>>,
+    failing_since: Option<Instant>,
+}
+
+impl Drop for Follower {
+    fn drop(&mut self) {
+        self.shared.reports.set_contents(&self.task_id, None);
+    }
+}
+
+impl Follower {
+    async fn run(mut self, mut assigned: Assignments) {
+        loop {
+            let task = assigned
+                .borrow_and_update()
+                .as_ref()
+                .and_then(|set| set.tasks.get(&self.task_id).cloned());
+            let mut retry = None;
+            if let Some(task) = task
+                && let Some(work) = self.report.due(&task)
+            {
+                let outcome = self.attempt(&task, work, &assigned).await;
+                retry = self.record(&task, work, outcome);
+            }
+            tokio::select! {
+                changed = assigned.changed() => if changed.is_err() {
+                    return;
+                },
+                () = sleep(retry.unwrap_or_default()), if retry.is_some() => {}
+            }
+        }
+    }
+
+    /// Reports the outcome of an attempt, and returns when to try again.
+    fn record(
+        &mut self,
+        task: &Task,
+        work: FileWork,
+        outcome: Result<(), Obstacle>,
+    ) -> Option<Duration> {
+        let failing_since = self.failing_since.take().unwrap_or_else(Instant::now);
+        let (problem, impossible) = match outcome {
+            Ok(()) => (String::new(), false),
+            Err(Obstacle::Idle) => return None,
+            Err(Obstacle::NotStarted) => return Some(START_INTERVAL),
+            Err(Obstacle::Blocked(problem)) => (problem, false),
+            Err(Obstacle::Failed(problem)) if failing_since.elapsed() < GIVE_UP_TIMEOUT => {
+                self.failing_since = Some(failing_since);
+                (problem, false)
+            }
+            Err(Obstacle::Failed(problem) | Obstacle::Impossible(problem)) => (problem, true),
+        };
+        if impossible && work == FileWork::Check {
+            // Files that can't be read may have newer data.
+            self.report.record_check(task, |_| UNKNOWN_VERSION);
+        } else if !problem.is_empty() {
+            self.report.fail(task, problem.clone(), impossible);
+        }
+        let (reports, report) = (&self.shared.reports, self.report.clone());
+        if report == self.sent {
+            reports.set_contents(&task.id, Some(report));
+        } else {
+            if !problem.is_empty() {
+                warn!(task = %task.id, problem, "the task keeps its secrets and configs for now");
+            }
+            self.sent.clone_from(&report);
+            reports.report_contents(&task.id, report);
+        }
+        self.report.due(task).map(|_| RETRY_INTERVAL)
+    }
+
+    async fn attempt(
+        &mut self,
+        task: &Task,
+        work: FileWork,
+        assigned: &Assignments,
+    ) -> Result<(), Obstacle> {
+        let status = self
+            .shared
+            .reports
+            .last(&task.id)
+            .or_else(|| task.status.clone());
+        let status = status.unwrap_or_default();
+        if status.state() > TaskState::Running || !self.shared.facts.is_root {
+            return Err(Obstacle::Idle);
+        }
+        if status.state() < TaskState::Starting {
+            // It will start with the ordered versions, and may fail before they are confirmed.
+            self.begin(task);
+            return Err(Obstacle::NotStarted);
+        }
+        let (process, files_of) = process_of(&self.shared, task, status).await?;
+        let mut data = ordered_data(task, assigned)?;
+        let files = files_from(&self.shared, task, &data, files_of)?;
+        if work == FileWork::Check {
+            // A rollout may have continued after the backup, so the current versions count too.
+            let mut candidates = vec![(files, versions_in(task, &data))];
+            data.secrets.retain(|id, _| !id.contains('.'));
+            data.configs.retain(|id, _| !id.contains('.'));
+            if let Ok(files) = files_from(&self.shared, task, &data, files_of) {
+                candidates.insert(0, (files, versions_in(task, &data)));
+            }
+            let found = self.on_thread(move || {
+                let mut found = HashMap::new();
+                for (files, versions) in candidates {
+                    let differs = differing_files(&process, files_of, &files)?;
+                    let same = files.iter().zip(differs).filter(|(_, differs)| !differs);
+                    found.extend(same.filter_map(|(file, _)| {
+                        Some((file.name.clone(), *versions.get(&file.name)?))
+                    }));
+                }
+                Ok(found)
+            });
+            let found = found.await?;
+            self.report
+                .record_check(task, |id| found.get(id).copied().unwrap_or(UNKNOWN_VERSION));
+            return Ok(());
+        }
+        self.begin(task);
+        let signal = task.contents.as_ref().map(|order| order.signal.clone());
+        let writing = self.on_thread(move || {
+            change_files(&process, files_of, &files)?;
+            Ok(send_signal(&process, &signal.unwrap_or_default()))
+        });
+        let signal = writing.await?;
+        info!(task = %task.id, signal, "the task has new versions of its secrets and configs");
+        self.report
+            .confirm(task, timestamp(self.shared.now()), signal);
+        Ok(())
+    }
+
+    /// Makes sure that the managers can trace a failure to this order from now on.
+    fn begin(&mut self, task: &Task) {
+        self.report.begin(task);
+        self.shared
+            .reports
+            .set_contents(&task.id, Some(self.report.clone()));
+    }
+
+    /// Runs blocking work on its own thread, because a hung mount would exhaust a shared pool.
+    async fn on_thread<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> Result<T, ChangeError> + Send + 'static,
+    ) -> Result<T, Obstacle> {
+        let hung = || Obstacle::Impossible("the task's file system doesn't respond".to_owned());
+        let lock = Arc::clone(&self.files_lock)
+            .try_lock_owned()
+            .map_err(|_| hung())?;
+        let permit = self.permits.acquire().await;
+        let deadline = Instant::now() + GIVE_UP_TIMEOUT;
+        let (sender, mut done) = oneshot::channel();
+        let spawned = thread::Builder::new().spawn(move || {
+            let outcome = work();
+            drop(lock);
+            drop(sender.send(outcome));
+        });
+        spawned.map_err(|error| Obstacle::Blocked(format!("can't start a thread: {error}")))?;
+        let outcome = match timeout(SLOW_CHANGE, &mut done).await {
+            Ok(outcome) => outcome,
+            Err(_) => {
+                drop(permit);
+                timeout_at(deadline, done).await.map_err(|_| hung())?
+            }
+        };
+        let panicked = |_| Obstacle::Failed("the change ended unexpectedly".to_owned());
+        Ok(outcome.map_err(panicked)??)
+    }
+}
+
+/// The secrets and configs that a task was sent, once they match its order.
+fn ordered_data(task: &Task, assigned: &Assignments) -> Result<AssignedSet, Obstacle> {
+    let set = assigned
+        .borrow()
+        .as_ref()
+        .map(|set| set.part(|other| other.id == task.id));
+    let set = set.unwrap_or_default();
+    // The data can arrive in a later message than the order.
+    let versions = versions_in(task, &set);
+    if objects_of(task).all(|(_, id)| versions.get(id) == Some(&wanted_version(task, id))) {
+        Ok(set)
+    } else {
+        Err(Obstacle::Idle)
+    }
+}
+
+/// The versions that a task gets from a set, by object ID.
+fn versions_in(task: &Task, set: &AssignedSet) -> HashMap<String, u64> {
+    let versions = objects_of(task).filter_map(|(kind, id)| {
+        let (_, payload) = match kind {
+            Kind::Secret => set.secret(id, &task.id),
+            Kind::Config => set.config(id, &task.id),
+        }?;
+        Some((id.to_owned(), payload.version))
+    });
+    versions.collect()
+}
+
+/// The content of a task's files, with templates expanded.
+fn files_from(
+    shared: &Shared,
+    task: &Task,
+    set: &AssignedSet,
+    files_of: FilesOf,
+) -> Result<Vec<NewContent>, Obstacle> {
+    let names = NodeNames {
+        node_id: &shared.node_id,
+        hostname: &shared.facts.hostname,
+        architecture: &shared.facts.architecture,
+    };
+    new_contents(task, set, &names, files_of).map_err(|error| match error {
+        SpecError::Rejected(problem) => Obstacle::Impossible(problem),
+        SpecError::Failed(problem) => Obstacle::Failed(problem),
+    })
+}
+
+/// Sends the reload signal, if there is one, and describes the result for the operator.
+fn send_signal(process: &RunningProcess, name: &str) -> String {
+    if name.is_empty() {
+        return String::new();
+    }
+    match signal_number(name).map(|number| process.signal_if_handled(number)) {
+        Some(Ok(true)) => format!("{name} sent"),
+        Some(Ok(false)) | None => format!("{name} not sent, as the program does not handle it"),
+        Some(Err(error)) => format!("{name} not sent: {error}"),
+    }
+}
+
+/// The main process of a task.
+async fn process_of(
+    shared: &Shared,
+    task: &Task,
+    status: TaskStatus,
+) -> Result<(RunningProcess, FilesOf), Obstacle> {
+    if !shared.containers.is_container(shared, task) {
+        let process = shared.executor.process(&task.id);
+        let process = process.filter(|_| status.state() == TaskState::Running);
+        return Ok((process.ok_or(Obstacle::NotStarted)?, FilesOf::NativeTask));
+    }
+    // An engine reports the container's ID only after its first successful health check.
+    let id = status.container.map(|container| container.container_id);
+    let container = id
+        .filter(|id| !id.is_empty())
+        .unwrap_or_else(|| task_name(task));
+    let state = async || {
+        let state = shared.containers.state(&container).await;
+        state.map_err(|error| Obstacle::Blocked(error.to_string()))
+    };
+    let before = state().await?;
+    let process = match before {
+        ContainerState::Running { pid, .. } => RunningProcess::open(pid).ok(),
+        ContainerState::Stopped => None,
+        ContainerState::Paused => {
+            let problem = "the container is paused; run `docker unpause` to continue";
+            return Err(Obstacle::Blocked(problem.to_owned()));
+        }
+    };
+    // The PID can't have been reused if the engine reports the same state again.
+    match process {
+        Some(process) if state().await? == before => Ok((process, FilesOf::Container)),
+        _ => Err(Obstacle::NotStarted),
+    }
+}

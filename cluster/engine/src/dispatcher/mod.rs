@@ -1,0 +1,7 @@
+//! The gate's dispatcher, which sends the engine its tasks and receives their statuses.
+
+mod assignments;
+pub(crate) mod keys;
+mod messages;
+pub(crate) mod service;
+pub(crate) mod statuses;

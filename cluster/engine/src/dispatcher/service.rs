@@ -1,0 +1,358 @@
+//! The dispatcher that the engine talks to: its session, heartbeats, tasks and their statuses.
+
+use std::{
+    collections::BTreeSet,
+    pin::Pin,
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
+
+use parking_lot::Mutex;
+use tokio::{
+    sync::{mpsc, watch},
+    time::{Instant, sleep, timeout},
+};
+use tokio_stream::{Stream, StreamExt, wrappers::ReceiverStream};
+use tokio_util::sync::CancellationToken;
+use tonic::{Request, Response, Status};
+use waxseal_cluster::{objects::NodeDescription, random_id};
+use waxseal_wire::swarmkit::{
+    AssignmentsMessage, AssignmentsRequest, HeartbeatRequest, HeartbeatResponse, SessionMessage,
+    SessionRequest, UpdateTaskStatusRequest, UpdateTaskStatusResponse, dispatcher_server,
+};
+
+use crate::{
+    context::{Certified, FromCluster, Shared},
+    dispatcher::{assignments::SentTasks, messages::SessionNews},
+};
+
+/// Interval of the engine's heartbeats.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
+/// Time in which an engine that has just connected says what became of its tasks. Only then do they
+/// come again, with these statuses.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time in which the tasks of an engine that was taken over become this node's.
+const MOVED_TASKS_TIMEOUT: Duration = Duration::from_secs(10);
+/// Delay after a change, so that changes in quick succession are sent together.
+const COALESCE_DELAY: Duration = Duration::from_millis(50);
+/// Time in which the keys arrive that this node has missed: a new engine begins with the newest.
+const KEYS_DELAY: Duration = Duration::from_millis(50);
+/// How long an engine has its address in a network before it gets tasks. The two arrive in separate
+/// streams, and the engine fails a task that overtakes the address.
+const ADDRESS_LEAD: Duration = Duration::from_millis(100);
+/// How long tasks wait for the session stream to send the addresses.
+const ADDRESS_TIMEOUT: Duration = Duration::from_secs(1);
+/// Messages that wait for the engine.
+const BACKLOG: usize = 4;
+
+/// One session of the engine.
+pub(crate) struct Session {
+    id: String,
+    certified: Certified,
+    /// True if this is the first session of the engine's process.
+    is_first: bool,
+    /// How the engine describes itself, until that is passed on.
+    description: Mutex<Option<NodeDescription>>,
+    /// True once the engine knows its node, with its networks and keys: tasks come after that.
+    knows_node: watch::Sender<bool>,
+    /// The networks in which the engine was sent an address, and when the latest was added.
+    networks: watch::Sender<(BTreeSet<String>, Instant)>,
+    /// True once the engine has sent statuses.
+    has_reported: watch::Sender<bool>,
+    ended: CancellationToken,
+}
+
+/// Serves swarmkit's `Dispatcher` to the engine.
+pub(crate) struct Dispatcher(pub(crate) Arc<Shared>);
+
+type Messages<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
+
+fn stream_of<T: Send + 'static>(receiver: mpsc::Receiver<Result<T, Status>>) -> Messages<T> {
+    Box::pin(ReceiverStream::new(receiver).map(|message| message))
+}
+
+impl Session {
+    fn new(certified: Certified, request: SessionRequest) -> Result<Session, Status> {
+        Ok(Session {
+            id: random_id(getrandom::fill).map_err(|_| Status::internal("no random bytes"))?,
+            certified,
+            is_first: request.session_id.is_empty(),
+            description: Mutex::new(request.description),
+            knows_node: watch::Sender::default(),
+            networks: watch::Sender::new((BTreeSet::new(), Instant::now())),
+            has_reported: watch::Sender::default(),
+            ended: CancellationToken::new(),
+        })
+    }
+
+    /// Returns true while the tasks of an engine that is taken over are not this node's yet.
+    fn is_arriving(&self, cluster: &FromCluster) -> bool {
+        let node = cluster.node.as_ref();
+        self.certified == Certified::Before && node.is_none_or(|node| !node.takes_engine.is_empty())
+    }
+
+    /// Ends it, so that the engine opens another one.
+    pub(crate) fn end(&self) {
+        self.ended.cancel();
+    }
+}
+
+impl Dispatcher {
+    /// The session with this id.
+    fn session_of<T>(&self, request: &Request<T>, id: &str) -> Result<Arc<Session>, Status> {
+        self.0.check_engine(request)?;
+        let session = self.0.session.lock().clone();
+        session
+            .filter(|session| session.id == id && !session.ended.is_cancelled())
+            .ok_or_else(|| Status::invalid_argument("session invalid"))
+    }
+
+    fn open(&self, request: SessionRequest, certified: Certified) -> Result<Arc<Session>, Status> {
+        let session = Arc::new(Session::new(certified, request)?);
+        // A new process of the engine has no keys, and takes the newest.
+        if session.is_first {
+            *self.0.keys_given.lock() = None;
+            self.0.engine_is_new.store(true, Ordering::Relaxed);
+        }
+        self.0.heard_now();
+        self.0.restart_due.notify_one();
+        if certified == Certified::Here {
+            self.0.end_takeover();
+        }
+        let former = self.0.session.lock().replace(Arc::clone(&session));
+        if let Some(former) = former {
+            former.end();
+        }
+        Ok(session)
+    }
+}
+
+impl Shared {
+    fn describe(&self, mut description: NodeDescription) {
+        // It names the gate's root, which means nothing to the cluster.
+        description.tls_info = None;
+        self.change_record(|record| record.description = Some(description.clone()));
+        self.status.send_modify(|status| {
+            status.connected = true;
+            status.problem = None;
+            status.description = Some(Arc::new(description));
+        });
+    }
+}
+
+#[tonic::async_trait]
+impl dispatcher_server::Dispatcher for Dispatcher {
+    type SessionStream = Messages<SessionMessage>;
+    type AssignmentsStream = Messages<AssignmentsMessage>;
+
+    async fn session(
+        &self,
+        request: Request<SessionRequest>,
+    ) -> Result<Response<Self::SessionStream>, Status> {
+        let certified = self.0.check_engine(&request)?;
+        let session = self.open(request.into_inner(), certified)?;
+        tracing::info!(session = %session.id, "the Docker Engine of this host is connected");
+        let (sender, receiver) = mpsc::channel(BACKLOG);
+        let shared = Arc::clone(&self.0);
+        tokio::spawn(async move {
+            let ended = session.ended.clone();
+            let sending = send_news(&shared, &session, &sender);
+            if ended.run_until_cancelled(sending).await.is_none() {
+                let _ = sender.try_send(Err(Status::aborted("node must disconnect")));
+            }
+        });
+        Ok(Response::new(stream_of(receiver)))
+    }
+
+    async fn heartbeat(
+        &self,
+        request: Request<HeartbeatRequest>,
+    ) -> Result<Response<HeartbeatResponse>, Status> {
+        self.session_of(&request, &request.get_ref().session_id)?;
+        self.0.heard_now();
+        Ok(Response::new(HeartbeatResponse {
+            period: Some(prost_types::Duration::try_from(HEARTBEAT_INTERVAL).unwrap_or_default()),
+        }))
+    }
+
+    async fn update_task_status(
+        &self,
+        request: Request<UpdateTaskStatusRequest>,
+    ) -> Result<Response<UpdateTaskStatusResponse>, Status> {
+        let session = self.session_of(&request, &request.get_ref().session_id)?;
+        for update in request.into_inner().updates {
+            if let Some(status) = update.status {
+                self.0.statuses.note(&update.task_id, status);
+            }
+        }
+        session.has_reported.send_replace(true);
+        Ok(Response::new(UpdateTaskStatusResponse {}))
+    }
+
+    async fn assignments(
+        &self,
+        request: Request<AssignmentsRequest>,
+    ) -> Result<Response<Self::AssignmentsStream>, Status> {
+        let session = self.session_of(&request, &request.get_ref().session_id)?;
+        let (sender, receiver) = mpsc::channel(BACKLOG);
+        let shared = Arc::clone(&self.0);
+        tokio::spawn(async move {
+            let ended = session.ended.clone();
+            let sending = send_assignments(&shared, &session, &sender);
+            if ended.run_until_cancelled(sending).await.is_none() {
+                let _ = sender.try_send(Err(Status::aborted("node must disconnect")));
+            }
+        });
+        Ok(Response::new(stream_of(receiver)))
+    }
+}
+
+/// Sends what the session stream is for: the node with its networks and keys. Returns when the engine
+/// has disconnected.
+async fn send_news(
+    shared: &Shared,
+    session: &Session,
+    sender: &mpsc::Sender<Result<SessionMessage, Status>>,
+) {
+    let mut cluster = shared.cluster.subscribe();
+    let mut news = SessionNews::new(session.id.clone(), session.certified, shared);
+    loop {
+        if shared.keys_given.lock().is_none() && cluster.borrow().node.is_some() {
+            sleep(KEYS_DELAY).await;
+        }
+        let mut from_cluster = cluster.borrow_and_update().clone();
+        if session.is_arriving(&from_cluster) {
+            shared.arrived.send_replace(true);
+            from_cluster = FromCluster::default();
+        } else if let Some(description) = session.description.lock().take() {
+            shared.describe(description);
+        }
+        if from_cluster.node.is_some() && shared.must_join_again() {
+            // Its membership is checked at once.
+            shared.wanted.send_modify(|_| {});
+            from_cluster = FromCluster::default();
+        }
+        let given = *shared.keys_given.lock();
+        let listen = shared.wanted.borrow().address();
+        if let Some(message) = news.next(&from_cluster, given, listen) {
+            let has_node = message.message.node.is_some();
+            if sender.send(Ok(message.message)).await.is_err() {
+                return;
+            }
+            if let Some(number) = message.keys {
+                *shared.keys_given.lock() = Some(number);
+            }
+            if has_node {
+                shared.engine_is_new.store(false, Ordering::Relaxed);
+            }
+            session.networks.send_modify(|(sent, added_at)| {
+                let networks = networks_of(&from_cluster);
+                if !networks.is_subset(sent) {
+                    *added_at = Instant::now();
+                }
+                *sent = networks;
+            });
+            session.knows_node.send_if_modified(|knows| {
+                let is_first = has_node && !*knows;
+                *knows |= has_node;
+                is_first
+            });
+            if from_cluster.keys.has_after(message.keys) {
+                continue;
+            }
+        }
+        tokio::select! {
+            changed = cluster.changed() => if changed.is_err() { return },
+            () = sender.closed() => return,
+            () = wake_at(news.wake_at()) => news.wake(),
+        }
+    }
+}
+
+async fn wake_at(at: Option<Instant>) {
+    match at {
+        Some(at) => tokio::time::sleep_until(at).await,
+        None => std::future::pending().await,
+    }
+}
+
+/// IDs of the networks in which this node has an address.
+fn networks_of(cluster: &FromCluster) -> BTreeSet<String> {
+    let attachments = cluster.node.iter().flat_map(|node| &node.attachments);
+    attachments
+        .filter_map(|attachment| Some(attachment.network.as_ref()?.id.clone()))
+        .collect()
+}
+
+/// Waits until the engine has had its addresses in these networks for [`ADDRESS_LEAD`].
+async fn wait_for_addresses(session: &Session, networks: &BTreeSet<String>) {
+    let mut sent = session.networks.subscribe();
+    let has_all = sent.wait_for(|(sent, _)| networks.is_subset(sent));
+    let _ = timeout(ADDRESS_TIMEOUT, has_all).await;
+    let added_at = session.networks.borrow().1;
+    tokio::time::sleep_until(added_at + ADDRESS_LEAD).await;
+}
+
+/// Sends tasks with their secrets and configs. Returns when the engine has disconnected.
+async fn send_assignments(
+    shared: &Shared,
+    session: &Session,
+    sender: &mpsc::Sender<Result<AssignmentsMessage, Status>>,
+) {
+    // 1. The engine says what it knows of its tasks.
+    let mut has_reported = session.has_reported.subscribe();
+    let _ = timeout(STATUS_TIMEOUT, has_reported.wait_for(|has| *has)).await;
+    let mut knows_node = session.knows_node.subscribe();
+    let mut cluster = shared.cluster.subscribe();
+    if session.certified == Certified::Before {
+        tokio::select! {
+            known = knows_node.wait_for(|knows| *knows) => if known.is_err() { return },
+            () = sender.closed() => return,
+        }
+        let all = cluster.wait_for(|cluster| {
+            let assigned = cluster.assigned.as_ref();
+            assigned.is_some_and(|assigned| shared.statuses.are_all_in(assigned))
+        });
+        // What is missing by then was removed meanwhile.
+        let _ = timeout(MOVED_TASKS_TIMEOUT, all).await;
+    }
+    // 2. Everything that is assigned; until the cluster has said what that is, nothing. An empty set
+    // stops all containers.
+    let mut sent: Option<SentTasks> = None;
+    loop {
+        let (assigned, networks) = {
+            let cluster = cluster.borrow_and_update();
+            (cluster.assigned.clone(), networks_of(&cluster))
+        };
+        // The networks of a task come before it.
+        let knows_node_now = *knows_node.borrow_and_update();
+        let assigned = assigned.filter(|set| knows_node_now || set.tasks.is_empty());
+        if let Some(assigned) = assigned {
+            if !assigned.tasks.is_empty() {
+                wait_for_addresses(session, &networks).await;
+            }
+            let messages = match &mut sent {
+                Some(sent) => sent.next(&assigned, &shared.statuses),
+                None => {
+                    if session.is_first {
+                        shared.statuses.end_started_attachments(&assigned);
+                    }
+                    let (first, messages) = SentTasks::first(&assigned, &shared.statuses);
+                    sent = Some(first);
+                    messages
+                }
+            };
+            for message in messages {
+                if sender.send(Ok(message)).await.is_err() {
+                    return;
+                }
+            }
+        }
+        tokio::select! {
+            changed = cluster.changed() => if changed.is_err() { return },
+            changed = knows_node.changed() => if changed.is_err() { return },
+            () = sender.closed() => return,
+        }
+        sleep(COALESCE_DELAY).await;
+    }
+}

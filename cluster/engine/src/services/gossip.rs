@@ -1,0 +1,104 @@
+//! Introduces this host's engine to the others: it looks for them at the address of the gate.
+//!
+//! Gossip has no TLS, so the engine can't show its certificate here. Instead, the gate accepts only
+//! connections from root, and a connection that sends nothing doesn't delay the others.
+
+use std::{net::IpAddr, sync::Arc, time::Duration};
+
+use tokio::{
+    net::{TcpListener, TcpStream},
+    task::JoinSet,
+    time::{Instant, sleep, timeout_at},
+};
+use tonic::Status;
+use waxseal_wire::{GOSSIP_PORT, connect_engine, introduce, waxseal::OtherEnginesRequest};
+
+use crate::{context::Shared, services::local_peer};
+
+/// Interval between attempts to listen while another process has the port.
+const BUSY_INTERVAL: Duration = Duration::from_secs(2);
+/// Interval between attempts to find another engine.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// Time after which an engine gives an exchange up, less some for the exchange itself.
+const ENGINE_PATIENCE: Duration = Duration::from_secs(7);
+/// Maximum number of concurrent connections. The engine needs only one.
+const MAX_CONNECTIONS: usize = 16;
+/// The user that a Docker Engine in a swarm runs as.
+const ROOT: u32 = 0;
+
+/// Listens for the engine's first exchange. Never returns.
+pub(crate) async fn introduce_engine(shared: Arc<Shared>) {
+    let mut was_busy = false;
+    let listener = loop {
+        match TcpListener::bind((shared.address(), GOSSIP_PORT)).await {
+            Ok(listener) => break listener,
+            Err(error) => {
+                if !was_busy {
+                    tracing::warn!(address = %shared.address(), port = GOSSIP_PORT, %error,
+                        "overlay networks of this host's Docker Engine wait until the port is free");
+                }
+                was_busy = true;
+                sleep(BUSY_INTERVAL).await;
+            }
+        }
+    };
+    let mut exchanges = JoinSet::new();
+    loop {
+        let Ok((engine, _)) = listener.accept().await else {
+            // Too many open files: it may pass.
+            sleep(BUSY_INTERVAL).await;
+            continue;
+        };
+        while exchanges.try_join_next().is_some() {}
+        if exchanges.len() >= MAX_CONNECTIONS || !is_from_root(&engine).await {
+            continue;
+        }
+        let shared = Arc::clone(&shared);
+        exchanges.spawn(async move {
+            if let Err(error) = exchange(&shared, engine).await {
+                tracing::debug!(%error, "the Docker Engine was not introduced to another");
+            }
+        });
+    }
+}
+
+async fn is_from_root(connection: &TcpStream) -> bool {
+    let uid = local_peer::uid(connection).await.inspect_err(|error| {
+        tracing::warn!(%error, "can't check who connected to the gossip port, so overlay networks may not reach other hosts");
+    });
+    matches!(uid, Ok(Some(ROOT)))
+}
+
+async fn exchange(
+    shared: &Shared,
+    engine: TcpStream,
+) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+    // The engine would ask again after a minute only, and the other one may be starting too.
+    let end = Instant::now() + ENGINE_PATIENCE;
+    // The engine speaks first.
+    if timeout_at(end, engine.peek(&mut [0])).await?? == 0 {
+        return Err("the client sent nothing".into());
+    }
+    loop {
+        if let Some(other) = connect_engine(others(shared).await?).await {
+            return Ok(introduce(engine, other).await?);
+        }
+        if Instant::now() + RETRY_INTERVAL > end {
+            return Err("no other engine answers yet".into());
+        }
+        sleep(RETRY_INTERVAL).await;
+    }
+}
+
+/// The addresses of other engines, from a manager.
+async fn others(shared: &Shared) -> Result<Vec<IpAddr>, Status> {
+    let manager = shared.manager.borrow().clone();
+    let Some(manager) = manager else {
+        return Ok(Vec::new());
+    };
+    let others = manager.engines().others(OtherEnginesRequest {}).await?;
+    let addresses = others.into_inner().addresses.into_iter();
+    Ok(addresses
+        .filter_map(|address| address.parse().ok())
+        .collect())
+}

@@ -1,0 +1,6 @@
+//! The gate's services for the engine, other than the dispatcher.
+
+pub(crate) mod attach;
+pub(crate) mod ca;
+pub(crate) mod gossip;
+mod local_peer;

@@ -1,0 +1,81 @@
+//! Answers nodes that have a Docker Engine behind their daemon: they introduce it to the others, and
+//! take over one that was a node of its own.
+
+use std::sync::Arc;
+
+use tonic::{Request, Response, Status};
+use waxseal_cluster::objects::{Actor, EngineMove, OfferGate, TakeEngine, actor, command::Op};
+use waxseal_wire::{
+    MAX_INTRODUCTIONS,
+    waxseal::{
+        OfferGateRequest, OfferGateResponse, OtherEnginesRequest, OtherEnginesResponse,
+        TakeEngineRequest, TakeEngineResponse, engines_server,
+    },
+};
+
+use crate::{authorize, context::Core, engines::gossip, error::propose_status};
+
+/// Serves `Engines`, on any manager.
+pub(crate) struct Engines(pub(crate) Arc<Core>);
+
+impl Engines {
+    /// Proposes a command of a node, which applies only to an engine that an operator gave it.
+    async fn propose(&self, node_id: String, op: Op) -> Result<(), Status> {
+        let actor = Actor {
+            who: Some(actor::Who::NodeId(node_id)),
+        };
+        let proposed = self.0.propose(actor, op).await;
+        proposed.map(drop).map_err(|error| propose_status(&error))
+    }
+}
+
+#[tonic::async_trait]
+impl engines_server::Engines for Engines {
+    async fn others(
+        &self,
+        request: Request<OtherEnginesRequest>,
+    ) -> Result<Response<OtherEnginesResponse>, Status> {
+        let identity = authorize::member(&self.0, &request)?;
+        let others = self.0.read(|state| {
+            let own = state.node(&identity.node_id)?;
+            gossip::others(state, gossip::address_of(own)?)
+        });
+        let addresses = others.unwrap_or_default().into_iter();
+        let addresses = addresses.take(MAX_INTRODUCTIONS);
+        Ok(Response::new(OtherEnginesResponse {
+            addresses: addresses.map(|address| address.to_string()).collect(),
+        }))
+    }
+
+    async fn offer(
+        &self,
+        request: Request<OfferGateRequest>,
+    ) -> Result<Response<OfferGateResponse>, Status> {
+        let host = authorize::member(&self.0, &request)?.node_id;
+        let offer = request.into_inner();
+        let op = Op::OfferGate(OfferGate {
+            node_id: offer.engine_node_id,
+            gate: Some(EngineMove {
+                host_node_id: host.clone(),
+                gate_id: offer.gate_id,
+                gate_addr: offer.gate_addr,
+                gate_root: offer.gate_root,
+            }),
+        });
+        self.propose(host, op).await?;
+        Ok(Response::new(OfferGateResponse {}))
+    }
+
+    async fn take(
+        &self,
+        request: Request<TakeEngineRequest>,
+    ) -> Result<Response<TakeEngineResponse>, Status> {
+        let host = authorize::member(&self.0, &request)?.node_id;
+        let op = Op::TakeEngine(TakeEngine {
+            node_id: request.into_inner().engine_node_id,
+            host_node_id: host.clone(),
+        });
+        self.propose(host, op).await?;
+        Ok(Response::new(TakeEngineResponse {}))
+    }
+}

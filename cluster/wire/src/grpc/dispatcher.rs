@@ -1,0 +1,224 @@
+//! The dispatcher service, with streams that keep no buffers.
+
+use std::{
+    convert::Infallible,
+    pin::Pin,
+    sync::Arc,
+    task::{Context, Poll, ready},
+};
+
+use bytes::Bytes;
+use http::{HeaderMap, HeaderValue, Request, Response, header::CONTENT_TYPE};
+use hyper::body::{Body, Frame};
+use tokio_stream::Stream;
+use tonic::{
+    Status, Streaming,
+    codec::{Codec, Decoder},
+    codegen::StdError,
+    metadata::MetadataMap,
+    server::NamedService,
+};
+
+use crate::{
+    grpc::codec::SmallBufferCodec,
+    limits,
+    swarmkit::{
+        AssignmentsMessage, AssignmentsRequest, SessionMessage, SessionRequest,
+        dispatcher_server::{Dispatcher, DispatcherServer},
+    },
+};
+
+/// The two swarmkit calls that a node keeps open as long as it is connected.
+const SESSION: &str = "/docker.swarmkit.v1.Dispatcher/Session";
+const ASSIGNMENTS: &str = "/docker.swarmkit.v1.Dispatcher/Assignments";
+/// Length of the prefix of each message in a gRPC stream: one byte of flags, four of length.
+const PREFIX_BYTES: usize = 5;
+
+/// Serves a [`Dispatcher`] as [`DispatcherServer`] does, with less memory for each node: each
+/// message is encoded into its own buffer, which is freed once it is sent. tonic keeps one buffer
+/// per stream, as large as the largest message, for as long as the node is connected.
+#[derive(Debug)]
+pub struct DispatcherService<D> {
+    dispatcher: Arc<D>,
+    others: DispatcherServer<D>,
+}
+
+impl<D: Dispatcher> DispatcherService<D> {
+    /// Serves `dispatcher` within the bounds of [`limits`].
+    pub fn new(dispatcher: D) -> DispatcherService<D> {
+        let dispatcher = Arc::new(dispatcher);
+        let others = DispatcherServer::from_arc(Arc::clone(&dispatcher))
+            .max_decoding_message_size(limits::SERVER_MESSAGE_LIMIT)
+            .max_encoding_message_size(limits::CLIENT_MESSAGE_LIMIT);
+        DispatcherService { dispatcher, others }
+    }
+}
+
+impl<D> Clone for DispatcherService<D> {
+    fn clone(&self) -> Self {
+        DispatcherService {
+            dispatcher: Arc::clone(&self.dispatcher),
+            others: self.others.clone(),
+        }
+    }
+}
+
+impl<D> NamedService for DispatcherService<D> {
+    const NAME: &'static str = DispatcherServer::<D>::NAME;
+}
+
+impl<D, B> tower::Service<Request<B>> for DispatcherService<D>
+where
+    D: Dispatcher,
+    B: Body + Send + 'static,
+    B::Error: Into<StdError> + Send + 'static,
+{
+    type Response = Response<tonic::body::Body>;
+    type Error = Infallible;
+    type Future = Pin<Box<dyn Future<Output = Result<Self::Response, Infallible>> + Send>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, request: Request<B>) -> Self::Future {
+        let dispatcher = Arc::clone(&self.dispatcher);
+        match request.uri().path() {
+            ASSIGNMENTS => Box::pin(async move {
+                let answer = assignments(&*dispatcher, request).await;
+                Ok(answer.unwrap_or_else(Status::into_http))
+            }),
+            SESSION => Box::pin(async move {
+                let answer = session(&*dispatcher, request).await;
+                Ok(answer.unwrap_or_else(Status::into_http))
+            }),
+            _ => self.others.call(request),
+        }
+    }
+}
+
+async fn session<D, B>(
+    dispatcher: &D,
+    request: Request<B>,
+) -> Result<Response<tonic::body::Body>, Status>
+where
+    D: Dispatcher,
+    B: Body + Send + 'static,
+    B::Error: Into<StdError> + Send + 'static,
+{
+    let decoder = SmallBufferCodec::<SessionMessage, SessionRequest>::default().decoder();
+    let request = read_request(decoder, request).await?;
+    Ok(streaming_response(
+        dispatcher.session(request).await?.into_inner(),
+    ))
+}
+
+async fn assignments<D, B>(
+    dispatcher: &D,
+    request: Request<B>,
+) -> Result<Response<tonic::body::Body>, Status>
+where
+    D: Dispatcher,
+    B: Body + Send + 'static,
+    B::Error: Into<StdError> + Send + 'static,
+{
+    let decoder = SmallBufferCodec::<AssignmentsMessage, AssignmentsRequest>::default().decoder();
+    let request = read_request(decoder, request).await?;
+    Ok(streaming_response(
+        dispatcher.assignments(request).await?.into_inner(),
+    ))
+}
+
+/// Reads the single message of a request.
+async fn read_request<C, B>(
+    decoder: C,
+    request: Request<B>,
+) -> Result<tonic::Request<C::Item>, Status>
+where
+    C: Decoder<Error = Status> + Send + 'static,
+    B: Body + Send + 'static,
+    B::Error: Into<StdError> + Send + 'static,
+{
+    let (head, body) = request.into_parts();
+    let limit = Some(limits::SERVER_MESSAGE_LIMIT);
+    let message = Streaming::new_request(decoder, body, None, limit)
+        .message()
+        .await?
+        .ok_or_else(|| Status::internal("the call has no request"))?;
+    let metadata = MetadataMap::from_headers(head.headers);
+    Ok(tonic::Request::from_parts(
+        metadata,
+        head.extensions,
+        message,
+    ))
+}
+
+fn streaming_response<M, T>(messages: M) -> Response<tonic::body::Body>
+where
+    M: Stream<Item = Result<T, Status>> + Send + 'static,
+    T: prost::Message + 'static,
+{
+    let body = MessageBody {
+        messages: Box::pin(messages),
+        is_over: false,
+    };
+    let mut response = Response::new(tonic::body::Body::new(body));
+    response
+        .headers_mut()
+        .insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
+    response
+}
+
+/// Response body that sends the messages of a stream.
+struct MessageBody<M> {
+    messages: Pin<Box<M>>,
+    is_over: bool,
+}
+
+impl<M, T> Body for MessageBody<M>
+where
+    M: Stream<Item = Result<T, Status>>,
+    T: prost::Message,
+{
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        if self.is_over {
+            return Poll::Ready(None);
+        }
+        let message = ready!(self.messages.as_mut().poll_next(cx));
+        let framed = message.map(|message| message.and_then(|message| framed(&message)));
+        let status = match framed {
+            Some(Ok(content)) => return Poll::Ready(Some(Ok(Frame::data(content.into())))),
+            Some(Err(status)) => status,
+            None => Status::ok(""),
+        };
+        self.is_over = true;
+        let mut trailers = HeaderMap::new();
+        status.add_header(&mut trailers)?;
+        Poll::Ready(Some(Ok(Frame::trailers(trailers))))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.is_over
+    }
+}
+
+/// A gRPC message with its prefix, in a buffer of exactly its size.
+///
+/// # Errors
+/// `ResourceExhausted` if the length does not fit the prefix.
+fn framed(message: &impl prost::Message) -> Result<Vec<u8>, Status> {
+    let length = message.encoded_len();
+    let prefix = u32::try_from(length)
+        .map_err(|_| Status::resource_exhausted("a message of more than 4 GiB"))?;
+    let mut content = Vec::with_capacity(PREFIX_BYTES + length);
+    content.push(0);
+    content.extend_from_slice(&prefix.to_be_bytes());
+    message.encode_raw(&mut content);
+    Ok(content)
+}
