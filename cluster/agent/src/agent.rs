@@ -10,14 +10,14 @@ use waxseal_cluster::objects::TaskStatus;
 use waxseal_engine::Gate;
 
 use crate::{
-    context::Shared,
+    context::AgentContext,
     identity::{reclaim::check_manager, renew::run_renewals},
     session::{hold_sessions, managers::ManagerAddress, node_description::HostFacts},
     status::AgentStatus,
     store::{IdentityStore, LocalCa},
     tasks::{
         executor::Executor,
-        versions::keep_contents,
+        versions::deliver_versions,
         worker::{NotRemoved, Worker},
     },
 };
@@ -57,12 +57,12 @@ pub enum StartError {
 
 /// A running agent. Dropping it stops its loops; tasks keep running.
 pub struct Agent {
-    shared: Arc<Shared>,
+    context: Arc<AgentContext>,
     leaving: CancellationToken,
     sessions: AbortOnDropHandle<()>,
     renewals: AbortOnDropHandle<()>,
     worker: AbortOnDropHandle<Vec<NotRemoved>>,
-    contents: AbortOnDropHandle<()>,
+    versions: AbortOnDropHandle<()>,
 }
 
 impl Agent {
@@ -76,42 +76,42 @@ impl Agent {
         if managers.is_empty() {
             return Err(StartError::NoManagers);
         }
-        let shared = Arc::new(Shared::new(config, identity.node_id, managers));
-        shared.containers.report_to(&shared);
+        let context = Arc::new(AgentContext::new(config, identity.node_id, managers));
+        context.containers.report_to(&context);
         let (assigned, assignments) = watch::channel(None);
         let leaving = CancellationToken::new();
-        let contents = keep_contents(Arc::clone(&shared), shared.assigned.subscribe());
-        let worker = Worker::new(Arc::clone(&shared), assignments, leaving.clone());
+        let versions = deliver_versions(Arc::clone(&context), context.assigned.subscribe());
+        let worker = Worker::new(Arc::clone(&context), assignments, leaving.clone());
         Ok(Agent {
-            sessions: abort_on_drop(tokio::spawn(hold_sessions(Arc::clone(&shared), assigned))),
-            renewals: abort_on_drop(tokio::spawn(run_renewals(Arc::clone(&shared)))),
+            sessions: abort_on_drop(tokio::spawn(hold_sessions(Arc::clone(&context), assigned))),
+            renewals: abort_on_drop(tokio::spawn(run_renewals(Arc::clone(&context)))),
             worker: abort_on_drop(tokio::spawn(worker.run())),
-            contents: abort_on_drop(tokio::spawn(async { match contents.await {} })),
+            versions: abort_on_drop(tokio::spawn(async { match versions.await {} })),
             leaving,
-            shared,
+            context,
         })
     }
 
     /// The agent's status, and its changes.
     pub fn status(&self) -> watch::Receiver<AgentStatus> {
-        self.shared.status.subscribe()
+        self.context.status.subscribe()
     }
 
     /// The last status of each task that is running or has ended here, by task id.
     pub fn tasks(&self) -> BTreeMap<String, TaskStatus> {
-        self.shared.reports.all()
+        self.context.reports.all()
     }
 
     /// A handle that requests renewals of the certificate.
     pub fn renewals(&self) -> Renewals {
-        Renewals(Arc::clone(&self.shared))
+        Renewals(Arc::clone(&self.context))
     }
 
     /// Replaces the known managers, for example when they are lost. The next session's manager
     /// sends its own list.
     pub fn use_managers(&self, managers: Vec<ManagerAddress>) {
         if !managers.is_empty() {
-            self.shared
+            self.context
                 .status
                 .send_modify(|status| status.managers = managers);
         }
@@ -119,20 +119,20 @@ impl Agent {
 
     /// A handle that adds managers.
     pub fn known_managers(&self) -> KnownManagers {
-        KnownManagers(Arc::clone(&self.shared))
+        KnownManagers(Arc::clone(&self.context))
     }
 
     /// Counts renewals of the certificate, each of which may change the role. The count changes
     /// once the new identity is in use.
     pub fn renewed(&self) -> watch::Receiver<u64> {
-        self.shared.renewals.subscribe()
+        self.context.renewals.subscribe()
     }
 
     /// Stops the agent. Tasks keep running and are adopted at the next start.
     pub async fn shutdown(self) {
         end(self.sessions).await;
         end(self.renewals).await;
-        end(self.contents).await;
+        end(self.versions).await;
         end(self.worker).await;
     }
 
@@ -140,7 +140,7 @@ impl Agent {
     /// period, and some seconds more for tasks that do not end or whose records cannot be deleted:
     /// these are logged and returned.
     pub async fn leave(self) -> Vec<NotRemoved> {
-        end(self.contents).await;
+        end(self.versions).await;
         self.leaving.cancel();
         let left = match self.worker.await {
             Ok(left) => left,
@@ -166,7 +166,7 @@ async fn end<T>(task: AbortOnDropHandle<T>) {
 
 /// Requests renewals of an agent's certificate; independent of the agent's lifetime.
 #[derive(Clone)]
-pub struct Renewals(Arc<Shared>);
+pub struct Renewals(Arc<AgentContext>);
 
 impl Renewals {
     /// Renews the certificate now. If a renewal is running whose key already exists, another one
@@ -178,7 +178,7 @@ impl Renewals {
 
 /// Adds managers to those that an agent knows; independent of the agent's lifetime.
 #[derive(Clone)]
-pub struct KnownManagers(Arc<Shared>);
+pub struct KnownManagers(Arc<AgentContext>);
 
 impl KnownManagers {
     /// Adds a manager at `address`, `host:port`. The agent tries it at once, and prefers it to the

@@ -35,7 +35,7 @@ use crate::{
 /// Time limit for connecting to a manager if another one can be tried.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(2);
 
-pub(crate) struct Shared {
+pub(crate) struct AgentContext {
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) tls: Arc<LiveTls>,
     pub(crate) store: Arc<dyn IdentityStore>,
@@ -64,13 +64,13 @@ pub(crate) struct Shared {
     recent_failures: Mutex<RecentFailures>,
 }
 
-impl Shared {
+impl AgentContext {
     pub(crate) fn new(
         parts: crate::agent::AgentConfig,
         node_id: String,
         managers: Vec<ManagerAddress>,
-    ) -> Shared {
-        Shared {
+    ) -> AgentContext {
+        AgentContext {
             clock: parts.clock,
             tls: parts.tls,
             store: parts.store,

@@ -9,7 +9,7 @@ use std::{fs, io, path::Path, sync::Arc};
 use serde_json::Value;
 use waxseal_ca::TrustBundle;
 
-use crate::{Gate, context::Shared};
+use crate::{Gate, context::GateContext};
 
 /// Where an engine finds the gate.
 #[derive(Clone, Debug)]
@@ -34,43 +34,43 @@ impl Gate {
         node_id: &str,
         roots: &[u8],
     ) -> Result<GateOffer, waxseal_ca::TrustError> {
-        let shared = &self.shared;
-        trust(shared, roots)?;
-        shared.change_record(|record| {
+        let context = &self.context;
+        trust(context, roots)?;
+        context.change_record(|record| {
             former_id.clone_into(&mut record.former_id);
             record.former_roots = roots.to_vec();
             node_id.clone_into(&mut record.node_id);
         });
-        let managers = shared.managers().into_iter();
+        let managers = context.managers().into_iter();
         let peer = managers.filter_map(|manager| manager.peer).next();
         let peer = peer.unwrap_or_default();
         Ok(GateOffer {
             gate_id: peer.node_id,
             gate_addr: peer.addr,
-            gate_root: shared.certificates.root_pem().as_bytes().to_vec(),
+            gate_root: context.certificates.root_pem().as_bytes().to_vec(),
         })
     }
 
     /// Waits until that engine is here.
     pub async fn arrived(&self) {
         // The gate keeps the sender.
-        let _ = self.shared.arrived.subscribe().wait_for(|has| *has).await;
+        let _ = self.context.arrived.subscribe().wait_for(|has| *has).await;
     }
 }
 
 /// Also accepts certificates below these roots.
-fn trust(shared: &Shared, roots: &[u8]) -> Result<(), waxseal_ca::TrustError> {
-    let tls = &shared.certificates.tls;
-    let own = shared.certificates.root_pem().as_bytes();
+fn trust(context: &GateContext, roots: &[u8]) -> Result<(), waxseal_ca::TrustError> {
+    let tls = &context.certificates.tls;
+    let own = context.certificates.root_pem().as_bytes();
     let both = [own, roots].concat();
     let bundle = TrustBundle::from_pem(&both, tls.clock().now())?;
     tls.swap_trust(Arc::new(bundle));
     Ok(())
 }
 
-impl Shared {
+impl GateContext {
     /// Trusts what the record says that it has to, at the start.
-    pub(crate) fn resume_takeover(&self) {
+    pub(crate) fn resume_adoption(&self) {
         let roots = self.former_roots();
         if roots.is_empty() {
             return;
@@ -81,7 +81,7 @@ impl Shared {
     }
 
     /// Ends the time in which the former certificate counts: the engine has one of the gate.
-    pub(crate) fn end_takeover(&self) {
+    pub(crate) fn finish_adoption(&self) {
         if self.former_roots().is_empty() {
             return;
         }

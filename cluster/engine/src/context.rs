@@ -31,7 +31,7 @@ use crate::{
     record::{GateRecord, GateStore},
 };
 
-pub(crate) struct Shared {
+pub(crate) struct GateContext {
     pub(crate) certificates: Certificates,
     store: Arc<dyn GateStore>,
     record: Mutex<GateRecord>,
@@ -103,18 +103,18 @@ pub struct EngineStatus {
     pub authorization_plugins: Vec<String>,
 }
 
-impl Shared {
+impl GateContext {
     pub(crate) fn new(
         record: GateRecord,
         certificates: Certificates,
         store: Arc<dyn GateStore>,
-    ) -> Shared {
+    ) -> GateContext {
         let status = EngineStatus {
             // It may have run on while this daemon was away.
             description: record.description.clone().map(Arc::new),
             ..EngineStatus::default()
         };
-        Shared {
+        GateContext {
             certificates,
             store,
             record: Mutex::new(record),

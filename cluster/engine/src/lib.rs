@@ -54,7 +54,7 @@ pub use crate::{
 };
 use crate::{
     certificates::Certificates,
-    context::Shared,
+    context::GateContext,
     dispatcher::service::Dispatcher,
     docker::DockerSocket,
     membership::Wanted,
@@ -102,7 +102,7 @@ pub enum GateError {
 
 /// A running gate. Dropping it ends its connections; the engine and its containers run on.
 pub struct Gate {
-    shared: Arc<Shared>,
+    context: Arc<GateContext>,
     docker: PathBuf,
     _tasks: Vec<AbortOnDropHandle<()>>,
 }
@@ -123,26 +123,26 @@ impl Gate {
         };
         let tls = server_tls(&certificates.tls, options)
             .map_err(|error| GateError::Certificates(Box::new(error)))?;
-        let shared = Arc::new(Shared::new(record, certificates, config.store));
-        shared.resume_takeover();
+        let context = Arc::new(GateContext::new(record, certificates, config.store));
+        context.resume_adoption();
         let acceptor = Acceptor {
-            routes: routes(&shared),
+            routes: routes(&context),
             tls,
             clock: Arc::clone(&clock),
             connections: Connections::new(),
             relay: Relay::none(),
         };
         let docker = DockerSocket::new(&config.docker);
-        let address = SocketAddr::new(shared.address().into(), PORT);
+        let address = SocketAddr::new(context.address().into(), PORT);
         let tasks = [
             tokio::spawn(serve(acceptor, address)),
-            tokio::spawn(gossip::introduce_engine(Arc::clone(&shared))),
-            tokio::spawn(presence::watch(Arc::clone(&shared), clock)),
-            tokio::spawn(restart::keep(Arc::clone(&shared), docker.clone())),
-            tokio::spawn(membership::keep(Arc::clone(&shared), docker)),
+            tokio::spawn(gossip::introduce_engine(Arc::clone(&context))),
+            tokio::spawn(presence::watch(Arc::clone(&context), clock)),
+            tokio::spawn(restart::keep(Arc::clone(&context), docker.clone())),
+            tokio::spawn(membership::keep(Arc::clone(&context), docker)),
         ];
         Ok(Gate {
-            shared,
+            context,
             docker: config.docker,
             _tasks: tasks.into_iter().map(AbortOnDropHandle::new).collect(),
         })
@@ -155,14 +155,14 @@ impl Gate {
 
     /// What is known of the engine, and its changes.
     pub fn status(&self) -> watch::Receiver<EngineStatus> {
-        self.shared.status.subscribe()
+        self.context.status.subscribe()
     }
 
     /// Has the engine join as this node, or leave if this host is in no cluster. A node that is
     /// starting or locked says nothing.
     pub fn set_membership(&self, membership: Option<Membership>) {
         let wanted = membership.map_or(Wanted::Nothing, Wanted::Member);
-        self.shared.wanted.send_if_modified(|now| {
+        self.context.wanted.send_if_modified(|now| {
             let is_new = *now != wanted;
             *now = wanted;
             is_new
@@ -171,7 +171,7 @@ impl Gate {
 
     /// Takes another address of this host, for an engine that runs this node's containers.
     pub fn change_address(&self, address: IpAddr) {
-        self.shared.wanted.send_if_modified(|now| match now {
+        self.context.wanted.send_if_modified(|now| match now {
             Wanted::Member(membership) if membership.address != address => {
                 membership.address = address;
                 true
@@ -183,14 +183,14 @@ impl Gate {
     /// Sets the address or interface that the engine uses for the traffic of containers between hosts
     /// from its next join on. An empty one is that at which it joins.
     pub fn set_data_path(&self, address: &str) {
-        self.shared
+        self.context
             .change_record(|record| address.clone_into(&mut record.data_path));
     }
 
     /// Waits until the engine runs this node's containers. Returns false if it does not, for a reason that
     /// [`Gate::status`] has.
     pub async fn joined(&self) -> bool {
-        let mut status = self.shared.status.subscribe();
+        let mut status = self.context.status.subscribe();
         let is_decided =
             |status: &EngineStatus| status.description.is_some() || status.problem.is_some();
         // The gate keeps the sender.
@@ -200,9 +200,9 @@ impl Gate {
 
     /// Waits until the engine has left, or is taken back. The service tasks end before that.
     pub async fn left(&self) {
-        let mut status = self.shared.status.subscribe();
+        let mut status = self.context.status.subscribe();
         let is_gone = |_: &EngineStatus| {
-            self.shared.node_id().is_empty() || *self.shared.wanted.borrow() != Wanted::Nothing
+            self.context.node_id().is_empty() || *self.context.wanted.borrow() != Wanted::Nothing
         };
         // The gate keeps the sender.
         let _ = status.wait_for(is_gone).await;
@@ -210,7 +210,7 @@ impl Gate {
 
     /// Takes what the cluster says of this node and its networks.
     pub fn follow_node(&self, node: &Node, keys: Vec<EncryptionKey>) {
-        self.shared.cluster.send_modify(|cluster| {
+        self.context.cluster.send_modify(|cluster| {
             cluster.node = Some(Arc::new(node.clone()));
             cluster.keys.note(keys);
         });
@@ -219,18 +219,18 @@ impl Gate {
     /// Takes the containers that are assigned to this node.
     pub fn assign(&self, assigned: AssignedSet) {
         let assigned = Arc::new(assigned);
-        let is_taking = !self.shared.former_roots().is_empty();
-        self.shared
+        let is_adopting = !self.context.former_roots().is_empty();
+        self.context
             .statuses
-            .assign(Arc::clone(&assigned), is_taking);
-        self.shared
+            .assign(Arc::clone(&assigned), is_adopting);
+        self.context
             .cluster
             .send_modify(|cluster| cluster.assigned = Some(assigned));
     }
 
     /// Ends all containers of this node. Returns false if it had none.
     pub fn end_all(&self) -> bool {
-        let assigned = self.shared.cluster.borrow().assigned.clone();
+        let assigned = self.context.cluster.borrow().assigned.clone();
         let had_tasks = assigned.is_none_or(|set| !set.tasks.is_empty());
         if had_tasks {
             self.assign(AssignedSet::default());
@@ -248,41 +248,41 @@ impl Gate {
 
     /// Changes who receives the statuses of containers.
     pub fn set_status_receiver(&self, receiver: Option<Arc<dyn StatusReceiver>>) {
-        self.shared.statuses.receive(receiver);
+        self.context.statuses.receive(receiver);
     }
 
     /// Sets the connection to a manager, for questions of the engine.
     pub fn set_manager(&self, manager: Option<ManagerChannel>) {
         if manager.is_some() {
-            self.shared.manager_overdue.store(false, Ordering::Relaxed);
-            self.shared.restart_due.notify_one();
+            self.context.manager_overdue.store(false, Ordering::Relaxed);
+            self.context.restart_due.notify_one();
         }
-        self.shared.manager.send_replace(manager);
+        self.context.manager.send_replace(manager);
     }
 
     /// The output of containers; `None` if the engine is away and the reader does not follow.
     pub fn logs(&self, subscription: SubscriptionMessage) -> Option<LogStream> {
-        self.shared.logs.open(subscription)
+        self.context.logs.open(subscription)
     }
 }
 
-fn routes(shared: &Arc<Shared>) -> Routes {
-    Routes::new(CaServer::new(ca::Root(Arc::clone(shared))))
+fn routes(context: &Arc<GateContext>) -> Routes {
+    Routes::new(CaServer::new(ca::Root(Arc::clone(context))))
         .add_service(
-            NodeCaServer::new(ca::NodeCertificates(Arc::clone(shared)))
+            NodeCaServer::new(ca::NodeCertificates(Arc::clone(context)))
                 .max_decoding_message_size(limits::JOIN_MESSAGE_LIMIT),
         )
         .add_service(
-            DispatcherServer::new(Dispatcher(Arc::clone(shared)))
+            DispatcherServer::new(Dispatcher(Arc::clone(context)))
                 .max_decoding_message_size(limits::SERVER_MESSAGE_LIMIT)
                 .max_encoding_message_size(limits::CLIENT_MESSAGE_LIMIT),
         )
         .add_service(
-            LogBrokerServer::new(logs::LogBroker(Arc::clone(shared)))
+            LogBrokerServer::new(logs::LogBroker(Arc::clone(context)))
                 .max_decoding_message_size(limits::SERVER_MESSAGE_LIMIT),
         )
         .add_service(
-            ResourceAllocatorServer::new(attach::Attachments(Arc::clone(shared)))
+            ResourceAllocatorServer::new(attach::Attachments(Arc::clone(context)))
                 .max_decoding_message_size(limits::JOIN_MESSAGE_LIMIT),
         )
 }

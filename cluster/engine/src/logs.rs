@@ -15,7 +15,7 @@ use waxseal_wire::{
     },
 };
 
-use crate::context::Shared;
+use crate::context::GateContext;
 
 /// Batches between the engine and a reader; beyond that the engine waits.
 const QUEUE: usize = 2;
@@ -155,7 +155,7 @@ impl Subscriptions {
 }
 
 /// Serves swarmkit's `LogBroker` to the engine.
-pub(crate) struct LogBroker(pub(crate) Arc<Shared>);
+pub(crate) struct LogBroker(pub(crate) Arc<GateContext>);
 
 #[tonic::async_trait]
 impl log_broker_server::LogBroker for LogBroker {

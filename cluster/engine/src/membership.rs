@@ -6,7 +6,7 @@ use tokio::time::sleep;
 
 use crate::{
     adopt::correct_addresses,
-    context::{FromCluster, OpenJoin, Shared},
+    context::{FromCluster, GateContext, OpenJoin},
     docker::{DockerError, DockerSocket, Info, Join, SwarmInfo},
 };
 
@@ -77,33 +77,33 @@ enum Place {
 }
 
 /// Keeps the engine where it should be. Never returns.
-pub(crate) async fn keep(shared: Arc<Shared>, docker: DockerSocket) {
-    let mut wanted = shared.wanted.subscribe();
+pub(crate) async fn keep(context: Arc<GateContext>, docker: DockerSocket) {
+    let mut wanted = context.wanted.subscribe();
     loop {
         wanted.mark_unchanged();
-        let pause = match step(&shared, &docker).await {
+        let pause = match step(&context, &docker).await {
             Ok(Place::Reached { limit }) => {
-                shared.set_problem(limit);
+                context.set_problem(limit);
                 INTERVAL
             }
             Ok(Place::OnItsWay) => RETRY_INTERVAL,
             Err(problem) => {
-                shared.set_problem(Some(problem));
+                context.set_problem(Some(problem));
                 RETRY_INTERVAL
             }
         };
         tokio::select! {
             () = sleep(pause) => {}
             // A restarted engine may have other settings.
-            () = reconnected(&shared), if pause == INTERVAL => {}
+            () = reconnected(&context), if pause == INTERVAL => {}
             changed = wanted.changed() => if changed.is_err() { return },
         }
     }
 }
 
 /// Completes when the engine has disconnected and then connected again.
-async fn reconnected(shared: &Shared) {
-    let mut status = shared.status.subscribe();
+async fn reconnected(context: &GateContext) {
+    let mut status = context.status.subscribe();
     for connected in [false, true] {
         // The gate keeps the sender.
         let _ = status
@@ -113,21 +113,21 @@ async fn reconnected(shared: &Shared) {
 }
 
 /// Takes one step.
-async fn step(shared: &Shared, docker: &DockerSocket) -> Result<Place, String> {
-    let wanted = shared.wanted.borrow().clone();
+async fn step(context: &GateContext, docker: &DockerSocket) -> Result<Place, String> {
+    let wanted = context.wanted.borrow().clone();
     if wanted == Wanted::Unknown {
         return Ok(Place::Reached { limit: None });
     }
     let info = match docker.info().await {
         Ok(info) => info,
         // Engines start after their gate.
-        Err(_) if shared.is_starting() => return Ok(Place::OnItsWay),
+        Err(_) if context.is_starting() => return Ok(Place::OnItsWay),
         Err(error) => return Err(unreachable(&error)),
     };
-    shared.set_authorization_plugins(info.plugins.authorization.clone().unwrap_or_default());
-    let known_id = shared.node_id();
-    let next = match shared.former_roots().is_empty() {
-        true => next_step(&info.swarm, &wanted, &shared.manager_address(), &known_id),
+    context.set_authorization_plugins(info.plugins.authorization.clone().unwrap_or_default());
+    let known_id = context.node_id();
+    let next = match context.former_roots().is_empty() {
+        true => next_step(&info.swarm, &wanted, &context.manager_address(), &known_id),
         // The managers send it here.
         false => Step::Wait,
     };
@@ -138,7 +138,7 @@ async fn step(shared: &Shared, docker: &DockerSocket) -> Result<Place, String> {
             };
             // An engine that was taken over shows its former id until it starts again.
             if info.swarm.node_id != known_id {
-                correct(shared, &info, address);
+                correct(context, &info, address);
             }
             return Ok(Place::Reached {
                 limit: limit_of(&info.server_version, address),
@@ -146,11 +146,11 @@ async fn step(shared: &Shared, docker: &DockerSocket) -> Result<Place, String> {
         }
         Step::Wait => {}
         // Nothing ends by that.
-        Step::Moved { .. } if shared.must_join_again() || shared.has_no_tasks() => {
-            leave(shared, docker).await?;
+        Step::Moved { .. } if context.must_join_again() || context.has_no_tasks() => {
+            leave(context, docker).await?;
         }
         Step::Moved { to } => {
-            correct(shared, &info, to);
+            correct(context, &info, to);
             return Err(format!(
                 "the Docker Engine of this host uses the former address {} for overlay networks until it \
                  starts again. Have it join again at once with `docker -H unix://{} swarm leave --force`, \
@@ -159,8 +159,8 @@ async fn step(shared: &Shared, docker: &DockerSocket) -> Result<Place, String> {
                 docker.path().display()
             ));
         }
-        Step::Join(membership) => join(shared, docker, membership).await?,
-        Step::Leave => leave(shared, docker).await?,
+        Step::Join(membership) => join(context, docker, membership).await?,
+        Step::Leave => leave(context, docker).await?,
         Step::Foreign { is_manager } => {
             let what = match is_manager {
                 true => "manages a swarm of its own".to_owned(),
@@ -220,10 +220,10 @@ fn limit_of(version: &str, address: IpAddr) -> Option<String> {
 }
 
 /// Has an engine that was taken over, or whose host has moved, use this address from its next start on.
-fn correct(shared: &Shared, info: &Info, address: IpAddr) {
+fn correct(context: &GateContext, info: &Info, address: IpAddr) {
     let (root, address) = (Path::new(&info.docker_root_dir), address.to_string());
-    match correct_addresses(root, &address, &shared.manager_address()) {
-        Ok(()) => shared.change_record(|record| record.engine_address = address),
+    match correct_addresses(root, &address, &context.manager_address()) {
+        Ok(()) => context.change_record(|record| record.engine_address = address),
         Err(error) => {
             tracing::warn!(%error, "the addresses of the Docker Engine cannot be corrected; overlay networks may \
                                     fail after its next start");
@@ -237,28 +237,28 @@ fn has_moved(swarm: &SwarmInfo, membership: &Membership) -> bool {
     joined.is_ok_and(|joined| joined != membership.address)
 }
 
-async fn leave(shared: &Shared, docker: &DockerSocket) -> Result<(), String> {
+async fn leave(context: &GateContext, docker: &DockerSocket) -> Result<(), String> {
     tracing::info!("the Docker Engine of this host leaves; its service tasks end");
     let left = docker.leave().await;
     left.map_err(|error| format!("the Docker Engine of this host does not leave: {error}"))?;
-    shared.forget_engine();
+    context.forget_engine();
     Ok(())
 }
 
 async fn join(
-    shared: &Shared,
+    context: &GateContext,
     docker: &DockerSocket,
     membership: Membership,
 ) -> Result<(), String> {
-    let token = shared.certificates.new_token();
+    let token = context.certificates.new_token();
     let token = token.map_err(|_| "the system gave no random bytes".to_owned())?;
     let text = zeroize::Zeroizing::new(token.expose_text().to_owned());
     // The engine opens its session before the join is answered.
-    shared.change_record(|record| {
+    context.change_record(|record| {
         record.node_id.clone_from(&membership.node_id);
         record.engine_address = membership.address.to_string();
     });
-    *shared.joining.lock() = Some(OpenJoin {
+    *context.joining.lock() = Some(OpenJoin {
         token: Some(token),
         node_id: membership.node_id,
         issued: None,
@@ -268,14 +268,14 @@ async fn join(
         // loopback interface: no overlay network would work.
         listen_addr: std::net::SocketAddr::new(membership.address, 2377).to_string(),
         advertise_addr: membership.address.to_string(),
-        data_path_addr: &shared.data_path(),
-        remote_addrs: [shared.manager_address()],
+        data_path_addr: &context.data_path(),
+        remote_addrs: [context.manager_address()],
         join_token: &text,
         availability: "active",
     };
     let joined = docker.join(&join).await;
     if joined.is_ok() {
-        shared.joining.lock().take();
+        context.joining.lock().take();
         tracing::info!("the Docker Engine of this host runs the containers of this node");
     }
     joined.map_err(|error| {
@@ -294,7 +294,7 @@ fn unreachable(error: &DockerError) -> String {
     format!("{error}; start it, or see `journalctl -u docker`")
 }
 
-impl Shared {
+impl GateContext {
     /// Forgets an engine that has left.
     fn forget_engine(&self) {
         self.change_record(|record| {

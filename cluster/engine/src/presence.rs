@@ -10,7 +10,7 @@ use waxseal_cluster::{
     timestamp,
 };
 
-use crate::context::Shared;
+use crate::context::GateContext;
 
 /// Interval between checks.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -23,24 +23,24 @@ pub(crate) const START_TIMEOUT: Duration = Duration::from_secs(25);
 const PAUSE_THRESHOLD: Duration = Duration::from_secs(5);
 
 /// Watches the engine. Never returns.
-pub(crate) async fn watch(shared: Arc<Shared>, clock: Arc<dyn Clock>) {
+pub(crate) async fn watch(context: Arc<GateContext>, clock: Arc<dyn Clock>) {
     let mut checked = Instant::now();
     loop {
         sleep(INTERVAL).await;
         let now = Instant::now();
         if now - mem::replace(&mut checked, now) > PAUSE_THRESHOLD {
             // The engine could not be heard, and has to find the gate again as after a restart.
-            *shared.heard.lock() = now + START_TIMEOUT;
+            *context.heard.lock() = now + START_TIMEOUT;
         }
-        let silent_for = now.saturating_duration_since(*shared.heard.lock());
-        if shared.node_id().is_empty() || silent_for < TIMEOUT {
+        let silent_for = now.saturating_duration_since(*context.heard.lock());
+        if context.node_id().is_empty() || silent_for < TIMEOUT {
             continue;
         }
-        if shared.status.borrow().description.is_some() {
+        if context.status.borrow().description.is_some() {
             tracing::warn!("the Docker Engine of this host does not answer; its tasks have failed");
-            shared.disconnect();
+            context.disconnect();
         }
-        shared.statuses.fail_all(&TaskStatus {
+        context.statuses.fail_all(&TaskStatus {
             timestamp: Some(timestamp(clock.now())),
             state: TaskState::Failed.into(),
             message: "the Docker Engine of this node is away".to_owned(),

@@ -10,7 +10,7 @@ use serde::Deserialize;
 use tokio::time::sleep;
 
 use crate::{
-    context::Shared,
+    context::GateContext,
     docker::{DockerError, DockerSocket},
 };
 
@@ -29,7 +29,7 @@ const TASK_LABEL: &str = "com.docker.swarm.task.id";
 const CLUSTER_ID_LENGTH: usize = 25;
 
 /// Restarts containers whenever the engine or a manager has reconnected. Never returns.
-pub(crate) async fn keep(shared: Arc<Shared>, docker: DockerSocket) {
+pub(crate) async fn keep(context: Arc<GateContext>, docker: DockerSocket) {
     let mut delays = [].iter();
     loop {
         let next_attempt = async {
@@ -40,12 +40,12 @@ pub(crate) async fn keep(shared: Arc<Shared>, docker: DockerSocket) {
         };
         tokio::select! {
             () = next_attempt => {}
-            () = shared.restart_due.notified() => {
+            () = context.restart_due.notified() => {
                 delays = DELAYS.iter();
                 continue;
             }
         }
-        let is_connected = shared.manager.borrow().is_some() && shared.status.borrow().connected;
+        let is_connected = context.manager.borrow().is_some() && context.status.borrow().connected;
         if is_connected && let Err(error) = restart_all(&docker).await {
             // This is expected while the engine shuts down.
             tracing::info!(%error, "can't check for containers that failed to restart");

@@ -11,7 +11,7 @@ use waxseal_cluster::{
 };
 use waxseal_wire::Connections;
 
-use crate::{authorize, consensus::node::Engine, context::Core, election::leader::Leader};
+use crate::{authorize, consensus::node::RaftNode, context::Core, election::leader::Leader};
 
 /// Interval at which a starting manager checks whether it has caught up.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -24,7 +24,7 @@ const SUPERSEDED_DELAY: Duration = Duration::from_secs(SUPERSEDED_GRACE_SECS.uns
 #[derive(Clone)]
 pub(crate) struct Disconnector {
     pub(crate) core: Arc<Core>,
-    pub(crate) engine: Engine,
+    pub(crate) raft_node: RaftNode,
     pub(crate) tls: Arc<LiveTls>,
     pub(crate) connections: Connections,
     pub(crate) stopped: CancellationToken,
@@ -36,7 +36,9 @@ impl Disconnector {
         let incarnation = self
             .core
             .read(|state| state.cluster().map(|cluster| cluster.incarnation));
-        self.engine.me.learn_incarnation(incarnation.unwrap_or(0));
+        self.raft_node
+            .me
+            .learn_incarnation(incarnation.unwrap_or(0));
         let rules = self
             .core
             .read(|state| state.cluster().map(|cluster| issuer_rules(cluster)));
@@ -129,15 +131,15 @@ async fn sleep_until(at: Option<Instant>) {
 pub(crate) async fn announce(disconnector: Disconnector, changes: broadcast::Sender<ChangeRecord>) {
     let Disconnector {
         core,
-        engine,
+        raft_node,
         stopped,
         ..
     } = &disconnector;
     let cluster = || -> Option<Arc<Cluster>> { core.read(|state| state.cluster().cloned()) };
     let before = cluster();
     loop {
-        let leads = matches!(&*engine.leader.borrow(), Leader::Me { .. });
-        if engine.monitor.is_live() || leads || engine.has_caught_up() {
+        let leads = matches!(&*raft_node.leader.borrow(), Leader::Me { .. });
+        if raft_node.monitor.is_live() || leads || raft_node.has_caught_up() {
             break;
         }
         tokio::select! {
@@ -145,7 +147,7 @@ pub(crate) async fn announce(disconnector: Disconnector, changes: broadcast::Sen
             () = stopped.cancelled() => return,
         }
     }
-    engine.monitor.go_live();
+    raft_node.monitor.go_live();
     disconnector.recheck_all();
     let after = cluster();
     if before != after {

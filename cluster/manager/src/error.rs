@@ -148,7 +148,7 @@ pub enum Failure {
     },
     /// The engine ended for a reason of its own.
     #[error("the Raft engine stopped ({reason}); restart the daemon")]
-    Engine {
+    Raft {
         /// Text of the engine.
         reason: String,
     },
@@ -232,7 +232,7 @@ pub enum RotateError {
     Store(#[from] StoreError),
     /// The engine stopped meanwhile.
     #[error("the Raft engine stopped: {reason}")]
-    Engine {
+    Raft {
         /// Text of the engine.
         reason: String,
     },

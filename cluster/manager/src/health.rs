@@ -18,7 +18,7 @@ use waxseal_cluster::{
 use waxseal_raft_store::{LogFull, LogStore};
 
 use crate::{
-    consensus::{RaftId, TypeConfig, node::Engine},
+    consensus::{RaftId, TypeConfig, node::RaftNode},
     context::Core,
     election::leader::Leader,
     error::ProposeError,
@@ -33,7 +33,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval at which the end of the log is written to the vote file.
 const VOTE_FILE_INTERVAL: Duration = Duration::from_secs(60);
 
-impl Engine {
+impl RaftNode {
     /// Monitors the log and the disk until `stopped`, and logs problems of any manager.
     pub(crate) async fn keep_healthy(self, core: Arc<Core>, stopped: CancellationToken) {
         let mut tick = time::interval(FLUSH_INTERVAL);

@@ -30,7 +30,7 @@ mod warning;
 
 pub use ca::{ExternalConfigError, ExternalError, ExternalSigner, IssuerError, OwnCertificate};
 pub use config::{JoinCluster, ManagerConfig, NewCluster, Start};
-pub use consensus::node::Engine;
+pub use consensus::node::RaftNode;
 pub use consensus::state_machine::{RestoreError, TooOld};
 pub use election::leader::Leader;
 pub use error::{ApplyError, Failure, MembershipError, ProposeError, RotateError, StartError};

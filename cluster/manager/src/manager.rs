@@ -22,7 +22,7 @@ use waxseal_wire::{
 
 use crate::{
     ca::{ExternalConfigError, ExternalSigner, OwnCertificate, OwnNode, certify_for_now},
-    consensus::node::Engine,
+    consensus::node::RaftNode,
     context::Core,
     election::leader::{CLOCK_WARNING, Leader},
     error::{Failure, ProposeError},
@@ -43,7 +43,7 @@ const TRANSFER_SHARE: u32 = 3;
 /// A running manager. Dropping it stops it at once; see [`Manager::shutdown`].
 pub struct Manager {
     /// Its part in the Raft group.
-    pub raft: Engine,
+    pub raft: RaftNode,
     core: Arc<Core>,
     tls: Arc<LiveTls>,
     slot: LeaderSlot,
@@ -203,7 +203,7 @@ impl Manager {
     /// Completes when the manager stops, with the cause if it failed: its log cannot be written, or
     /// the engine ended. The future does not keep the manager alive.
     pub fn failure(&self) -> impl Future<Output = Option<Arc<Failure>>> + Send + use<> {
-        let Engine {
+        let RaftNode {
             raft, log, monitor, ..
         } = self.raft.clone();
         let metrics = raft.metrics();
@@ -214,7 +214,7 @@ impl Manager {
                 () = stopped.cancelled() => return None,
                 // The engine ends for the same reason, but reports less.
                 cause = log.failed() => Failure::Store(cause),
-                failure = monitor.engine_failed(metrics) => failure,
+                failure = monitor.raft_failed(metrics) => failure,
             };
             Some(Arc::new(failure))
         }

@@ -46,17 +46,17 @@ pub(crate) fn serve(
 ) -> Result<Listening, StartError> {
     let LeaderTasks {
         core,
-        engine,
+        raft_node,
         connections,
         slot,
         ..
     } = leader_tasks;
     let control = ControlService {
         core: Arc::clone(core),
-        engine: engine.clone(),
+        raft_node: raft_node.clone(),
         slot: slot.clone(),
     };
-    let raft = RaftService::new(Arc::clone(core), engine.clone(), tasks.clone());
+    let raft = RaftService::new(Arc::clone(core), raft_node.clone(), tasks.clone());
     let ca = CaServer::new(CaService(Arc::clone(core)))
         .max_decoding_message_size(limits::JOIN_MESSAGE_LIMIT);
     let hello = HelloServer::new(HelloService(Arc::clone(core)))

@@ -45,11 +45,11 @@ const UNKNOWN_END: &str = "how the task ended is not known: its records were del
 /// A running task. Dropping it does not affect the task.
 #[derive(Debug, Clone)]
 pub struct RunningTask {
-    shared: Arc<Shared>,
+    connection: Arc<ShimConnection>,
 }
 
 #[derive(Debug)]
-struct Shared {
+struct ShimConnection {
     task: ShimTask,
     /// While it is open, the shim knows that a daemon manages it.
     _presence: Option<UnixStream>,
@@ -77,7 +77,7 @@ impl RunningTask {
     /// A task whose shim is running, or has just ended.
     pub(crate) fn new(task: ShimTask, presence: Option<UnixStream>) -> Self {
         Self {
-            shared: Arc::new(Shared {
+            connection: Arc::new(ShimConnection {
                 task,
                 _presence: presence,
             }),
@@ -85,27 +85,27 @@ impl RunningTask {
     }
 
     pub(crate) fn meta(&self) -> &Meta {
-        &self.shared.task.meta
+        &self.connection.task.meta
     }
 
     /// The task's id.
     pub fn task_id(&self) -> &str {
-        &self.shared.task.meta.task_id
+        &self.connection.task.meta.task_id
     }
 
     /// Pid of the main process in the host's pid namespace.
     pub fn pid(&self) -> u32 {
-        self.shared.task.meta.pid
+        self.connection.task.meta.pid
     }
 
     /// Missing protections of this task, one sentence each.
     pub fn notes(&self) -> &[String] {
-        &self.shared.task.meta.notes
+        &self.connection.task.meta.notes
     }
 
     /// Waits until the task ends. May be called any number of times, also afterwards. Cancel-safe.
     pub async fn wait(&self) -> Exit {
-        self.shared.task.wait().await.into()
+        self.connection.task.wait().await.into()
     }
 
     /// Sends `signal` (a name or number; `None`: the task's own, else SIGTERM), and SIGKILL after
@@ -117,7 +117,7 @@ impl RunningTask {
     pub async fn stop(&self, signal: Option<&str>, grace: Option<Duration>) -> io::Result<()> {
         let signal = signal.map(parse_stop_signal).transpose();
         let signal = signal.map_err(|text| io::Error::new(ErrorKind::InvalidInput, text))?;
-        self.shared
+        self.connection
             .task
             .send(Request::Stop {
                 signal,
@@ -131,7 +131,7 @@ impl RunningTask {
     /// # Errors
     /// When a living shim does not answer.
     pub async fn kill(&self) -> io::Result<()> {
-        self.shared.task.send(Request::Kill).await
+        self.connection.task.send(Request::Kill).await
     }
 }
 

@@ -24,7 +24,7 @@ use waxseal_wire::{
 };
 
 use crate::{
-    context::Shared,
+    context::AgentContext,
     identity::{
         certificate::{CertificateError, IssuedChain, PreparedRequest, call_with_timeout},
         renew::is_valid_under,
@@ -103,16 +103,16 @@ pub(crate) enum Reclaimed {
 
 /// Tries each manager once. `prepared` is taken once it is answered.
 pub(crate) async fn reclaim_from_any(
-    shared: &Shared,
+    context: &AgentContext,
     prepared: &mut Option<PreparedRequest>,
 ) -> Result<Reclaimed, ReclaimError> {
     let mut tried = Vec::new();
     let mut best_error = None;
     loop {
-        let chosen = shared.choose_manager(&tried);
+        let chosen = context.choose_manager(&tried);
         let (manager, is_another) = chosen.ok_or(ReclaimError::NoManager)?;
         tried.push(manager.address.clone());
-        let error = match reclaim_from(shared, &manager, prepared).await {
+        let error = match reclaim_from(context, &manager, prepared).await {
             Ok(returned) => return Ok(returned),
             Err(error) => error,
         };
@@ -182,16 +182,16 @@ async fn connect_verified(
 /// # Errors
 /// [`ReclaimError`] says who answers instead, or why there is no answer.
 pub(crate) async fn check_manager(
-    shared: &Shared,
+    context: &AgentContext,
     manager: &ManagerAddress,
 ) -> Result<(), ReclaimError> {
-    let (channel, _) = connect_verified(shared.verifier(), manager)
+    let (channel, _) = connect_verified(context.verifier(), manager)
         .await
         .map_err(|error| match error {
             ReclaimError::Unsupported => ReclaimError::OtherServer,
             error => error,
         })?;
-    check_cluster(shared.cluster_id().as_deref(), &channel)
+    check_cluster(context.cluster_id().as_deref(), &channel)
 }
 
 /// Checks the manager's cluster id, since clusters can share a root that an operator provided.
@@ -206,15 +206,15 @@ fn check_cluster(own: Option<&str>, channel: &ManagerChannel) -> Result<(), Recl
 }
 
 async fn reclaim_from(
-    shared: &Shared,
+    context: &AgentContext,
     manager: &ManagerAddress,
     prepared: &mut Option<PreparedRequest>,
 ) -> Result<Reclaimed, ReclaimError> {
     // 1. Connect to a manager of this cluster.
-    let (channel, trust) = connect_verified(shared.verifier(), manager).await?;
+    let (channel, trust) = connect_verified(context.verifier(), manager).await?;
     // 2. A newer trust bundle may be all that was missing.
-    let is_newer = trust.digest() != shared.tls.trust().digest();
-    if is_newer && is_valid_under(shared, &trust) {
+    let is_newer = trust.digest() != context.tls.trust().digest();
+    if is_newer && is_valid_under(context, &trust) {
         return Ok(Reclaimed::Trust(trust));
     }
     // 3. Prove possession of the old key.
@@ -222,12 +222,12 @@ async fn reclaim_from(
         Some(request) => request,
         None => prepared.insert(PreparedRequest::new()?),
     };
-    let chain = prove(shared, &channel, request).await?;
+    let chain = prove(context, &channel, request).await?;
     // 4. The manager's certificate may be from the root before the one that signs now.
-    let now = shared.now();
+    let now = context.now();
     let trust = match chain.leads_to(&trust, now) {
         true => trust,
-        false => fetch_root_path(shared.verifier(), &channel).await?,
+        false => fetch_root_path(context.verifier(), &channel).await?,
     };
     let request = prepared.take().ok_or(ReclaimError::NoBinding)?;
     let credentials = chain.check(request, &trust, now)?;
@@ -287,14 +287,14 @@ async fn fetch_root_path(
 
 /// Proves over this connection that this node holds the key of its current certificate.
 async fn prove(
-    shared: &Shared,
+    context: &AgentContext,
     channel: &ManagerChannel,
     prepared: &PreparedRequest,
 ) -> Result<IssuedChain, ReclaimError> {
-    let own = shared.tls.credentials().ok_or(ReclaimError::NoManager)?;
+    let own = context.tls.credentials().ok_or(ReclaimError::NoManager)?;
     let identity = own.identity();
     check_cluster(Some(&identity.cluster_id), channel)?;
-    let unix_seconds = shared.now().unix_timestamp();
+    let unix_seconds = context.now().unix_timestamp();
     let statement = ReclaimStatement {
         binding: channel.binding().ok_or(ReclaimError::NoBinding)?,
         csr_pem: prepared.csr_pem().as_bytes(),

@@ -15,7 +15,7 @@ use waxseal_cluster::objects::{Availability, IssuanceState, Node, NodeRole};
 use waxseal_wire::{DialError, ManagerChannel, peer_text, swarmkit::GetRootCaCertificateRequest};
 
 use crate::{
-    context::Shared,
+    context::AgentContext,
     identity::{
         certificate::{CertificateError, IssuedChain, PreparedRequest, call_with_timeout},
         reclaim::{ReclaimError, Reclaimed, reclaim_from_any, rules_under},
@@ -92,46 +92,46 @@ impl RenewError {
 
 /// Renews the certificate at a random time within 50–80 % of its life, or on request, and reclaims
 /// the identity if necessary. Never returns.
-pub(crate) async fn run_renewals(shared: Arc<Shared>) {
+pub(crate) async fn run_renewals(context: Arc<AgentContext>) {
     let mut renewed_at = None;
     loop {
-        let mut wanted = wait_until_due(&shared, renewed_at).await;
+        let mut wanted = wait_until_due(&context, renewed_at).await;
         let mut failures = 0u32;
         // The same request is repeated until it is answered, so that a lost answer has no effect.
         let mut prepared = None;
         let outcome = loop {
-            let error = match renew_in_time(&shared, wanted, &mut prepared).await {
+            let error = match renew_in_time(&context, wanted, &mut prepared).await {
                 Ok(outcome) => break outcome,
                 Err(error) => error,
             };
             failures = failures.saturating_add(1);
             warn!(%error, failures, "renewing the certificate failed");
-            shared
+            context
                 .status
                 .send_modify(|status| status.renewal.error = Some(error.to_string()));
             // If the certificates of all managers are outside their validity, no leader can be
             // elected.
             if error.is_isolated(failures)
-                && !shared.tls.has_valid_certificate()
-                && let Err(error) = issue_temporary_certificate(&shared)
+                && !context.tls.has_valid_certificate()
+                && let Err(error) = issue_temporary_certificate(&context)
             {
                 warn!(%error, "this manager could not issue a temporary certificate to itself");
             }
-            if pause(&shared, &error, failures).await {
+            if pause(&context, &error, failures).await {
                 wanted = Wanted::Reclaim;
             }
         };
-        shared.status.send_modify(|status| {
+        context.status.send_modify(|status| {
             status.renewal.error = None;
             status.renewal.reclaim_reason = None;
         });
         // Discards notifications from before the renewal.
-        let _ = shared.reclaim_needed.notified().now_or_never();
+        let _ = context.reclaim_needed.notified().now_or_never();
         if outcome == Outcome::Changed {
-            renewed_at = Some(shared.now());
+            renewed_at = Some(context.now());
             // A manager repeats its request in the new session if it still applies. Requests of
             // this node itself are counted separately and kept.
-            let _ = shared.renew.notified().now_or_never();
+            let _ = context.renew.notified().now_or_never();
         }
     }
 }
@@ -157,7 +157,7 @@ enum Outcome {
 
 /// Waits after a failure, or until a manager accepts this node again. Returns true if managers have
 /// refused this node's certificate in the meantime.
-async fn pause(shared: &Shared, error: &RenewError, failures: u32) -> bool {
+async fn pause(context: &AgentContext, error: &RenewError, failures: u32) -> bool {
     let wait = match error {
         RenewError::Reclaim(error) if error.is_waiting() => {
             APPROVAL_POLL_INTERVAL + Duration::from_millis(random() % 1_000)
@@ -167,12 +167,12 @@ async fn pause(shared: &Shared, error: &RenewError, failures: u32) -> bool {
     };
     let refused_again = async {
         timer::sleep(wait.min(MIN_RETRY_DELAY)).await;
-        shared.reclaim_needed.notified().await;
+        context.reclaim_needed.notified().await;
     };
     let accepted_again = async {
-        match shared.has_session() {
+        match context.has_session() {
             true => pending().await,
-            false => session(shared).await,
+            false => session(context).await,
         }
     };
     tokio::select! {
@@ -182,8 +182,8 @@ async fn pause(shared: &Shared, error: &RenewError, failures: u32) -> bool {
     }
 }
 
-async fn wait_until_due(shared: &Shared, renewed_at: Option<OffsetDateTime>) -> Wanted {
-    let Some(identity) = shared.tls.identity() else {
+async fn wait_until_due(context: &AgentContext, renewed_at: Option<OffsetDateTime>) -> Wanted {
+    let Some(identity) = context.tls.identity() else {
         // Unreachable: the agent starts only with an identity.
         return pending().await;
     };
@@ -195,25 +195,25 @@ async fn wait_until_due(shared: &Shared, renewed_at: Option<OffsetDateTime>) -> 
         let rest: time::Duration = left / 2;
         due = due.max(renewed_at + rest.clamp(time::Duration::ZERO, MIN_RENEWAL_AGE));
     }
-    shared
+    context
         .status
         .send_modify(|status| status.renewal.due = Some(due));
     loop {
-        let left = Duration::try_from(due - shared.now()).unwrap_or(Duration::ZERO);
-        if left.is_zero() || shared.is_out_of_validity() {
+        let left = Duration::try_from(due - context.now()).unwrap_or(Duration::ZERO);
+        if left.is_zero() || context.is_out_of_validity() {
             return Wanted::Renewal;
         }
         tokio::select! {
             () = timer::sleep(left.min(CLOCK_CHECK_INTERVAL)) => {}
-            () = shared.renew.notified() => {
+            () = context.renew.notified() => {
                 timer::sleep(REQUEST_DELAY).await;
-                if is_confirmed(shared) {
+                if is_confirmed(context) {
                     return Wanted::Renewal;
                 }
                 debug!("ignoring a renewal request that the session does not confirm");
             }
-            () = shared.reclaim_needed.notified() => return Wanted::Reclaim,
-            () = shared.renewal_requests.wait() => {
+            () = context.reclaim_needed.notified() => return Wanted::Reclaim,
+            () = context.renewal_requests.wait() => {
                 timer::sleep(REQUEST_DELAY).await;
                 return Wanted::Renewal;
             }
@@ -222,13 +222,13 @@ async fn wait_until_due(shared: &Shared, renewed_at: Option<OffsetDateTime>) -> 
 }
 
 /// Returns true if the current session confirms that managers request a renewal.
-fn is_confirmed(shared: &Shared) -> bool {
-    let Some(identity) = shared.tls.identity() else {
+fn is_confirmed(context: &AgentContext) -> bool {
+    let Some(identity) = context.tls.identity() else {
         return true;
     };
-    let newest_csr = shared.newest_csr();
+    let newest_csr = context.newest_csr();
     is_confirmed_by(
-        &shared.status.borrow(),
+        &context.status.borrow(),
         identity.role,
         newest_csr.as_deref(),
     )
@@ -254,35 +254,35 @@ pub(crate) fn role_of(node: &Node) -> Role {
 }
 
 async fn renew_in_time(
-    shared: &Shared,
+    context: &AgentContext,
     wanted: Wanted,
     prepared: &mut Option<PreparedRequest>,
 ) -> Result<Outcome, RenewError> {
     let renewing = async {
         // This certificate fulfils all requests made until now.
-        shared.renewal_requests.clear();
+        context.renewal_requests.clear();
         // 1. The leader renews its own certificate, even an expired one. A valid certificate is
         //    kept if a session returns soon, since managers refuse callers briefly while their role
         //    changes.
-        let may_resolve_itself = wanted == Wanted::Reclaim && !shared.is_out_of_validity();
-        if may_resolve_itself && shared.local_ca.is_some() && session_returns_soon(shared).await {
+        let may_resolve_itself = wanted == Wanted::Reclaim && !context.is_out_of_validity();
+        if may_resolve_itself && context.local_ca.is_some() && session_returns_soon(context).await {
             return Ok(Outcome::StillAccepted);
         }
-        if renew_by_local_ca(shared).await? {
+        if renew_by_local_ca(context).await? {
             return Ok(Outcome::Changed);
         }
         // 2. Renew with the current certificate, or with the short-lived one that replaces it.
-        if shared.tls.has_valid_certificate() && wanted == Wanted::Renewal {
-            match renew(shared).await {
+        if context.tls.has_valid_certificate() && wanted == Wanted::Renewal {
+            match renew(context).await {
                 Ok(()) => return Ok(Outcome::Changed),
                 // The session shows that its manager accepts the certificate, even if another one
                 // does not.
-                Err(error) if error.is_certificate_failure() && !shared.has_session() => {}
+                Err(error) if error.is_certificate_failure() && !context.has_session() => {}
                 Err(error) => return Err(error),
             }
         }
         // 3. Reclaim the identity with the key alone.
-        reclaim(shared, prepared).await
+        reclaim(context, prepared).await
     };
     match timer::timeout(ATTEMPT_TIMEOUT, renewing).await {
         Ok(outcome) => outcome,
@@ -292,8 +292,8 @@ async fn renew_in_time(
 
 /// Issues a short-lived certificate to this manager with the root key in its own log. It is kept in
 /// memory only: the previous one stays on disk, and is valid again if only the clock was wrong.
-fn issue_temporary_certificate(shared: &Shared) -> Result<(), RenewError> {
-    let Some(authority) = &shared.local_ca else {
+fn issue_temporary_certificate(context: &AgentContext) -> Result<(), RenewError> {
+    let Some(authority) = &context.local_ca else {
         return Ok(());
     };
     let prepared = PreparedRequest::new()?;
@@ -301,108 +301,108 @@ fn issue_temporary_certificate(shared: &Shared) -> Result<(), RenewError> {
         return Ok(());
     };
     let chain = IssuedChain::new(certified.map_err(RenewError::Call)?.chain_pem);
-    let credentials = chain.check(prepared, &shared.tls.trust(), shared.now())?;
+    let credentials = chain.check(prepared, &context.tls.trust(), context.now())?;
     info!(
         not_after = %credentials.identity().not_after,
         "this manager uses a temporary certificate until it can renew its own"
     );
-    shared.tls.set_fallback(credentials);
-    shared.renewals.send_modify(|count| *count += 1);
+    context.tls.set_fallback(credentials);
+    context.renewals.send_modify(|count| *count += 1);
     Ok(())
 }
 
 /// Returns true if there is a session again soon.
-async fn session_returns_soon(shared: &Shared) -> bool {
-    timer::timeout(MIN_RETRY_DELAY, session(shared))
+async fn session_returns_soon(context: &AgentContext) -> bool {
+    timer::timeout(MIN_RETRY_DELAY, session(context))
         .await
         .is_ok()
 }
 
 /// Completes while there is a session.
-async fn session(shared: &Shared) {
-    let mut status = shared.status.subscribe();
+async fn session(context: &AgentContext) {
+    let mut status = context.status.subscribe();
     let registered = status.wait_for(|status| status.session.is_registered());
-    // Cannot fail, since `shared` has the sender.
+    // Cannot fail, since `context` has the sender.
     let _ = registered.await;
 }
 
 /// Renews the certificate by this node's own CA. Returns false if it is not the leader.
-async fn renew_by_local_ca(shared: &Shared) -> Result<bool, RenewError> {
-    let Some(authority) = &shared.local_ca else {
+async fn renew_by_local_ca(context: &AgentContext) -> Result<bool, RenewError> {
+    let Some(authority) = &context.local_ca else {
         return Ok(false);
     };
     let prepared = PreparedRequest::new()?;
     let Some(certified) = authority.issue(prepared.csr_pem()).await else {
         return Ok(false);
     };
-    shared.note_csr(prepared.csr_pem());
+    context.note_csr(prepared.csr_pem());
     let SelfIssuedChain {
         chain_pem,
         root_pem,
     } = certified.map_err(RenewError::Call)?;
     let chain = IssuedChain::new(chain_pem);
-    let now = shared.now();
-    let mut trust = shared.tls.trust();
+    let now = context.now();
+    let mut trust = context.tls.trust();
     if !chain.leads_to(&trust, now) {
         // The root in this node's own log is trusted.
         trust = Arc::new(TrustBundle::from_pem(&root_pem, now)?);
     }
     let credentials = chain.check(prepared, &trust, now)?;
-    install_identity(shared, credentials, trust).await?;
+    install_identity(context, credentials, trust).await?;
     Ok(true)
 }
 
 /// Reclaims the identity, or the trust bundle, from any manager.
 async fn reclaim(
-    shared: &Shared,
+    context: &AgentContext,
     prepared: &mut Option<PreparedRequest>,
 ) -> Result<Outcome, RenewError> {
-    let reason = match shared.is_out_of_validity() {
+    let reason = match context.is_out_of_validity() {
         true => "its certificate is not valid by this host's clock",
         // The cause is resolved.
-        false if shared.has_session() => return Ok(Outcome::StillAccepted),
+        false if context.has_session() => return Ok(Outcome::StillAccepted),
         false => "the managers do not accept its certificate, or it does not trust theirs",
     };
-    shared
+    context
         .status
         .send_modify(|status| status.renewal.reclaim_reason = Some(reason));
-    let returned = reclaim_from_any(shared, prepared).await?;
+    let returned = reclaim_from_any(context, prepared).await?;
     let (Reclaimed::Trust(trust) | Reclaimed::Identity { trust, .. }) = &returned;
-    let rules = rules_under(&shared.tls, trust);
+    let rules = rules_under(&context.tls, trust);
     match returned {
         Reclaimed::Identity { credentials, trust } => {
             info!(reason, "the managers accepted this node again");
-            install_identity(shared, credentials, trust).await?;
+            install_identity(context, credentials, trust).await?;
         }
         Reclaimed::Trust(trust) => {
-            let saved = shared.store.save_trust(&trust).await;
+            let saved = context.store.save_trust(&trust).await;
             saved.map_err(RenewError::Store)?;
             info!(digest = %trust.digest(), "the cluster's root certificate changed");
-            shared.tls.swap_trust(trust);
-            shared.renewals.send_modify(|count| *count += 1);
+            context.tls.swap_trust(trust);
+            context.renewals.send_modify(|count| *count += 1);
         }
     }
-    shared.tls.set_issuer_rules(rules);
+    context.tls.set_issuer_rules(rules);
     Ok(Outcome::Changed)
 }
 
-async fn renew(shared: &Shared) -> Result<(), RenewError> {
+async fn renew(context: &AgentContext) -> Result<(), RenewError> {
     // 1. Request a certificate for a new key, authenticated by the old certificate.
     let prepared = PreparedRequest::new()?;
-    shared.note_csr(prepared.csr_pem());
-    let (channel, chain) = request_from_any(shared, &prepared).await?;
+    context.note_csr(prepared.csr_pem());
+    let (channel, chain) = request_from_any(context, &prepared).await?;
     // 2. Verify it; the roots may have changed.
-    let (credentials, trust) = check(shared, &channel, chain, prepared).await?;
-    install_identity(shared, credentials, trust).await
+    let (credentials, trust) = check(context, &channel, chain, prepared).await?;
+    install_identity(context, credentials, trust).await
 }
 
 /// Checks that a new identity is this node's, stores it and uses it.
 async fn install_identity(
-    shared: &Shared,
+    context: &AgentContext,
     credentials: Arc<NodeCredentials>,
     trust: Arc<TrustBundle>,
 ) -> Result<(), RenewError> {
-    let (new, old) = (credentials.identity(), shared.tls.identity());
+    let (new, old) = (credentials.identity(), context.tls.identity());
     if old.is_some_and(|old| old.node_id != new.node_id || old.cluster_id != new.cluster_id) {
         return Err(RenewError::OtherNode {
             node_id: peer_text(&new.node_id),
@@ -410,34 +410,36 @@ async fn install_identity(
         });
     }
     // Stored before it is used.
-    shared
+    context
         .store
         .save_identity(&credentials, &trust)
         .await
         .map_err(RenewError::Store)?;
     info!(serial = %new.serial, not_after = %new.not_after, "certificate renewed");
-    shared.tls.swap_trust(trust);
-    shared.tls.swap_identity(credentials);
-    shared.renewals.send_modify(|count| *count += 1);
+    context.tls.swap_trust(trust);
+    context.tls.swap_identity(credentials);
+    context.renewals.send_modify(|count| *count += 1);
     Ok(())
 }
 
 /// Sends the request to each manager once, until one has the certificate issued. It is always the
 /// same request, so that a lost answer has no effect.
 async fn request_from_any(
-    shared: &Shared,
+    context: &AgentContext,
     prepared: &PreparedRequest,
 ) -> Result<(ManagerChannel, IssuedChain), RenewError> {
     let mut tried = Vec::new();
     loop {
-        let (manager, is_another) = shared.choose_manager(&tried).ok_or(RenewError::NoManager)?;
+        let (manager, is_another) = context
+            .choose_manager(&tried)
+            .ok_or(RenewError::NoManager)?;
         tried.push(manager.address.clone());
-        let error = match shared.dial(&manager, is_another).await {
+        let error = match context.dial(&manager, is_another).await {
             Ok(channel) => match prepared.issue(&channel, "", Availability::Active).await {
                 Ok(chain) => return Ok((channel, chain)),
                 Err(error) if !error.is_temporary() => return Err(error.into()),
                 Err(error) => {
-                    shared.recent_failures().failed(&manager.address);
+                    context.recent_failures().failed(&manager.address);
                     RenewError::from(error)
                 }
             },
@@ -454,13 +456,13 @@ async fn request_from_any(
 /// are trusted only if they also verify this node's current certificate, since the connection was
 /// verified with the current trust bundle.
 async fn check(
-    shared: &Shared,
+    context: &AgentContext,
     channel: &ManagerChannel,
     chain: IssuedChain,
     prepared: PreparedRequest,
 ) -> Result<(Arc<NodeCredentials>, Arc<TrustBundle>), RenewError> {
-    let now = shared.now();
-    let trust = shared.tls.trust();
+    let now = context.now();
+    let trust = context.tls.trust();
     if chain.leads_to(&trust, now) {
         return Ok((chain.check(prepared, &trust, now)?, trust));
     }
@@ -469,25 +471,25 @@ async fn check(
     let answer = call_with_timeout(request, |request| ca.get_root_ca_certificate(request));
     let pem = answer.await.map_err(RenewError::Call)?.certificate;
     let newer = Arc::new(TrustBundle::from_pem(&pem, now)?);
-    check_own_certificate(shared, &newer)?;
+    check_own_certificate(context, &newer)?;
     Ok((chain.check(prepared, &newer, now)?, newer))
 }
 
 /// Returns true if this node's certificate is valid now, under these roots.
-pub(crate) fn is_valid_under(shared: &Shared, trust: &TrustBundle) -> bool {
-    !shared.is_out_of_validity() && check_own_certificate(shared, trust).is_ok()
+pub(crate) fn is_valid_under(context: &AgentContext, trust: &TrustBundle) -> bool {
+    !context.is_out_of_validity() && check_own_certificate(context, trust).is_ok()
 }
 
 /// Checks that these roots verify this node's certificate.
 pub(crate) fn check_own_certificate(
-    shared: &Shared,
+    context: &AgentContext,
     trust: &TrustBundle,
 ) -> Result<(), ChainError> {
-    let Some(credentials) = shared.tls.credentials() else {
+    let Some(credentials) = context.tls.credentials() else {
         return Ok(());
     };
     let chain = chain_from_pem(credentials.chain_pem().as_bytes())?;
-    verify_chain(&chain, trust, shared.now(), Purpose::Client)?;
+    verify_chain(&chain, trust, context.now(), Purpose::Client)?;
     Ok(())
 }
 

@@ -34,7 +34,7 @@ use waxseal_wire::{
     },
 };
 
-use crate::context::{Shared, from_timestamp, timestamp};
+use crate::context::{AgentContext, from_timestamp, timestamp};
 
 /// Batches buffered between a subscription's tasks and its call.
 const QUEUE_BATCHES: usize = 2;
@@ -55,7 +55,7 @@ const MAX_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The error that ended the stream, except `Unimplemented`, which managers without a log broker
 /// return.
 pub(crate) async fn serve(
-    shared: &Arc<Shared>,
+    agent: &Arc<AgentContext>,
     channel: &ManagerChannel,
     assigned: &watch::Sender<Option<AssignedSet>>,
 ) -> Result<Infallible, Status> {
@@ -103,7 +103,7 @@ pub(crate) async fn serve(
             continue;
         }
         let subscription = Subscription {
-            shared: Arc::clone(shared),
+            agent: Arc::clone(agent),
             assigned: assigned.subscribe(),
             message,
         };
@@ -133,7 +133,7 @@ async fn tolerate(status: Status) -> Result<Infallible, Status> {
 
 /// A subscription to logs of this node's tasks.
 struct Subscription {
-    shared: Arc<Shared>,
+    agent: Arc<AgentContext>,
     /// The node's native tasks.
     assigned: watch::Receiver<Option<AssignedSet>>,
     message: SubscriptionMessage,
@@ -164,13 +164,13 @@ impl Subscription {
             return Err(Incomplete);
         }
         let mut senders = JoinSet::new();
-        if let Some(gate) = self.shared.containers.0.clone() {
+        if let Some(gate) = self.agent.containers.0.clone() {
             let (message, output) = (self.message.clone(), output.clone());
             if options.follow {
-                let position = LogPosition::new(options.clone(), timestamp(self.shared.now()));
+                let position = LogPosition::new(options.clone(), timestamp(self.agent.now()));
                 senders.spawn(follow_containers(gate, message, position, output));
             } else if let Some(context) = self.first_container(&selector) {
-                let now = timestamp(self.shared.now());
+                let now = timestamp(self.agent.now());
                 let note = gap_note(&context, now, "the node's Docker Engine is disconnected");
                 senders.spawn(read_containers(gate, message, note, output));
             }
@@ -180,12 +180,12 @@ impl Subscription {
         loop {
             if let Some(assigned) = &*self.assigned.borrow_and_update() {
                 for task in assigned.tasks.values() {
-                    if matches(&selector, task, &self.shared.node_id)
+                    if matches(&selector, task, &self.agent.node_id)
                         && known.insert(task.id.clone())
                     {
                         let task_sender = TaskLogSender {
-                            shared: Arc::clone(&self.shared),
-                            context: context_of(task, &self.shared),
+                            agent: Arc::clone(&self.agent),
+                            context: context_of(task, &self.agent),
                             options: log_options(&options),
                             output: output.clone(),
                         };
@@ -212,12 +212,12 @@ impl Subscription {
 
     /// Returns one of the selected tasks that the engine runs, if there are any.
     fn first_container(&self, selector: &LogSelector) -> Option<LogContext> {
-        let shared = &self.shared;
-        let assigned = shared.assigned.borrow();
+        let agent = &self.agent;
+        let assigned = agent.assigned.borrow();
         let task = assigned.as_ref()?.tasks.values().find(|task| {
-            matches(selector, task, &shared.node_id) && shared.containers.is_container(shared, task)
+            matches(selector, task, &agent.node_id) && agent.containers.is_container(agent, task)
         })?;
-        Some(context_of(task, shared))
+        Some(context_of(task, agent))
     }
 }
 
@@ -250,10 +250,10 @@ fn matches(selector: &LogSelector, task: &Task, node_id: &str) -> bool {
         || selector.node_ids.iter().any(|id| id == node_id)
 }
 
-fn context_of(task: &Task, shared: &Shared) -> LogContext {
+fn context_of(task: &Task, agent: &AgentContext) -> LogContext {
     LogContext {
         service_id: task.service_id.clone(),
-        node_id: shared.node_id.clone(),
+        node_id: agent.node_id.clone(),
         task_id: task.id.clone(),
     }
 }
@@ -297,7 +297,7 @@ async fn follow_containers(
 
 /// Sends the log of one native task.
 struct TaskLogSender {
-    shared: Arc<Shared>,
+    agent: Arc<AgentContext>,
     context: LogContext,
     options: LogOptions,
     output: Output,
@@ -310,7 +310,7 @@ impl TaskLogSender {
         let mut pause = MIN_POLL_INTERVAL;
         loop {
             let opened = self
-                .shared
+                .agent
                 .executor
                 .logs(&self.context.task_id, options.clone());
             match opened {
@@ -327,7 +327,7 @@ impl TaskLogSender {
 
     async fn run(self) -> Result<(), Incomplete> {
         // A gap has the time of the line before it, so that the task's lines stay in order.
-        let mut time = timestamp(self.shared.now());
+        let mut time = timestamp(self.agent.now());
         let mut records = match self.open().await {
             Ok(records) => records,
             // The task never started.

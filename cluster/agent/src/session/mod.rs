@@ -26,7 +26,7 @@ use waxseal_wire::{
 
 use crate::{
     backoff::SessionBackoff,
-    context::Shared,
+    context::AgentContext,
     identity::{
         certificate::{call_with_timeout, is_role_change},
         renew::{check_own_certificate, role_of, wants_renewal},
@@ -144,11 +144,11 @@ impl SessionEnd {
 
 /// Keeps a session with one of the managers. Never returns.
 pub(crate) async fn hold_sessions(
-    shared: Arc<Shared>,
+    context: Arc<AgentContext>,
     assigned: watch::Sender<Option<AssignedSet>>,
 ) {
     let mut session_loop = SessionLoop {
-        shared,
+        context,
         assigned,
         session_id: String::new(),
         backoff: SessionBackoff::default(),
@@ -165,14 +165,14 @@ pub(crate) async fn hold_sessions(
         if !matches!(end, SessionEnd::Renewed(_)) {
             tokio::select! {
                 () = time::sleep(session_loop.pause()) => {}
-                () = session_loop.shared.new_managers.notified() => {}
+                () = session_loop.context.new_managers.notified() => {}
             }
         }
     }
 }
 
 struct SessionLoop {
-    shared: Arc<Shared>,
+    context: Arc<AgentContext>,
     assigned: watch::Sender<Option<AssignedSet>>,
     /// Id of the last session, so that a manager can resume it.
     session_id: String,
@@ -187,49 +187,49 @@ struct SessionLoop {
 impl SessionLoop {
     /// Runs one session, from connecting to its end.
     async fn session(&mut self) -> Result<Infallible, SessionEnd> {
-        let shared = Arc::clone(&self.shared);
-        let mut renewals = shared.renewals.subscribe();
+        let context = Arc::clone(&self.context);
+        let mut renewals = context.renewals.subscribe();
         renewals.mark_unchanged();
-        let (manager, is_another) = shared
+        let (manager, is_another) = context
             .choose_manager(&self.tried)
             .ok_or(SessionEnd::NoManager)?;
         self.tried.push(manager.address.clone());
-        let channel = shared.dial(&manager, is_another).await?;
-        let description = shared.describe();
+        let channel = context.dial(&manager, is_another).await?;
+        let description = context.describe();
         let registering = self.register(&channel, description.clone());
         let (messages, first) = registering
             .await
-            .inspect_err(|_| shared.recent_failures().failed(&manager.address))?;
+            .inspect_err(|_| context.recent_failures().failed(&manager.address))?;
         info!(manager = %manager.address, session = %first.session_id, "session registered");
         self.session_id.clone_from(&first.session_id);
         self.backoff.reset();
         self.failures = 0;
         self.logged_refusal = false;
         self.tried.clear();
-        shared.recent_failures().served(&manager.address);
-        let since = shared.now();
+        context.recent_failures().served(&manager.address);
+        let since = context.now();
         let registered = SessionStatus::Registered {
             manager: manager.address,
             since,
         };
-        shared
+        context
             .status
             .send_modify(|status| status.session = registered);
 
         let session_id = &self.session_id;
-        let _lease = shared.containers.lend_manager(&channel);
+        let _lease = context.containers.lend_manager(&channel);
         tokio::select! {
-            end = follow_messages(&shared, &channel, first, messages) => end,
+            end = follow_messages(&context, &channel, first, messages) => end,
             end = send_heartbeats(&channel, session_id) => end,
-            end = follow_assignments(&shared, &channel, session_id, &self.assigned) => end,
-            end = shared.reports.send_all(&channel, session_id) => {
+            end = follow_assignments(&context, &channel, session_id, &self.assigned) => end,
+            end = context.reports.send_all(&channel, session_id) => {
                 end.map_err(|status| SessionEnd::Call { call: "UpdateTaskStatus", status })
             }
-            end = logs::serve(&shared, &channel, &self.assigned) => {
+            end = logs::serve(&context, &channel, &self.assigned) => {
                 end.map_err(|status| SessionEnd::Call { call: "ListenSubscriptions", status })
             }
-            never = shared.containers.take_engines(&shared, &channel) => match never {},
-            () = description_changes(&shared, &description) => {
+            never = context.containers.adopt_engines(&context, &channel) => match never {},
+            () = description_changes(&context, &description) => {
                 Err(SessionEnd::Renewed("this node's description changed"))
             }
             _ = renewals.changed() => {
@@ -242,7 +242,7 @@ impl SessionLoop {
     /// Delay before the next attempt: short while there are managers that were not tried, then
     /// longer with each round.
     fn pause(&mut self) -> Duration {
-        let managers = self.shared.status.borrow().managers.len();
+        let managers = self.context.status.borrow().managers.len();
         if !self.tried.is_empty() && self.tried.len() < managers {
             return SessionBackoff::default().next(random());
         }
@@ -263,7 +263,7 @@ impl SessionLoop {
             description: Some(description),
             session_id: self.session_id.clone(),
         });
-        announce_time(&mut request, self.shared.now());
+        announce_time(&mut request, self.context.now());
         let mut dispatcher = channel.dispatcher();
         let registering = async {
             let mut messages = dispatcher.session(request).await?.into_inner();
@@ -285,9 +285,9 @@ impl SessionLoop {
         self.failures = self.failures.saturating_add(1);
         let failures = self.failures;
         if end.is_role_change() {
-            self.shared.renew.notify_one();
+            self.context.renew.notify_one();
         }
-        let tasks_end = end.is_removal() && self.shared.executor.stops_orphans();
+        let tasks_end = end.is_removal() && self.context.executor.stops_orphans();
         if tasks_end && self.end_all_tasks() {
             warn!("this node was removed from its cluster; its tasks are stopped");
         }
@@ -317,19 +317,19 @@ impl SessionLoop {
         } else {
             debug!(%end, failures, "session failed, trying again");
         }
-        self.shared
+        self.context
             .status
             .send_modify(|status| status.session = session);
         // Every manager has been tried since the last session.
-        let managers = self.shared.status.borrow().managers.len();
+        let managers = self.context.status.borrow().managers.len();
         if end.is_certificate_failure() && failures as usize >= managers {
-            self.shared.reclaim_needed.notify_one();
+            self.context.reclaim_needed.notify_one();
         }
     }
 
     /// Returns false if this node had no tasks.
     fn end_all_tasks(&self) -> bool {
-        let had_containers = self.shared.containers.end_all();
+        let had_containers = self.context.containers.end_all();
         let had_native = self.assigned.send_if_modified(|assigned| {
             let had_tasks = assigned.as_ref().is_none_or(|set| !set.tasks.is_empty());
             *assigned = Some(AssignedSet::default());
@@ -341,14 +341,14 @@ impl SessionLoop {
 
 /// Handles messages about this node, the managers and the root.
 async fn follow_messages(
-    shared: &Shared,
+    context: &AgentContext,
     channel: &ManagerChannel,
     first: SessionMessage,
     mut messages: Streaming<SessionMessage>,
 ) -> Result<Infallible, SessionEnd> {
     let mut message = first;
     loop {
-        follow_message(shared, channel, message).await?;
+        follow_message(context, channel, message).await?;
         message = match messages.message().await {
             Ok(Some(message)) => message,
             Ok(None) => return Err(SessionEnd::Ended("the session")),
@@ -363,59 +363,59 @@ async fn follow_messages(
 }
 
 async fn follow_message(
-    shared: &Shared,
+    context: &AgentContext,
     channel: &ManagerChannel,
     mut message: SessionMessage,
 ) -> Result<(), SessionEnd> {
-    let is_used = shared.containers.follow(&mut message);
-    note_ignored(shared, IGNORED_KEYS, !is_used);
-    follow_issuers(shared, &message).await;
+    let is_used = context.containers.follow(&mut message);
+    note_ignored(context, IGNORED_KEYS, !is_used);
+    follow_issuers(context, &message).await;
     if let Some(node) = message.node {
-        follow_role(shared, channel, &node).await;
-        follow_node(shared, node);
+        follow_role(context, channel, &node).await;
+        follow_node(context, node);
     }
     let managers = managers_of(&message.managers);
     // With an empty list this node could not reconnect.
-    if !managers.is_empty() && shared.status.borrow().managers != managers {
-        shared.recent_failures().retain(&managers);
+    if !managers.is_empty() && context.status.borrow().managers != managers {
+        context.recent_failures().retain(&managers);
         // Used even if it cannot be stored.
-        if let Err(error) = shared.store.save_managers(&managers).await {
+        if let Err(error) = context.store.save_managers(&managers).await {
             warn!(%error, "cannot store the list of managers");
         }
-        shared
+        context
             .status
             .send_modify(|status| status.managers = managers);
     }
-    if message.root_ca.is_empty() || message.root_ca == shared.tls.trust().pem() {
-        note_ignored(shared, IGNORED_ROOT, false);
+    if message.root_ca.is_empty() || message.root_ca == context.tls.trust().pem() {
+        note_ignored(context, IGNORED_ROOT, false);
         return Ok(());
     }
-    follow_root(shared, &message.root_ca).await
+    follow_root(context, &message.root_ca).await
 }
 
 /// Takes the rules about accepted issuers from the manager. They apply until a manager sends
 /// others; a message without rules, as from a stock manager, or with invalid ones changes nothing.
 /// On a manager the node uses the rules of its own state, and stores these in case it becomes a
 /// worker.
-async fn follow_issuers(shared: &Shared, message: &SessionMessage) {
+async fn follow_issuers(context: &AgentContext, message: &SessionMessage) {
     let rules = rules_of(message);
     if let Err(InvalidRules) = rules
-        && !shared.status.borrow().ignored.contains(&IGNORED_ISSUERS)
+        && !context.status.borrow().ignored.contains(&IGNORED_ISSUERS)
     {
         warn!("the manager sent invalid rules about certificate issuers");
     }
-    note_ignored(shared, IGNORED_ISSUERS, rules.is_err());
+    note_ignored(context, IGNORED_ISSUERS, rules.is_err());
     let Ok(Some(rules)) = rules else {
         return;
     };
     // Used even if they cannot be stored.
-    let trust = shared.tls.trust();
-    if let Err(error) = shared.store.save_issuers(&rules, &trust).await {
+    let trust = context.tls.trust();
+    if let Err(error) = context.store.save_issuers(&rules, &trust).await {
         warn!(%error, "cannot store the rules about certificate issuers");
     }
-    let role = shared.tls.identity().map(|identity| identity.role);
-    if role == Some(Role::Worker) && *shared.tls.issuer_rules() != rules {
-        shared.tls.set_issuer_rules(rules);
+    let role = context.tls.identity().map(|identity| identity.role);
+    if role == Some(Role::Worker) && *context.tls.issuer_rules() != rules {
+        context.tls.set_issuer_rules(rules);
     }
 }
 
@@ -447,18 +447,18 @@ fn keys_of(keys: &[Vec<u8>]) -> Result<Vec<PublicKeyDigest>, InvalidRules> {
 
 /// Requests a renewal if the node's record has another role than its certificate. A Waxseal node
 /// cannot become a manager of a stock cluster, whose Raft protocol it does not support.
-async fn follow_role(shared: &Shared, channel: &ManagerChannel, node: &Node) {
-    let Some(identity) = shared.tls.identity() else {
+async fn follow_role(context: &AgentContext, channel: &ManagerChannel, node: &Node) {
+    let Some(identity) = context.tls.identity() else {
         return;
     };
     let recorded = role_of(node);
     let desired = node.spec.as_ref().map(NodeSpec::desired_role);
     let promoted = recorded == Role::Manager || desired == Some(NodeRole::Manager);
     let refused = promoted && identity.role == Role::Worker && is_stock(channel).await;
-    note_ignored(shared, IGNORED_ROLE, refused);
+    note_ignored(context, IGNORED_ROLE, refused);
     if recorded != identity.role && !refused {
         info!(role = recorded.ou(), "this node has another role now");
-        shared.renew.notify_one();
+        context.renew.notify_one();
     }
 }
 
@@ -469,44 +469,44 @@ async fn is_stock(channel: &ManagerChannel) -> bool {
     matches!(answer, Err(status) if status.code() == Code::Unimplemented)
 }
 
-fn follow_node(shared: &Shared, node: Node) {
-    if wants_renewal(&node, shared.newest_csr().as_deref()) {
-        shared.renew.notify_one();
+fn follow_node(context: &AgentContext, node: Node) {
+    if wants_renewal(&node, context.newest_csr().as_deref()) {
+        context.renew.notify_one();
     }
-    shared
+    context
         .status
         .send_modify(|status| status.node = Some(Arc::new(node)));
 }
 
 /// Uses a new trust bundle if it covers this node's own certificate.
-async fn follow_root(shared: &Shared, pem: &[u8]) -> Result<(), SessionEnd> {
-    let trust = match TrustBundle::from_pem(pem, shared.now()) {
+async fn follow_root(context: &AgentContext, pem: &[u8]) -> Result<(), SessionEnd> {
+    let trust = match TrustBundle::from_pem(pem, context.now()) {
         Ok(trust) => trust,
         Err(error) => {
             warn!(%error, "the manager sent a root certificate that cannot be used");
-            note_ignored(shared, IGNORED_ROOT, true);
+            note_ignored(context, IGNORED_ROOT, true);
             return Ok(());
         }
     };
-    if let Err(error) = check_own_certificate(shared, &trust) {
+    if let Err(error) = check_own_certificate(context, &trust) {
         warn!(%error, "the manager sent a root certificate that does not cover this node's own");
-        note_ignored(shared, IGNORED_ROOT, true);
+        note_ignored(context, IGNORED_ROOT, true);
         return Ok(());
     }
-    note_ignored(shared, IGNORED_ROOT, false);
-    if let Err(error) = shared.store.save_trust(&trust).await {
+    note_ignored(context, IGNORED_ROOT, false);
+    if let Err(error) = context.store.save_trust(&trust).await {
         warn!(%error, "cannot keep the cluster's new root certificate, using the old one");
         return Ok(());
     }
     info!(digest = %trust.digest(), "the cluster's root certificate changed");
-    shared.tls.swap_trust(Arc::new(trust));
+    context.tls.swap_trust(Arc::new(trust));
     Err(SessionEnd::Renewed(
         "the cluster's root certificate changed",
     ))
 }
 
-fn note_ignored(shared: &Shared, what: &'static str, ignored: bool) {
-    shared.status.send_if_modified(|status| {
+fn note_ignored(context: &AgentContext, what: &'static str, ignored: bool) {
+    context.status.send_if_modified(|status| {
         let noted = status.ignored.contains(&what);
         if ignored && !noted {
             status.ignored.push(what);
@@ -544,7 +544,7 @@ async fn send_heartbeats(
 }
 
 async fn follow_assignments(
-    shared: &Shared,
+    context: &AgentContext,
     channel: &ManagerChannel,
     session_id: &str,
     assigned: &watch::Sender<Option<AssignedSet>>,
@@ -561,17 +561,17 @@ async fn follow_assignments(
     let mut stream = AssignmentStream::default();
     while let Some(message) = messages.message().await.map_err(failed)? {
         let set = stream.apply(message)?;
-        shared.assigned.send_replace(Some(set.clone()));
-        assigned.send_replace(Some(shared.containers.take(shared, set)));
+        context.assigned.send_replace(Some(set.clone()));
+        assigned.send_replace(Some(context.containers.take(context, set)));
     }
     Err(SessionEnd::Ended("the assignments"))
 }
 
 /// Completes when this node's description has changed.
-async fn description_changes(shared: &Shared, sent: &NodeDescription) {
-    let mut declared = shared.facts.declared.clone();
-    let mut engine = shared.containers.status();
-    while shared.describe() == *sent {
+async fn description_changes(context: &AgentContext, sent: &NodeDescription) {
+    let mut declared = context.facts.declared.clone();
+    let mut engine = context.containers.status();
+    while context.describe() == *sent {
         let engine_changes = async {
             match &mut engine {
                 Some(engine) => engine.changed().await,

@@ -135,7 +135,7 @@ impl HostFacts {
     /// Sorted by type and name, as engines send them.
     fn plugins(&self, dockerd: Option<&EngineDescription>) -> Vec<PluginDescription> {
         let limits = self.limits.then_some((PLUGIN_TYPE, PLUGIN_LIMITS));
-        let contents = self.is_root.then_some((PLUGIN_TYPE, PLUGIN_VERSIONS));
+        let versions = self.is_root.then_some((PLUGIN_TYPE, PLUGIN_VERSIONS));
         let level = feature_level_plugin(self.feature_level);
         let engine = dockerd.map(|_| (PLUGIN_TYPE, PLUGIN_ENGINE));
         let of_dockerd = dockerd.iter().flat_map(|dockerd| &dockerd.plugins);
@@ -145,7 +145,7 @@ impl HostFacts {
             .copied()
             .chain([(PLUGIN_TYPE, PLUGIN_HOST), (PLUGIN_TYPE, level.as_str())])
             .chain(limits)
-            .chain(contents)
+            .chain(versions)
             .chain(engine)
             .chain(of_dockerd)
             .collect();

@@ -34,7 +34,7 @@ struct Kept {
     last: BTreeMap<String, TaskStatus>,
     unsent: BTreeSet<String>,
     /// What is known of the changes of each task's files.
-    contents: BTreeMap<String, VersionReport>,
+    versions: BTreeMap<String, VersionReport>,
 }
 
 impl Reports {
@@ -55,17 +55,17 @@ impl Reports {
     }
 
     /// Records the report about a task's files without sending it. It goes with the next status.
-    pub(crate) fn set_contents(&self, task_id: &str, report: Option<VersionReport>) {
-        let contents = &mut self.kept.lock().contents;
+    pub(crate) fn set_versions(&self, task_id: &str, report: Option<VersionReport>) {
+        let versions = &mut self.kept.lock().versions;
         match report {
-            Some(report) => contents.insert(task_id.to_owned(), report),
-            None => contents.remove(task_id),
+            Some(report) => versions.insert(task_id.to_owned(), report),
+            None => versions.remove(task_id),
         };
     }
 
     /// Records the report about a task's files, and sends it with the task's last status.
-    pub(crate) fn report_contents(&self, task_id: &str, report: VersionReport) {
-        self.set_contents(task_id, Some(report));
+    pub(crate) fn report_versions(&self, task_id: &str, report: VersionReport) {
+        self.set_versions(task_id, Some(report));
         self.kept.lock().unsent.insert(task_id.to_owned());
         self.changed.notify_one();
     }
@@ -80,7 +80,7 @@ impl Reports {
         let mut kept = self.kept.lock();
         kept.last.remove(task_id);
         kept.unsent.remove(task_id);
-        kept.contents.remove(task_id);
+        kept.versions.remove(task_id);
     }
 
     /// The last status of each task.
@@ -130,7 +130,7 @@ impl Reports {
             && let Some(task_id) = kept.unsent.pop_first()
         {
             if let Some(mut status) = kept.last.get(&task_id).cloned() {
-                status.contents = kept.contents.get(&task_id).cloned().map(Box::new);
+                status.contents = kept.versions.get(&task_id).cloned().map(Box::new);
                 batch.push(TaskStatusUpdate {
                     task_id,
                     status: Some(status),

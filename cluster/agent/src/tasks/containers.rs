@@ -19,28 +19,28 @@ use waxseal_wire::{
     waxseal::{OfferGateRequest, TakeEngineRequest},
 };
 
-use crate::{context::Shared, status::AgentStatus};
+use crate::{context::AgentContext, status::AgentStatus};
 
 /// Interval between attempts to take an engine over.
-const TAKE_RETRY_INTERVAL: Duration = Duration::from_secs(5);
+const ADOPT_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The gate, if this node has one.
 #[derive(Clone, Default)]
 pub(crate) struct Containers(pub(crate) Option<Arc<Gate>>);
 
 /// Sends the statuses of containers to managers with those of native tasks.
-struct Reporter(Weak<Shared>);
+struct Reporter(Weak<AgentContext>);
 
 impl StatusReceiver for Reporter {
     fn report(&self, task_id: &str, status: TaskStatus) {
-        if let Some(shared) = self.0.upgrade() {
-            shared.reports.report(task_id, status);
+        if let Some(context) = self.0.upgrade() {
+            context.reports.report(task_id, status);
         }
     }
 
     fn forget(&self, task_id: &str) {
-        if let Some(shared) = self.0.upgrade() {
-            shared.reports.forget(task_id);
+        if let Some(context) = self.0.upgrade() {
+            context.reports.forget(task_id);
         }
     }
 }
@@ -65,11 +65,11 @@ async fn wait_for_engine(
 /// Has the managers send an engine here, and makes its tasks this node's.
 async fn take(
     gate: &Gate,
-    shared: &Shared,
+    context: &AgentContext,
     channel: &ManagerChannel,
     engine: &str,
 ) -> Result<(), Box<dyn Error + Send + Sync>> {
-    let offer = gate.expect(engine, &shared.node_id, shared.tls.trust().pem())?;
+    let offer = gate.expect(engine, &context.node_id, context.tls.trust().pem())?;
     let mut engines = channel.engines();
     let offer = OfferGateRequest {
         engine_node_id: engine.to_owned(),
@@ -97,17 +97,17 @@ impl Drop for ManagerLease<'_> {
 
 impl Containers {
     /// Returns true if the gate takes this task, and not the executor of native ones.
-    pub(crate) fn is_container(&self, shared: &Shared, task: &Task) -> bool {
+    pub(crate) fn is_container(&self, context: &AgentContext, task: &Task) -> bool {
         let spec = task.spec.as_ref();
         let container = spec.and_then(|spec| spec.container.as_ref());
-        let is_native = container.is_some_and(|spec| shared.executor.runs_image(&spec.image));
+        let is_native = container.is_some_and(|spec| context.executor.runs_image(&spec.image));
         self.0.is_some() && !is_native
     }
 
     /// Reports the statuses of containers through this agent.
-    pub(crate) fn report_to(&self, shared: &Arc<Shared>) {
+    pub(crate) fn report_to(&self, context: &Arc<AgentContext>) {
         if let Some(gate) = &self.0 {
-            gate.set_status_receiver(Some(Arc::new(Reporter(Arc::downgrade(shared)))));
+            gate.set_status_receiver(Some(Arc::new(Reporter(Arc::downgrade(context)))));
         }
     }
 
@@ -130,23 +130,23 @@ impl Containers {
     }
 
     /// Takes over each engine of this host that an operator gives to this node. Never returns.
-    pub(crate) async fn take_engines(
+    pub(crate) async fn adopt_engines(
         &self,
-        shared: &Shared,
+        context: &AgentContext,
         channel: &ManagerChannel,
     ) -> Infallible {
-        let mut status = shared.status.subscribe();
+        let mut status = context.status.subscribe();
         loop {
             let engine = wait_for_engine(&mut status, |engine| !engine.is_empty()).await;
             let taken = match &self.0 {
-                Some(gate) => take(gate, shared, channel, &engine).await,
+                Some(gate) => take(gate, context, channel, &engine).await,
                 None => Err("this daemon has no engine; run `waxseal engine attach`".into()),
             };
             match taken {
                 Ok(()) => drop(wait_for_engine(&mut status, |now| now != engine).await),
                 Err(error) => {
                     warn!(%engine, %error, "the Docker Engine of this host is not taken over yet");
-                    time::sleep(TAKE_RETRY_INTERVAL).await;
+                    time::sleep(ADOPT_RETRY_INTERVAL).await;
                 }
             }
         }
@@ -164,12 +164,12 @@ impl Containers {
     }
 
     /// Passes the containers on, and returns the native tasks.
-    pub(crate) fn take(&self, shared: &Shared, set: &AssignedSet) -> AssignedSet {
+    pub(crate) fn take(&self, context: &AgentContext, set: &AssignedSet) -> AssignedSet {
         let Some(gate) = &self.0 else {
             return set.clone();
         };
-        gate.assign(set.part(|task| self.is_container(shared, task)));
-        set.part(|task| !self.is_container(shared, task))
+        gate.assign(set.part(|task| self.is_container(context, task)));
+        set.part(|task| !self.is_container(context, task))
     }
 
     /// Asks the engine for the state of a container.

@@ -95,7 +95,7 @@ pub(crate) fn launch_of(
 ///
 /// # Errors
 /// [`SpecError`], as for a task that starts.
-pub(crate) fn new_contents(
+pub(crate) fn updated_files(
     task: &Task,
     set: &AssignedSet,
     node: &NodeNames<'_>,
@@ -111,22 +111,22 @@ pub(crate) fn new_contents(
     let secrets = spec.secrets.iter().map(|reference| &reference.secret_id);
     let configs = spec.configs.iter().map(|reference| &reference.config_id);
     let named = files.into_iter().zip(secrets.chain(configs));
-    let mut contents = named.map(|(file, id)| NewContent {
+    let mut updated = named.map(|(file, id)| NewContent {
         path: file.path,
         name: id.clone(),
         data: file.data,
     });
     match files_of {
         FilesOf::NativeTask => {
-            let contents: Vec<NewContent> = contents.collect();
-            check_task_files(contents.iter().map(|file| file.data.len()))
+            let updated: Vec<NewContent> = updated.collect();
+            check_task_files(updated.iter().map(|file| file.data.len()))
                 .map_err(|error| SpecError::Rejected(error.to_string()))?;
-            Ok(contents)
+            Ok(updated)
         }
         // An engine has one file for all references to the same object.
         FilesOf::Container => {
             let mut seen = BTreeSet::new();
-            Ok(contents
+            Ok(updated
                 .by_ref()
                 .filter(|file| seen.insert(file.name.clone()))
                 .collect())

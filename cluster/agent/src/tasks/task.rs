@@ -14,7 +14,7 @@ use waxseal_native::{Exit, LaunchError, TaskLaunch};
 use waxseal_wire::assignments::AssignedSet;
 
 use crate::{
-    context::{Shared, timestamp},
+    context::{AgentContext, timestamp},
     tasks::{
         executor::{Execution, Found},
         launch::{NodeNames, SpecError, launch_of},
@@ -58,7 +58,7 @@ impl Wanted {
 
 /// Runs one task.
 pub(crate) struct TaskDriver {
-    pub(crate) shared: Arc<Shared>,
+    pub(crate) context: Arc<AgentContext>,
     pub(crate) task: Arc<Task>,
     pub(crate) wanted: watch::Receiver<Wanted>,
     pub(crate) assigned: watch::Receiver<Option<AssignedSet>>,
@@ -93,14 +93,14 @@ impl TaskDriver {
             return Ok(());
         }
         let removed = self.remove().await;
-        self.shared.reports.forget(&self.task.id);
+        self.context.reports.forget(&self.task.id);
         removed
     }
 
     /// Retries until it succeeds, or [`LEAVE_ATTEMPTS`] times when the node leaves.
     async fn remove(&self) -> Result<(), String> {
         let mut attempts = 0;
-        while let Err(error) = self.shared.executor.remove(&self.task.id).await {
+        while let Err(error) = self.context.executor.remove(&self.task.id).await {
             attempts += 1;
             if self.leaving.is_cancelled() && attempts >= LEAVE_ATTEMPTS {
                 return Err(error.to_string());
@@ -120,7 +120,7 @@ impl TaskDriver {
             }
             Some(Found::Running(execution)) => {
                 running_since = self.known_running_since();
-                if let Err(error) = self.shared.executor.restore_limits(&self.task).await {
+                if let Err(error) = self.context.executor.restore_limits(&self.task).await {
                     warn!(task = %self.task.id, %error, "the limits of a running task could not be restored");
                 }
                 execution
@@ -185,7 +185,7 @@ impl TaskDriver {
         // 4. Secrets are collected only now, so that copies exist no longer than needed.
         let launch = self.launch_parameters("starting")?;
         self.report(TaskState::Starting, "starting", "", None);
-        match self.shared.executor.launch(launch).await {
+        match self.context.executor.launch(launch).await {
             Ok(execution) => {
                 for note in execution.notes() {
                     warn!(task = %self.task.id, "{note}");
@@ -210,11 +210,11 @@ impl TaskDriver {
         let nothing = AssignedSet::default();
         let set = assigned.as_ref().unwrap_or(&nothing);
         let node = NodeNames {
-            node_id: &self.shared.node_id,
-            hostname: &self.shared.facts.hostname,
-            architecture: &self.shared.facts.architecture,
+            node_id: &self.context.node_id,
+            hostname: &self.context.facts.hostname,
+            architecture: &self.context.facts.architecture,
         };
-        let executor = &self.shared.executor;
+        let executor = &self.context.executor;
         let launch = launch_of(&self.task, set, &node, |image| executor.runs_image(image));
         let launch = launch.map_err(|error| NotStarted {
             state: match error {
@@ -233,13 +233,13 @@ impl TaskDriver {
     /// Waits until a running task ends, and stops it when requested.
     async fn supervise(&mut self, execution: &dyn Execution, running_since: Option<Timestamp>) {
         let pid = i32::try_from(execution.pid()).unwrap_or(0);
-        let _running = Running::count(&self.shared);
+        let _running = Running::count(&self.context);
         let container = ContainerStatus {
             container_id: self.task.id.clone(),
             pid,
             exit_code: 0,
         };
-        let since = running_since.unwrap_or_else(|| timestamp(self.shared.now()));
+        let since = running_since.unwrap_or_else(|| timestamp(self.context.now()));
         self.report_since(since, TaskState::Running, "started", "", Some(container));
         let ended_by_itself = tokio::select! {
             exit = execution.wait() => Some(exit),
@@ -299,7 +299,7 @@ impl TaskDriver {
         error: &str,
         container: Option<ContainerStatus>,
     ) {
-        let now = timestamp(self.shared.now());
+        let now = timestamp(self.context.now());
         self.report_since(now, state, message, error, container);
     }
 
@@ -322,11 +322,11 @@ impl TaskDriver {
             err: error.to_owned(),
             container,
             port_status: None,
-            applied_by: self.shared.node_id.clone(),
-            applied_at: Some(timestamp(self.shared.now())),
+            applied_by: self.context.node_id.clone(),
+            applied_at: Some(timestamp(self.context.now())),
             contents: None,
         };
-        self.shared.reports.report(&self.task.id, status);
+        self.context.reports.report(&self.task.id, status);
     }
 }
 
@@ -374,14 +374,14 @@ async fn stop_with_retries(execution: &dyn Execution, task_id: &str) -> std::con
 }
 
 /// Counts a running task in the agent's status.
-struct Running<'s>(&'s Shared);
+struct Running<'s>(&'s AgentContext);
 
 impl Running<'_> {
-    fn count(shared: &Shared) -> Running<'_> {
-        shared
+    fn count(context: &AgentContext) -> Running<'_> {
+        context
             .status
             .send_modify(|status| status.running_tasks += 1);
-        Running(shared)
+        Running(context)
     }
 }
 

@@ -26,8 +26,8 @@ use waxseal_secrets::Kind;
 use waxseal_wire::assignments::AssignedSet;
 
 use crate::{
-    context::{Shared, timestamp},
-    tasks::launch::{NodeNames, SpecError, new_contents},
+    context::{AgentContext, timestamp},
+    tasks::launch::{NodeNames, SpecError, updated_files},
 };
 
 /// Limit on the changes that start concurrently, because each needs a thread.
@@ -68,24 +68,27 @@ impl From<ChangeError> for Obstacle {
 }
 
 /// Follows the orders for all assigned tasks. Never returns.
-pub(crate) async fn keep_contents(shared: Arc<Shared>, mut assigned: Assignments) -> Infallible {
+pub(crate) async fn deliver_versions(
+    context: Arc<AgentContext>,
+    mut assigned: Assignments,
+) -> Infallible {
     let permits = Arc::new(Semaphore::new(MAX_CHANGES));
-    let mut followers: HashMap<String, AbortOnDropHandle<()>> = HashMap::new();
+    let mut updaters: HashMap<String, AbortOnDropHandle<()>> = HashMap::new();
     loop {
         let tasks = assigned
             .borrow_and_update()
             .as_ref()
             .map(|set| set.tasks.clone());
         let tasks = tasks.unwrap_or_default();
-        followers.retain(|id, _| tasks.contains_key(id));
+        updaters.retain(|id, _| tasks.contains_key(id));
         for (id, task) in tasks {
             // A daemon that has just started continues from what the managers recorded.
             let report = report_of(&task).cloned().unwrap_or_default();
-            if followers.contains_key(&id) || report.due(&task).is_none() {
+            if updaters.contains_key(&id) || report.due(&task).is_none() {
                 continue;
             }
-            let follower = Follower {
-                shared: Arc::clone(&shared),
+            let updater = TaskUpdater {
+                context: Arc::clone(&context),
                 permits: Arc::clone(&permits),
                 task_id: id.clone(),
                 sent: report.clone(),
@@ -93,8 +96,8 @@ pub(crate) async fn keep_contents(shared: Arc<Shared>, mut assigned: Assignments
                 files_lock: Arc::default(),
                 failing_since: None,
             };
-            let following = tokio::spawn(follower.run(assigned.clone()));
-            followers.insert(id, AbortOnDropHandle::new(following));
+            let running = tokio::spawn(updater.run(assigned.clone()));
+            updaters.insert(id, AbortOnDropHandle::new(running));
         }
         if assigned.changed().await.is_err() {
             std::future::pending::<()>().await;
@@ -103,8 +106,8 @@ pub(crate) async fn keep_contents(shared: Arc<Shared>, mut assigned: Assignments
 }
 
 /// Follows the orders for one task, for as long as the task is assigned.
-struct Follower {
-    shared: Arc<Shared>,
+struct TaskUpdater {
+    context: Arc<AgentContext>,
     permits: Arc<Semaphore>,
     task_id: String,
     report: VersionReport,
@@ -115,13 +118,13 @@ struct Follower {
     failing_since: Option<Instant>,
 }
 
-impl Drop for Follower {
+impl Drop for TaskUpdater {
     fn drop(&mut self) {
-        self.shared.reports.set_contents(&self.task_id, None);
+        self.context.reports.set_versions(&self.task_id, None);
     }
 }
 
-impl Follower {
+impl TaskUpdater {
     async fn run(mut self, mut assigned: Assignments) {
         loop {
             let task = assigned
@@ -169,15 +172,15 @@ impl Follower {
         } else if !problem.is_empty() {
             self.report.fail(task, problem.clone(), impossible);
         }
-        let (reports, report) = (&self.shared.reports, self.report.clone());
+        let (reports, report) = (&self.context.reports, self.report.clone());
         if report == self.sent {
-            reports.set_contents(&task.id, Some(report));
+            reports.set_versions(&task.id, Some(report));
         } else {
             if !problem.is_empty() {
                 warn!(task = %task.id, problem, "the task keeps its secrets and configs for now");
             }
             self.sent.clone_from(&report);
-            reports.report_contents(&task.id, report);
+            reports.report_versions(&task.id, report);
         }
         self.report.due(task).map(|_| RETRY_INTERVAL)
     }
@@ -189,12 +192,12 @@ impl Follower {
         assigned: &Assignments,
     ) -> Result<(), Obstacle> {
         let status = self
-            .shared
+            .context
             .reports
             .last(&task.id)
             .or_else(|| task.status.clone());
         let status = status.unwrap_or_default();
-        if status.state() > TaskState::Running || !self.shared.facts.is_root {
+        if status.state() > TaskState::Running || !self.context.facts.is_root {
             return Err(Obstacle::Idle);
         }
         if status.state() < TaskState::Starting {
@@ -202,15 +205,15 @@ impl Follower {
             self.begin(task);
             return Err(Obstacle::NotStarted);
         }
-        let (process, files_of) = process_of(&self.shared, task, status).await?;
+        let (process, files_of) = process_of(&self.context, task, status).await?;
         let mut data = ordered_data(task, assigned)?;
-        let files = files_from(&self.shared, task, &data, files_of)?;
+        let files = files_from(&self.context, task, &data, files_of)?;
         if work == FileWork::Check {
             // A rollout may have continued after the backup, so the current versions count too.
             let mut candidates = vec![(files, versions_in(task, &data))];
             data.secrets.retain(|id, _| !id.contains('.'));
             data.configs.retain(|id, _| !id.contains('.'));
-            if let Ok(files) = files_from(&self.shared, task, &data, files_of) {
+            if let Ok(files) = files_from(&self.context, task, &data, files_of) {
                 candidates.insert(0, (files, versions_in(task, &data)));
             }
             let found = self.on_thread(move || {
@@ -238,16 +241,16 @@ impl Follower {
         let signal = writing.await?;
         info!(task = %task.id, signal, "the task has new versions of its secrets and configs");
         self.report
-            .confirm(task, timestamp(self.shared.now()), signal);
+            .confirm(task, timestamp(self.context.now()), signal);
         Ok(())
     }
 
     /// Makes sure that the managers can trace a failure to this order from now on.
     fn begin(&mut self, task: &Task) {
         self.report.begin(task);
-        self.shared
+        self.context
             .reports
-            .set_contents(&task.id, Some(self.report.clone()));
+            .set_versions(&task.id, Some(self.report.clone()));
     }
 
     /// Runs blocking work on its own thread, because a hung mount would exhaust a shared pool.
@@ -310,17 +313,17 @@ fn versions_in(task: &Task, set: &AssignedSet) -> HashMap<String, u64> {
 
 /// The content of a task's files, with templates expanded.
 fn files_from(
-    shared: &Shared,
+    context: &AgentContext,
     task: &Task,
     set: &AssignedSet,
     files_of: FilesOf,
 ) -> Result<Vec<NewContent>, Obstacle> {
     let names = NodeNames {
-        node_id: &shared.node_id,
-        hostname: &shared.facts.hostname,
-        architecture: &shared.facts.architecture,
+        node_id: &context.node_id,
+        hostname: &context.facts.hostname,
+        architecture: &context.facts.architecture,
     };
-    new_contents(task, set, &names, files_of).map_err(|error| match error {
+    updated_files(task, set, &names, files_of).map_err(|error| match error {
         SpecError::Rejected(problem) => Obstacle::Impossible(problem),
         SpecError::Failed(problem) => Obstacle::Failed(problem),
     })
@@ -340,12 +343,12 @@ fn send_signal(process: &RunningProcess, name: &str) -> String {
 
 /// The main process of a task.
 async fn process_of(
-    shared: &Shared,
+    context: &AgentContext,
     task: &Task,
     status: TaskStatus,
 ) -> Result<(RunningProcess, FilesOf), Obstacle> {
-    if !shared.containers.is_container(shared, task) {
-        let process = shared.executor.process(&task.id);
+    if !context.containers.is_container(context, task) {
+        let process = context.executor.process(&task.id);
         let process = process.filter(|_| status.state() == TaskState::Running);
         return Ok((process.ok_or(Obstacle::NotStarted)?, FilesOf::NativeTask));
     }
@@ -355,7 +358,7 @@ async fn process_of(
         .filter(|id| !id.is_empty())
         .unwrap_or_else(|| task_name(task));
     let state = async || {
-        let state = shared.containers.state(&container).await;
+        let state = context.containers.state(&container).await;
         state.map_err(|error| Obstacle::Blocked(error.to_string()))
     };
     let before = state().await?;

@@ -13,7 +13,7 @@ use tracing::{error, warn};
 use waxseal_wire::assignments::AssignedSet;
 
 use crate::{
-    context::Shared,
+    context::AgentContext,
     tasks::{
         executor::Found,
         task::{TaskDriver, Wanted},
@@ -28,7 +28,7 @@ const ADOPT_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// It does nothing before the first complete set of assignments: a task of an earlier daemon keeps
 /// running until a manager no longer assigns it.
 pub(crate) struct Worker {
-    shared: Arc<Shared>,
+    context: Arc<AgentContext>,
     assigned: watch::Receiver<Option<AssignedSet>>,
     wanted: HashMap<String, watch::Sender<Wanted>>,
     drivers: JoinSet<(String, Result<(), String>)>,
@@ -66,12 +66,12 @@ impl fmt::Display for NotRemoved {
 
 impl Worker {
     pub(crate) fn new(
-        shared: Arc<Shared>,
+        context: Arc<AgentContext>,
         assigned: watch::Receiver<Option<AssignedSet>>,
         leaving: CancellationToken,
     ) -> Worker {
         Worker {
-            shared,
+            context,
             assigned,
             wanted: HashMap::new(),
             drivers: JoinSet::new(),
@@ -87,7 +87,7 @@ impl Worker {
         let leaving = self.leaving.clone();
         let adopting = self.adopt();
         if leaving.run_until_cancelled(adopting).await.is_none() {
-            match self.shared.executor.adopt().await {
+            match self.context.executor.adopt().await {
                 Ok(found) => self.found = found.into_iter().collect(),
                 Err(error) => self.not_removed.push(NotRemoved {
                     task_id: None,
@@ -116,7 +116,7 @@ impl Worker {
     /// Asks the executor for the tasks of earlier daemons until it answers.
     async fn adopt(&mut self) {
         loop {
-            match self.shared.executor.adopt().await {
+            match self.context.executor.adopt().await {
                 Ok(found) => {
                     self.found = found.into_iter().collect();
                     return;
@@ -175,7 +175,7 @@ impl Worker {
         let (sender, receiver) = watch::channel(wanted);
         self.wanted.insert(task_id.to_owned(), sender);
         let driver = TaskDriver {
-            shared: Arc::clone(&self.shared),
+            context: Arc::clone(&self.context),
             task,
             wanted: receiver,
             assigned: self.assigned.clone(),

@@ -11,7 +11,7 @@ use waxseal_cluster::{
 };
 use waxseal_wire::swarmkit::{SessionMessage, WeightedPeer};
 
-use crate::context::{Certified, FromCluster, Shared};
+use crate::context::{Certified, FromCluster, GateContext};
 
 /// Time after which the message about the routing mesh is repeated: an engine that sets it up
 /// sometimes misses its own address, and any later message mends that.
@@ -42,17 +42,21 @@ pub(crate) struct Next {
 }
 
 impl SessionNews {
-    pub(crate) fn new(session_id: String, certified: Certified, shared: &Shared) -> SessionNews {
+    pub(crate) fn new(
+        session_id: String,
+        certified: Certified,
+        context: &GateContext,
+    ) -> SessionNews {
         // The former roots first, as the engine has them: another text would end its session.
         let mut root_ca = match certified {
             Certified::Here => Vec::new(),
-            Certified::Before => shared.former_roots(),
+            Certified::Before => context.former_roots(),
         };
-        root_ca.extend_from_slice(shared.certificates.root_pem().as_bytes());
+        root_ca.extend_from_slice(context.certificates.root_pem().as_bytes());
         SessionNews {
             certified,
             session_id,
-            managers: shared.managers(),
+            managers: context.managers(),
             root_ca,
             last: None,
             mesh: None,

@@ -22,7 +22,7 @@ use waxseal_wire::swarmkit::{
 };
 
 use crate::{
-    context::{Certified, FromCluster, Shared},
+    context::{Certified, FromCluster, GateContext},
     dispatcher::{assignments::SentTasks, messages::SessionNews},
 };
 
@@ -63,7 +63,7 @@ pub(crate) struct Session {
 }
 
 /// Serves swarmkit's `Dispatcher` to the engine.
-pub(crate) struct Dispatcher(pub(crate) Arc<Shared>);
+pub(crate) struct Dispatcher(pub(crate) Arc<GateContext>);
 
 type Messages<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
@@ -117,7 +117,7 @@ impl Dispatcher {
         self.0.heard_now();
         self.0.restart_due.notify_one();
         if certified == Certified::Here {
-            self.0.end_takeover();
+            self.0.finish_adoption();
         }
         let former = self.0.session.lock().replace(Arc::clone(&session));
         if let Some(former) = former {
@@ -127,7 +127,7 @@ impl Dispatcher {
     }
 }
 
-impl Shared {
+impl GateContext {
     fn describe(&self, mut description: NodeDescription) {
         // It names the gate's root, which means nothing to the cluster.
         description.tls_info = None;
@@ -153,10 +153,10 @@ impl dispatcher_server::Dispatcher for Dispatcher {
         let session = self.open(request.into_inner(), certified)?;
         tracing::info!(session = %session.id, "the Docker Engine of this host is connected");
         let (sender, receiver) = mpsc::channel(BACKLOG);
-        let shared = Arc::clone(&self.0);
+        let context = Arc::clone(&self.0);
         tokio::spawn(async move {
             let ended = session.ended.clone();
-            let sending = send_news(&shared, &session, &sender);
+            let sending = send_news(&context, &session, &sender);
             if ended.run_until_cancelled(sending).await.is_none() {
                 let _ = sender.try_send(Err(Status::aborted("node must disconnect")));
             }
@@ -195,10 +195,10 @@ impl dispatcher_server::Dispatcher for Dispatcher {
     ) -> Result<Response<Self::AssignmentsStream>, Status> {
         let session = self.session_of(&request, &request.get_ref().session_id)?;
         let (sender, receiver) = mpsc::channel(BACKLOG);
-        let shared = Arc::clone(&self.0);
+        let context = Arc::clone(&self.0);
         tokio::spawn(async move {
             let ended = session.ended.clone();
-            let sending = send_assignments(&shared, &session, &sender);
+            let sending = send_assignments(&context, &session, &sender);
             if ended.run_until_cancelled(sending).await.is_none() {
                 let _ = sender.try_send(Err(Status::aborted("node must disconnect")));
             }
@@ -210,40 +210,40 @@ impl dispatcher_server::Dispatcher for Dispatcher {
 /// Sends what the session stream is for: the node with its networks and keys. Returns when the engine
 /// has disconnected.
 async fn send_news(
-    shared: &Shared,
+    context: &GateContext,
     session: &Session,
     sender: &mpsc::Sender<Result<SessionMessage, Status>>,
 ) {
-    let mut cluster = shared.cluster.subscribe();
-    let mut news = SessionNews::new(session.id.clone(), session.certified, shared);
+    let mut cluster = context.cluster.subscribe();
+    let mut news = SessionNews::new(session.id.clone(), session.certified, context);
     loop {
-        if shared.keys_given.lock().is_none() && cluster.borrow().node.is_some() {
+        if context.keys_given.lock().is_none() && cluster.borrow().node.is_some() {
             sleep(KEYS_DELAY).await;
         }
         let mut from_cluster = cluster.borrow_and_update().clone();
         if session.is_arriving(&from_cluster) {
-            shared.arrived.send_replace(true);
+            context.arrived.send_replace(true);
             from_cluster = FromCluster::default();
         } else if let Some(description) = session.description.lock().take() {
-            shared.describe(description);
+            context.describe(description);
         }
-        if from_cluster.node.is_some() && shared.must_join_again() {
+        if from_cluster.node.is_some() && context.must_join_again() {
             // Its membership is checked at once.
-            shared.wanted.send_modify(|_| {});
+            context.wanted.send_modify(|_| {});
             from_cluster = FromCluster::default();
         }
-        let given = *shared.keys_given.lock();
-        let listen = shared.wanted.borrow().address();
+        let given = *context.keys_given.lock();
+        let listen = context.wanted.borrow().address();
         if let Some(message) = news.next(&from_cluster, given, listen) {
             let has_node = message.message.node.is_some();
             if sender.send(Ok(message.message)).await.is_err() {
                 return;
             }
             if let Some(number) = message.keys {
-                *shared.keys_given.lock() = Some(number);
+                *context.keys_given.lock() = Some(number);
             }
             if has_node {
-                shared.engine_is_new.store(false, Ordering::Relaxed);
+                context.engine_is_new.store(false, Ordering::Relaxed);
             }
             session.networks.send_modify(|(sent, added_at)| {
                 let networks = networks_of(&from_cluster);
@@ -295,7 +295,7 @@ async fn wait_for_addresses(session: &Session, networks: &BTreeSet<String>) {
 
 /// Sends tasks with their secrets and configs. Returns when the engine has disconnected.
 async fn send_assignments(
-    shared: &Shared,
+    context: &GateContext,
     session: &Session,
     sender: &mpsc::Sender<Result<AssignmentsMessage, Status>>,
 ) {
@@ -303,7 +303,7 @@ async fn send_assignments(
     let mut has_reported = session.has_reported.subscribe();
     let _ = timeout(STATUS_TIMEOUT, has_reported.wait_for(|has| *has)).await;
     let mut knows_node = session.knows_node.subscribe();
-    let mut cluster = shared.cluster.subscribe();
+    let mut cluster = context.cluster.subscribe();
     if session.certified == Certified::Before {
         tokio::select! {
             known = knows_node.wait_for(|knows| *knows) => if known.is_err() { return },
@@ -311,7 +311,7 @@ async fn send_assignments(
         }
         let all = cluster.wait_for(|cluster| {
             let assigned = cluster.assigned.as_ref();
-            assigned.is_some_and(|assigned| shared.statuses.are_all_in(assigned))
+            assigned.is_some_and(|assigned| context.statuses.are_all_in(assigned))
         });
         // What is missing by then was removed meanwhile.
         let _ = timeout(MOVED_TASKS_TIMEOUT, all).await;
@@ -332,12 +332,12 @@ async fn send_assignments(
                 wait_for_addresses(session, &networks).await;
             }
             let messages = match &mut sent {
-                Some(sent) => sent.next(&assigned, &shared.statuses),
+                Some(sent) => sent.next(&assigned, &context.statuses),
                 None => {
                     if session.is_first {
-                        shared.statuses.end_started_attachments(&assigned);
+                        context.statuses.end_started_attachments(&assigned);
                     }
-                    let (first, messages) = SentTasks::first(&assigned, &shared.statuses);
+                    let (first, messages) = SentTasks::first(&assigned, &context.statuses);
                     sent = Some(first);
                     messages
                 }

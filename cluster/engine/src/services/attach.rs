@@ -16,14 +16,14 @@ use waxseal_wire::{
     },
 };
 
-use crate::context::Shared;
+use crate::context::GateContext;
 
 /// Time to wait for a manager: an engine gives up after 20 s, also for containers that it starts
 /// again by itself.
 const MANAGER_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Serves swarmkit's `ResourceAllocator` to the engine.
-pub(crate) struct Attachments(pub(crate) Arc<Shared>);
+pub(crate) struct Attachments(pub(crate) Arc<GateContext>);
 
 impl Attachments {
     /// Only the first requests wait for a missing manager. A starting engine attaches its

@@ -10,10 +10,10 @@ use waxseal_wire::swarmkit::{
     ca_server, node_ca_server,
 };
 
-use crate::context::{OpenJoin, Shared};
+use crate::context::{GateContext, OpenJoin};
 
 /// Serves swarmkit's `CA`, to everybody on this host.
-pub(crate) struct Root(pub(crate) Arc<Shared>);
+pub(crate) struct Root(pub(crate) Arc<GateContext>);
 
 #[tonic::async_trait]
 impl ca_server::Ca for Root {
@@ -29,7 +29,7 @@ impl ca_server::Ca for Root {
 
 /// Serves swarmkit's `NodeCA`: to the engine, and while this daemon has it join, to the holder of the
 /// token.
-pub(crate) struct NodeCertificates(pub(crate) Arc<Shared>);
+pub(crate) struct NodeCertificates(pub(crate) Arc<GateContext>);
 
 fn refused() -> Status {
     Status::permission_denied("A valid join token is necessary to join this cluster")

@@ -13,7 +13,7 @@ use tokio::{
 use tonic::Status;
 use waxseal_wire::{GOSSIP_PORT, connect_engine, introduce, waxseal::OtherEnginesRequest};
 
-use crate::{context::Shared, services::local_peer};
+use crate::{context::GateContext, services::local_peer};
 
 /// Interval between attempts to listen while another process has the port.
 const BUSY_INTERVAL: Duration = Duration::from_secs(2);
@@ -27,14 +27,14 @@ const MAX_CONNECTIONS: usize = 16;
 const ROOT: u32 = 0;
 
 /// Listens for the engine's first exchange. Never returns.
-pub(crate) async fn introduce_engine(shared: Arc<Shared>) {
+pub(crate) async fn introduce_engine(context: Arc<GateContext>) {
     let mut was_busy = false;
     let listener = loop {
-        match TcpListener::bind((shared.address(), GOSSIP_PORT)).await {
+        match TcpListener::bind((context.address(), GOSSIP_PORT)).await {
             Ok(listener) => break listener,
             Err(error) => {
                 if !was_busy {
-                    tracing::warn!(address = %shared.address(), port = GOSSIP_PORT, %error,
+                    tracing::warn!(address = %context.address(), port = GOSSIP_PORT, %error,
                         "overlay networks of this host's Docker Engine wait until the port is free");
                 }
                 was_busy = true;
@@ -53,9 +53,9 @@ pub(crate) async fn introduce_engine(shared: Arc<Shared>) {
         if exchanges.len() >= MAX_CONNECTIONS || !is_from_root(&engine).await {
             continue;
         }
-        let shared = Arc::clone(&shared);
+        let context = Arc::clone(&context);
         exchanges.spawn(async move {
-            if let Err(error) = exchange(&shared, engine).await {
+            if let Err(error) = exchange(&context, engine).await {
                 tracing::debug!(%error, "the Docker Engine was not introduced to another");
             }
         });
@@ -70,7 +70,7 @@ async fn is_from_root(connection: &TcpStream) -> bool {
 }
 
 async fn exchange(
-    shared: &Shared,
+    context: &GateContext,
     engine: TcpStream,
 ) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
     // The engine would ask again after a minute only, and the other one may be starting too.
@@ -80,7 +80,7 @@ async fn exchange(
         return Err("the client sent nothing".into());
     }
     loop {
-        if let Some(other) = connect_engine(others(shared).await?).await {
+        if let Some(other) = connect_engine(others(context).await?).await {
             return Ok(introduce(engine, other).await?);
         }
         if Instant::now() + RETRY_INTERVAL > end {
@@ -91,8 +91,8 @@ async fn exchange(
 }
 
 /// The addresses of other engines, from a manager.
-async fn others(shared: &Shared) -> Result<Vec<IpAddr>, Status> {
-    let manager = shared.manager.borrow().clone();
+async fn others(context: &GateContext) -> Result<Vec<IpAddr>, Status> {
+    let manager = context.manager.borrow().clone();
     let Some(manager) = manager else {
         return Ok(Vec::new());
     };

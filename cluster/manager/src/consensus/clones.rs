@@ -23,7 +23,7 @@ use waxseal_wire::{peer_text, waxseal::ProbeRequest};
 
 use crate::{
     ca::clones::{self, Sighting, held_elsewhere},
-    consensus::{RaftId, node::Engine},
+    consensus::{RaftId, node::RaftNode},
     context::Core,
     election::leader::Leader,
 };
@@ -134,7 +134,7 @@ impl Hosts {
     }
 }
 
-impl Engine {
+impl RaftNode {
     /// Accepts a member's address, unless another host is that member.
     ///
     /// # Errors
@@ -254,10 +254,10 @@ impl Engine {
             return Ok(());
         };
         let refused = held_elsewhere(&member.node_id, Some(&member.addr));
-        let engine = self.clone();
+        let raft_node = self.clone();
         tokio::spawn(async move {
-            if let Ok(found) = engine.process_at(raft_id, &member).await {
-                engine.hosts.hold(raft_id, found);
+            if let Ok(found) = raft_node.process_at(raft_id, &member).await {
+                raft_node.hosts.hold(raft_id, found);
             }
         });
         Err(refused)

@@ -23,10 +23,10 @@ const AWAITED_WINDOW: Duration = Duration::from_millis(50);
 
 /// Shared by the senders and by those who know of waiting readers. Clones share the state.
 #[derive(Clone, Debug)]
-pub(crate) struct Commits(Arc<Shared>);
+pub(crate) struct Commits(Arc<WaitingReaders>);
 
 #[derive(Debug)]
-struct Shared {
+struct WaitingReaders {
     start: Instant,
     /// Time of the last request by a follower, in milliseconds since the start, plus one; 0 means
     /// never.
@@ -36,7 +36,7 @@ struct Shared {
 
 impl Commits {
     pub(crate) fn new() -> Commits {
-        Commits(Arc::new(Shared {
+        Commits(Arc::new(WaitingReaders {
             start: Instant::now(),
             awaited: AtomicU64::new(0),
             now: Notify::new(),

@@ -51,7 +51,7 @@ impl Monitor {
 
     /// The recorded cause, or else the engine's text.
     pub(crate) fn failure(&self, words: impl std::fmt::Display) -> Failure {
-        self.cause.get().cloned().unwrap_or(Failure::Engine {
+        self.cause.get().cloned().unwrap_or(Failure::Raft {
             reason: words.to_string(),
         })
     }
@@ -62,7 +62,7 @@ impl Monitor {
     }
 
     /// Completes when the engine has ended.
-    pub(crate) async fn engine_failed(&self, mut metrics: watch::Receiver<Metrics>) -> Failure {
+    pub(crate) async fn raft_failed(&self, mut metrics: watch::Receiver<Metrics>) -> Failure {
         let ended = metrics
             .wait_for(|metrics| metrics.running_state.is_err())
             .await;

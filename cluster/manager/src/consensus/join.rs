@@ -13,7 +13,7 @@ use waxseal_wire::{
 };
 
 use crate::{
-    consensus::{clones::REFUSED_RETRY_INTERVAL, node::Engine},
+    consensus::{clones::REFUSED_RETRY_INTERVAL, node::RaftNode},
     election::leader::Leader,
     error::{MembershipError, StartError},
 };
@@ -29,7 +29,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Interval at which a manager reports its new address.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
-impl Engine {
+impl RaftNode {
     /// Joins the cluster of `remotes`. Returns once this manager is a voter and has applied every
     /// command acknowledged before.
     ///

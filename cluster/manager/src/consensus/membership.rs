@@ -25,7 +25,7 @@ use waxseal_wire::{
 };
 
 use crate::{
-    consensus::{RaftId, clones::Arrival, codec, node::Engine},
+    consensus::{RaftId, clones::Arrival, codec, node::RaftNode},
     context::Core,
     election::leader::Leader,
     error::MembershipError,
@@ -49,7 +49,7 @@ const MAX_VOTERS: usize = 15;
 
 type Change = ChangeMembers<RaftId, Member>;
 
-impl Engine {
+impl RaftNode {
     /// Adds a manager to the group once it is reachable and has caught up. A follower returns the
     /// leader's address instead.
     ///

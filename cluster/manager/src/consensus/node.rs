@@ -55,7 +55,7 @@ const RETIRE_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// This manager's part in the Raft group: the openraft engine with its log and snapshots, the
 /// members, the elections. Clones share them.
 #[derive(Clone)]
-pub struct Engine {
+pub struct RaftNode {
     pub(crate) raft: Raft,
     pub(crate) log: LogStore<TypeConfig>,
     pub(crate) snapshots: SnapshotStore,
@@ -74,7 +74,7 @@ pub struct Engine {
     pub(crate) disk_space: DiskSpace,
 }
 
-impl Engine {
+impl RaftNode {
     /// Starts the engine; committed entries are applied when this returns. If `forced`, this
     /// manager becomes the only member.
     pub(crate) async fn start(
@@ -85,7 +85,7 @@ impl Engine {
         snapshots: SnapshotStore,
         mut machine: StateMachine,
         monitor: Monitor,
-    ) -> Result<Engine, StartError> {
+    ) -> Result<RaftNode, StartError> {
         let config = openraft::Config {
             cluster_name: me.cluster_id.clone(),
             heartbeat_interval: APPEND_TIMEOUT_MILLIS,
@@ -128,7 +128,7 @@ impl Engine {
         // The engine is ready once its metrics match the log.
         let initialized = raft.is_initialized().await;
         initialized.map_err(|fatal| monitor.start_error(fatal))?;
-        Ok(Engine {
+        Ok(RaftNode {
             raft,
             log,
             snapshots,
@@ -375,7 +375,7 @@ pub(crate) fn refused(error: impl std::fmt::Display) -> StartError {
 }
 
 fn ended(error: impl std::fmt::Display) -> RotateError {
-    RotateError::Engine {
+    RotateError::Raft {
         reason: error.to_string(),
     }
 }

@@ -67,12 +67,12 @@ pub(crate) enum PeerError {
 
 /// Connections to all members. Clones share them.
 #[derive(Clone)]
-pub(crate) struct Peers(Arc<Shared>);
+pub(crate) struct Peers(Arc<PeerTable>);
 
 /// Returns true if a manager's verified certificate is still valid.
 type CertificateCheck = dyn Fn(&NodeIdentity) -> bool + Send + Sync;
 
-struct Shared {
+struct PeerTable {
     live: Arc<LiveTls>,
     is_accepted: OnceLock<Box<CertificateCheck>>,
     table: Mutex<BTreeMap<RaftId, Arc<Peer>>>,
@@ -110,7 +110,7 @@ impl fmt::Debug for Peers {
 
 impl Peers {
     pub(crate) fn new(live: Arc<LiveTls>) -> Peers {
-        Peers(Arc::new(Shared {
+        Peers(Arc::new(PeerTable {
             live,
             is_accepted: OnceLock::new(),
             table: Mutex::default(),

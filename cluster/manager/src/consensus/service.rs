@@ -34,7 +34,7 @@ pub(crate) use admission::{is_former_refusal, is_refusal};
 
 use super::{RaftId, TypeConfig, codec};
 use crate::{
-    consensus::{clones::Arrival, node::Engine},
+    consensus::{clones::Arrival, node::RaftNode},
     context::Core,
     election::{lease::NoVote, quorum::Quorum},
     health::conditions::Condition,
@@ -51,43 +51,40 @@ const MAX_LEADERS: usize = 256;
 const MAX_ADDR: usize = 260;
 
 /// Serves `Raft`.
-#[derive(Clone)]
-pub(crate) struct RaftService(Arc<Shared>);
-
-struct Shared {
+pub(crate) struct RaftService {
     core: Arc<Core>,
-    engine: Engine,
+    raft_node: RaftNode,
     tasks: TaskTracker,
     appends: Arc<Semaphore>,
     snapshots: Arc<Semaphore>,
 }
 
 impl RaftService {
-    pub(crate) fn new(core: Arc<Core>, engine: Engine, tasks: TaskTracker) -> RaftService {
-        RaftService(Arc::new(Shared {
+    pub(crate) fn new(core: Arc<Core>, raft_node: RaftNode, tasks: TaskTracker) -> RaftService {
+        RaftService {
             core,
-            engine,
+            raft_node,
             tasks,
             appends: Arc::new(Semaphore::new(MAX_APPENDS)),
             snapshots: Arc::new(Semaphore::new(1)),
-        }))
+        }
     }
 
     fn check_candidate(&self, header: Option<&RaftHeader>) -> Result<(), Status> {
         header.map_or(Ok(()), |header| {
-            let engine = &self.0.engine;
-            engine.check_candidate(header.from, header.process)
+            let raft_node = &self.raft_node;
+            raft_node.check_candidate(header.from, header.process)
         })
     }
 
     fn own_vote(&self) -> Vote<RaftId> {
-        self.0.engine.raft.server_metrics().borrow().vote
+        self.raft_node.raft.server_metrics().borrow().vote
     }
 
     /// Records a leader's heartbeat, unless the leader was replaced.
     fn record_heartbeat(&self, vote: &Vote<RaftId>) -> Result<(), Status> {
-        let engine = &self.0.engine;
-        if engine
+        let raft_node = &self.raft_node;
+        if raft_node
             .lease
             .record_heartbeat(vote, &self.own_vote(), Instant::now())
         {
@@ -98,16 +95,16 @@ impl RaftService {
 
     fn refusal(&self, why: NoVote) -> VoteResponse {
         tracing::debug!(?why, "vote refused");
-        let last = self.0.engine.last_log();
+        let last = self.raft_node.last_log();
         // The candidate's next term must be one in which this manager can vote.
-        let former = Vote::new(self.0.engine.lease.former_term(), 0);
+        let former = Vote::new(self.raft_node.lease.former_term(), 0);
         let own = self.own_vote();
         let vote = if former > own { former } else { own };
         VoteResponse {
             vote: Some(codec::vote_out(&vote)),
             granted: false,
             last: last.map(codec::log_id_out),
-            conditions: self.0.engine.conditions.own_report(),
+            conditions: self.raft_node.conditions.own_report(),
         }
     }
 
@@ -126,12 +123,12 @@ impl RaftService {
         self.check_same_log(&rpc)?;
         self.record_heartbeat(&vote)?;
         self.check_disk_space(&rpc)?;
-        let place = Arc::clone(&self.0.appends).acquire_owned().await;
+        let place = Arc::clone(&self.appends).acquire_owned().await;
         let place = place.map_err(|_| stopped())?;
-        let raft = self.0.engine.raft.clone();
+        let raft = self.raft_node.raft.clone();
         // Continues if the caller times out: the engine has the entries anyway, and the permit is
         // held until it is done.
-        let appending = self.0.tasks.spawn(async move {
+        let appending = self.tasks.spawn(async move {
             let answer = raft.append_entries(rpc).await;
             drop(place);
             answer
@@ -139,15 +136,15 @@ impl RaftService {
         let answer = appending.await.map_err(|_| stopped())?;
         let answer = answer.map_err(|_| stopped())?;
         if matches!(answer, AppendEntriesResponse::HigherVote(_)) {
-            self.0.engine.lease.forget_leader(&vote);
+            self.raft_node.lease.forget_leader(&vote);
         }
         // Entries that went to a removed file are lost at a restart. The leader may rely on them
         // only if the others are no quorum without this manager, as after a first manager joined
         // one that had lost its log.
-        let engine = &self.0.engine;
+        let raft_node = &self.raft_node;
         let can_do_without = |quorum: &Quorum<'_>| quorum.is_reached(|id| *id != quorum.me);
-        if engine.with_quorum(can_do_without) {
-            engine.log.check_place().map_err(not_kept)?;
+        if raft_node.with_quorum(can_do_without) {
+            raft_node.log.check_place().map_err(not_kept)?;
         }
         Ok(codec::appended_out(answer))
     }
@@ -156,13 +153,13 @@ impl RaftService {
     /// Those were acknowledged, and the leader was elected by a disk that had lost them; following
     /// it would lose them here as well.
     fn check_same_log(&self, rpc: &AppendEntriesRequest<TypeConfig>) -> Result<(), Status> {
-        let engine = &self.0.engine;
+        let raft_node = &self.raft_node;
         let entries = rpc.entries.iter().map(|entry| entry.log_id);
-        let found = engine
+        let found = raft_node
             .log
             .contradiction(rpc.prev_log_id.into_iter().chain(entries));
         if let Some(committed) = found {
-            engine
+            raft_node
                 .conditions
                 .begin(Condition::Diverged(committed.index));
         }
@@ -170,11 +167,11 @@ impl RaftService {
     }
 
     fn check_not_diverged(&self, vote: &Vote<RaftId>) -> Result<(), Status> {
-        let engine = &self.0.engine;
-        if !engine.has_diverged() {
+        let raft_node = &self.raft_node;
+        if !raft_node.has_diverged() {
             return Ok(());
         }
-        engine.lease.forget_leader(vote);
+        raft_node.lease.forget_leader(vote);
         Err(Status::failed_precondition(
             "this manager holds acknowledged entries that the leader does not have",
         ))
@@ -190,7 +187,7 @@ impl RaftService {
         // Raft's own small entries use a reserve.
         match bytes.sum() {
             0 => Ok(()),
-            bytes => self.0.engine.log.can_accept(bytes).map_err(|full| {
+            bytes => self.raft_node.log.can_accept(bytes).map_err(|full| {
                 tracing::debug!(%full, "no disk space for entries of the leader");
                 Status::resource_exhausted(full.to_string())
             }),
@@ -198,21 +195,24 @@ impl RaftService {
     }
 
     async fn vote(&self, request: VoteMessage) -> Result<VoteResponse, Status> {
-        let engine = &self.0.engine;
+        let raft_node = &self.raft_node;
         let vote = codec::vote_in(request.vote)?;
         let last = request.last.map(codec::log_id_in);
-        if engine.has_diverged() || engine.is_left_behind() {
+        if raft_node.has_diverged() || raft_node.is_left_behind() {
             return Ok(self.refusal(NoVote::Unverified));
         }
-        let considered =
-            engine.with_quorum(|quorum| engine.lease.consider(&vote, last, quorum, Instant::now()));
+        let considered = raft_node.with_quorum(|quorum| {
+            raft_node
+                .lease
+                .consider(&vote, last, quorum, Instant::now())
+        });
         let considering = match considered {
             Ok(considering) => considering,
             Err(why) => return Ok(self.refusal(why)),
         };
-        let raft = engine.raft.clone();
+        let raft = raft_node.raft.clone();
         // Completes even if the caller is gone: until then no former leader is followed.
-        let voting = self.0.tasks.spawn(async move {
+        let voting = self.tasks.spawn(async move {
             let answer = raft.vote(VoteRequest::new(vote, last)).await;
             match &answer {
                 Ok(answer) if answer.vote_granted => considering.granted(),
@@ -226,21 +226,21 @@ impl RaftService {
             vote: Some(codec::vote_out(&answer.vote)),
             granted: answer.vote_granted,
             last: answer.last_log_id.map(codec::log_id_out),
-            conditions: engine.conditions.own_report(),
+            conditions: raft_node.conditions.own_report(),
         })
     }
 
     fn poll(&self, request: VoteMessage) -> Result<VoteResponse, Status> {
-        let engine = &self.0.engine;
+        let raft_node = &self.raft_node;
         let vote = codec::vote_in(request.vote)?;
         let last = request.last.map(codec::log_id_in);
-        let own_last = engine.last_log();
+        let own_last = raft_node.last_log();
         let candidate = vote.leader_id.node_id;
-        if engine.has_diverged() || engine.is_left_behind() {
+        if raft_node.has_diverged() || raft_node.is_left_behind() {
             return Ok(self.refusal(NoVote::Unverified));
         }
-        let would = engine.with_quorum(|quorum| {
-            engine
+        let would = raft_node.with_quorum(|quorum| {
+            raft_node
                 .lease
                 .would_vote(candidate, last, quorum, Instant::now())
         });
@@ -251,7 +251,7 @@ impl RaftService {
             vote: Some(codec::vote_out(&self.own_vote())),
             granted: last >= own_last,
             last: own_last.map(codec::log_id_out),
-            conditions: engine.conditions.own_report(),
+            conditions: raft_node.conditions.own_report(),
         })
     }
 
@@ -261,8 +261,8 @@ impl RaftService {
         mut parts: Streaming<SnapshotRequest>,
         sealing: &Sealing,
     ) -> Result<VoteResponse, Status> {
-        let engine = &self.0.engine;
-        let _place = Arc::clone(&self.0.snapshots)
+        let raft_node = &self.raft_node;
+        let _place = Arc::clone(&self.snapshots)
             .try_acquire_owned()
             .map_err(|_| Status::resource_exhausted("another snapshot is being received"))?;
         let leaders = begin.leaders.iter().copied().take(MAX_LEADERS);
@@ -270,14 +270,14 @@ impl RaftService {
         let (vote, meta) = codec::begin_in(begin)?;
         let last = meta.last_log_id;
         let theirs = leaders.iter().copied().chain(last);
-        if let Some(committed) = engine.log.contradiction(theirs) {
-            engine
+        if let Some(committed) = raft_node.log.contradiction(theirs) {
+            raft_node
                 .conditions
                 .begin(Condition::Diverged(committed.index));
         }
         self.check_not_diverged(&vote)?;
         self.record_heartbeat(&vote)?;
-        let data = engine.raft.begin_receiving_snapshot().await;
+        let data = raft_node.raft.begin_receiving_snapshot().await;
         let data = data.map_err(|_| stopped())?;
         let SnapshotData::Draft(draft) = &*data else {
             return Err(Status::internal("the snapshot has no file"));
@@ -303,10 +303,10 @@ impl RaftService {
             meta,
             snapshot: data,
         };
-        let answer = engine.raft.install_full_snapshot(vote, snapshot).await;
+        let answer = raft_node.raft.install_full_snapshot(vote, snapshot).await;
         let answer = answer.map_err(|_| stopped())?;
         if let Some(last) = last.filter(|_| answer.vote <= vote) {
-            let adopted = engine.log.adopt_leaders(&leaders, last.index);
+            let adopted = raft_node.log.adopt_leaders(&leaders, last.index);
             adopted.map_err(|_| stopped())?;
         }
         Ok(VoteResponse {
@@ -354,11 +354,11 @@ impl raft_server::Raft for RaftService {
         let beat = request.into_inner();
         check_speaker(beat.header.as_ref(), beat.vote.as_ref())?;
         let vote = codec::vote_in(beat.vote)?;
-        let lease = &self.0.engine.lease;
+        let lease = &self.raft_node.lease;
         let own = self.own_vote();
-        let conditions = &self.0.engine.conditions;
+        let conditions = &self.raft_node.conditions;
         let follows =
-            !self.0.engine.has_diverged() && lease.record_heartbeat(&vote, &own, Instant::now());
+            !self.raft_node.has_diverged() && lease.record_heartbeat(&vote, &own, Instant::now());
         if vote.committed && vote >= own {
             conditions.record_others(&beat.conditions);
         }
@@ -372,7 +372,7 @@ impl raft_server::Raft for RaftService {
         Ok(Response::new(BeatResponse {
             vote: Some(codec::vote_out(&own)),
             follows,
-            time: Some(timestamp(self.0.core.clock.now())),
+            time: Some(timestamp(self.core.clock.now())),
             conditions: conditions.own_report(),
         }))
     }
@@ -407,25 +407,25 @@ impl raft_server::Raft for RaftService {
         let campaign = request.into_inner();
         check_speaker(campaign.header.as_ref(), campaign.vote.as_ref())?;
         let vote = codec::vote_in(campaign.vote)?;
-        let engine = &self.0.engine;
+        let raft_node = &self.raft_node;
         // Only the current leader may transfer its role.
-        if engine.lease.leader(Instant::now()) != Some(vote) {
+        if raft_node.lease.leader(Instant::now()) != Some(vote) {
             return Err(Status::failed_precondition("another manager leads"));
         }
-        if !engine.has_room() {
+        if !raft_node.has_room() {
             return Err(Status::resource_exhausted(
                 "this manager's disk is full as well",
             ));
         }
         if campaign.ask {
-            return match engine.lease.has_former_log() {
+            return match raft_node.lease.has_former_log() {
                 true => Ok(Response::new(CampaignResponse {})),
                 false => Err(Status::failed_precondition(
                     "this manager does not know yet whether its log is complete",
                 )),
             };
         }
-        engine.stand(true).await.map_err(|why| {
+        raft_node.stand(true).await.map_err(|why| {
             Status::failed_precondition(format!("this manager cannot stand for election ({why:?})"))
         })?;
         Ok(Response::new(CampaignResponse {}))
@@ -439,40 +439,40 @@ impl raft_server::Raft for RaftService {
         let host = Peer::of(&request)?.address.ip().to_canonical();
         let probe = request.into_inner();
         let from = probe.header.as_ref().map_or(0, |header| header.from);
-        let engine = &self.0.engine;
+        let raft_node = &self.raft_node;
         if !probe.addr.is_empty() && probe.addr.len() <= MAX_ADDR {
             let arrival = arrival(probe.header, identity, probe.addr, host);
-            let (engine, core) = (engine.clone(), Arc::clone(&self.0.core));
+            let (raft_node, core) = (raft_node.clone(), Arc::clone(&self.core));
             // Completes even if the caller is gone, which asks again.
-            let placing = self.0.tasks.spawn(async move {
-                engine.check_holder(&core, &arrival).await?;
-                engine.peers.moved(arrival.raft_id, &arrival.addr);
+            let placing = self.tasks.spawn(async move {
+                raft_node.check_holder(&core, &arrival).await?;
+                raft_node.peers.moved(arrival.raft_id, &arrival.addr);
                 Ok::<_, Status>(())
             });
             placing.await.map_err(|_| stopped())??;
         }
-        let metrics: RaftMetrics<RaftId, Member> = engine.raft.metrics().borrow().clone();
+        let metrics: RaftMetrics<RaftId, Member> = raft_node.raft.metrics().borrow().clone();
         let replicated = metrics.replication.as_ref();
         let replicated = replicated.and_then(|known| *known.get(&from)?);
-        let confirmed = engine.conditions.confirmed_by(from);
-        let matched = engine.lease.matched(from).max(replicated).max(confirmed);
+        let confirmed = raft_node.conditions.confirmed_by(from);
+        let matched = raft_node.lease.matched(from).max(replicated).max(confirmed);
         let leads = metrics.state == openraft::ServerState::Leader;
-        let leader = engine.leading_member();
-        let members = engine.peers.members().into_iter();
+        let leader = raft_node.leading_member();
+        let members = raft_node.peers.members().into_iter();
         let members = members.map(|(raft_id, member)| codec::member_out(raft_id, &member));
         Ok(Response::new(ProbeResponse {
-            raft_id: engine.me.raft_id,
-            node_id: engine.me.node_id.clone(),
+            raft_id: raft_node.me.raft_id,
+            node_id: raft_node.me.node_id.clone(),
             vote: Some(codec::vote_out(&metrics.vote)),
-            last: engine.last_log().map(codec::log_id_out),
+            last: raft_node.last_log().map(codec::log_id_out),
             committed: metrics.last_applied.map(codec::log_id_out),
             matched: matched.map(codec::log_id_out),
             leader: leader.map(|(raft_id, member)| codec::member_out(raft_id, &member)),
-            feature_level: self.0.core.feature_level,
-            time: Some(timestamp(self.0.core.clock.now())),
+            feature_level: self.core.feature_level,
+            time: Some(timestamp(self.core.clock.now())),
             members: members.collect(),
-            led: leads || engine.lease.leader(Instant::now()).is_some(),
-            process: engine.me.process,
+            led: leads || raft_node.lease.leader(Instant::now()).is_some(),
+            process: raft_node.me.process,
         }))
     }
 
@@ -484,8 +484,8 @@ impl raft_server::Raft for RaftService {
             node_id: identity.node_id,
             addr: addr_of(&join.addr)?,
         };
-        let engine = &self.0.engine;
-        let answer = engine.add_member(&self.0.core, raft_id, member, join.feature_level);
+        let raft_node = &self.raft_node;
+        let answer = raft_node.add_member(&self.core, raft_id, member, join.feature_level);
         answer.await.map(Response::new)
     }
 
@@ -498,7 +498,7 @@ impl raft_server::Raft for RaftService {
         let moved = request.into_inner();
         let addr = addr_of(&moved.addr)?;
         let arrival = arrival(moved.header, identity, addr, host);
-        let answer = self.0.engine.update_address(&self.0.core, arrival);
+        let answer = self.raft_node.update_address(&self.core, arrival);
         answer.await.map(Response::new)
     }
 }

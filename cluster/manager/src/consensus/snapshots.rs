@@ -15,7 +15,7 @@ use waxseal_cluster::{Change, ChangeRecord, objects::RaftConfig};
 use waxseal_raft_store::SnapshotPolicy;
 
 use crate::{
-    consensus::{RaftId, node::Engine},
+    consensus::{RaftId, node::RaftNode},
     context::Core,
 };
 
@@ -62,7 +62,7 @@ impl Erasure {
     }
 }
 
-impl Engine {
+impl RaftNode {
     /// Takes snapshots and purges the log that they cover, by size and by the number of entries in
     /// the cluster's settings, until the manager stops.
     pub(crate) async fn keep_snapshots(

@@ -535,7 +535,7 @@ mod tests {
         assert_ne!(third.meta.snapshot_id, first.meta.snapshot_id);
         assert!(matches!(
             monitor.failure("none"),
-            Failure::Engine { reason } if reason == "none"
+            Failure::Raft { reason } if reason == "none"
         ));
     }
 

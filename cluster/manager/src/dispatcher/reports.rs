@@ -57,9 +57,9 @@ fn clean_task_status(status: &mut TaskStatus) {
     if let Some(container) = &mut status.container {
         clean_name(&mut container.container_id);
     }
-    if let Some(contents) = &mut status.contents {
-        clean_text(&mut contents.signal);
-        clean_text(&mut contents.problem);
+    if let Some(report) = &mut status.contents {
+        clean_text(&mut report.signal);
+        clean_text(&mut report.problem);
     }
 }
 

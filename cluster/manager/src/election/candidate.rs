@@ -27,7 +27,7 @@ use crate::{
         RaftId,
         clones::REFUSED_RETRY_INTERVAL,
         codec,
-        node::Engine,
+        node::RaftNode,
         peers::{Lane, PeerError},
         service::{is_former_refusal, is_refusal},
     },
@@ -55,7 +55,7 @@ const ELECTION_TIMEOUT: Duration = Duration::from_millis(700);
 const ASK_TIMEOUT: Duration = PROMISE_DURATION;
 const ASK_RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
-impl Engine {
+impl RaftNode {
     /// Stands for election while there is no leader, until `stopped`.
     pub(crate) async fn keep_electing(self, stopped: CancellationToken) {
         let electing = async {
@@ -77,7 +77,7 @@ impl Engine {
                     continue;
                 };
                 if others.is_empty() {
-                    // The only voter. At the start, `Engine::catch_up` triggers the election.
+                    // The only voter. At the start, `RaftNode::catch_up` triggers the election.
                     if now >= not_before {
                         not_before = now + ELECTION_TIMEOUT;
                         let _ = self.raft.trigger().elect().await;

@@ -14,10 +14,10 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Shared by the proposer and the transfer of leadership. Clones share the state.
 #[derive(Clone, Default)]
-pub(crate) struct DiskSpace(Arc<Shared>);
+pub(crate) struct DiskSpace(Arc<TransferRequests>);
 
 #[derive(Default)]
-struct Shared {
+struct TransferRequests {
     transfer_requested: Notify,
     /// Time when no other manager could take over.
     failed_at: Mutex<Option<Instant>>,

@@ -21,7 +21,7 @@ use waxseal_wire::waxseal::{BeatRequest, RaftMatched};
 use crate::{
     consensus::{
         RaftId, codec,
-        node::{Engine, HEARTBEAT_INTERVAL},
+        node::{HEARTBEAT_INTERVAL, RaftNode},
         peers::Lane,
     },
     election::{clock::LeaderClock, lease::NoVote},
@@ -74,7 +74,7 @@ pub enum Leader {
     None,
 }
 
-impl Engine {
+impl RaftNode {
     /// Publishes the leader, until `stopped`.
     pub(crate) async fn keep_leadership(self, time: Arc<LeaderClock>, stopped: CancellationToken) {
         let mut server = self.raft.server_metrics();
@@ -297,12 +297,12 @@ impl Engine {
             for member in members {
                 let mut under_way = in_flight.lock();
                 if under_way.insert(member) {
-                    let (engine, in_flight) = (self.clone(), Arc::clone(&in_flight));
+                    let (raft_node, in_flight) = (self.clone(), Arc::clone(&in_flight));
                     let request = request.clone();
                     let (clock, stopped) = (Arc::clone(&clock), stopped.clone());
                     tokio::spawn(async move {
                         stopped
-                            .run_until_cancelled(engine.send_heartbeat(member, request, &clock))
+                            .run_until_cancelled(raft_node.send_heartbeat(member, request, &clock))
                             .await;
                         let mut under_way = in_flight.lock();
                         under_way.remove(&member);
@@ -398,15 +398,15 @@ impl Engine {
         let vote = Vote::new(own.leader_id.term + 1, self.me.raft_id);
         self.lease
             .campaign(vote, self.last_log(), is_transfer, Instant::now())?;
-        let engine = self.clone();
+        let raft_node = self.clone();
         // Continues if the caller is gone.
         let standing = tokio::spawn(async move {
             // If the engine ended, there is no election.
-            let _ = engine.raft.trigger().elect().await;
+            let _ = raft_node.raft.trigger().elect().await;
             // The engine answers in order, so the vote is on disk by then.
-            let own = engine.raft.with_raft_state(|state| *state.vote_ref());
+            let own = raft_node.raft.with_raft_state(|state| *state.vote_ref());
             if own.await.is_ok_and(|own| own < vote) {
-                engine.lease.end_campaign(&vote);
+                raft_node.lease.end_campaign(&vote);
             }
         });
         let _ = standing.await;

@@ -10,7 +10,7 @@ use tokio::time;
 use waxseal_wire::waxseal::CampaignRequest;
 
 use crate::{
-    consensus::{RaftId, codec, node::Engine, peers::Lane},
+    consensus::{RaftId, codec, node::RaftNode, peers::Lane},
     election::{leader::Leader, lease::PROMISE_DURATION},
     error::MembershipError,
 };
@@ -27,7 +27,7 @@ const ELECTION_TIMEOUT: Duration = Duration::from_secs(3);
 const LAST_WRITES_DELAY: Duration = Duration::from_millis(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-impl Engine {
+impl RaftNode {
     /// Transfers the leadership to `to`, or to the voter with the longest log. Returns once another
     /// manager leads. A transfer that has begun continues even if its caller is gone.
     ///
@@ -37,10 +37,12 @@ impl Engine {
         // Transfers run one at a time: the end of one would restore the lease that another has
         // released.
         let one = Arc::clone(&self.transfer_lock).lock_owned().await;
-        let engine = self.clone();
+        let raft_node = self.clone();
         let transfer = tokio::spawn(async move {
-            let stopped = engine.monitor.stopped.clone();
-            let transferred = stopped.run_until_cancelled(engine.try_transfer(to)).await;
+            let stopped = raft_node.monitor.stopped.clone();
+            let transferred = stopped
+                .run_until_cancelled(raft_node.try_transfer(to))
+                .await;
             drop(one);
             transferred.unwrap_or(Err(MembershipError::Stopped))
         });
@@ -176,14 +178,14 @@ impl Engine {
 
 /// Pauses this leader: it sends no heartbeats and accepts no commands, and its lease does not cover
 /// what it commits. When dropped, the manager continues to lead, if it still does.
-struct PausedLeader<'a>(&'a Engine);
+struct PausedLeader<'a>(&'a RaftNode);
 
 impl PausedLeader<'_> {
-    fn new(engine: &Engine) -> PausedLeader<'_> {
-        engine.lease.set_transferring(true);
-        engine.raft.runtime_config().heartbeat(false);
-        engine.publish(Leader::None);
-        PausedLeader(engine)
+    fn new(raft_node: &RaftNode) -> PausedLeader<'_> {
+        raft_node.lease.set_transferring(true);
+        raft_node.raft.runtime_config().heartbeat(false);
+        raft_node.publish(Leader::None);
+        PausedLeader(raft_node)
     }
 }
 

@@ -32,7 +32,7 @@ use crate::forward::{
 use crate::{
     consensus::{
         RaftId,
-        node::Engine,
+        node::RaftNode,
         proposer::{Proposer, Rejected},
     },
     election::{clock::LeaderClock, leader::Leader},
@@ -66,7 +66,7 @@ pub(crate) struct LeaderClient {
     leader: watch::Receiver<Leader>,
     route: watch::Receiver<LeaderRoute>,
     /// `None` in unit tests.
-    engine: Option<Engine>,
+    raft_node: Option<RaftNode>,
     read_index: SharedRequests,
     in_flight: Semaphore,
     time: Arc<LeaderClock>,
@@ -80,15 +80,15 @@ impl LeaderClient {
         proposer: Proposer,
         state: Arc<RwLock<State>>,
         route: watch::Receiver<LeaderRoute>,
-        engine: &Engine,
+        raft_node: &RaftNode,
         time: Arc<LeaderClock>,
     ) -> LeaderClient {
         LeaderClient {
             proposer,
             state,
-            leader: engine.leader(),
+            leader: raft_node.leader(),
             route,
-            engine: Some(engine.clone()),
+            raft_node: Some(raft_node.clone()),
             read_index: SharedRequests::default(),
             in_flight: Semaphore::new(MAX_IN_FLIGHT_BYTES),
             time,
@@ -104,7 +104,7 @@ impl LeaderClient {
             state,
             leader: watch::channel(Leader::Me { term: 1 }).1,
             route: watch::channel(LeaderRoute::Local).1,
-            engine: None,
+            raft_node: None,
             read_index: SharedRequests::default(),
             in_flight: Semaphore::new(MAX_IN_FLIGHT_BYTES),
             time: Arc::new(time),
@@ -134,11 +134,11 @@ impl LeaderClient {
     /// Returns true if this manager leads and its state has every command acknowledged before the
     /// call: no other manager can have acknowledged any.
     pub(crate) fn holds_lease(&self) -> bool {
-        self.leads() && self.engine.as_ref().is_none_or(Engine::has_lease)
+        self.leads() && self.raft_node.as_ref().is_none_or(RaftNode::has_lease)
     }
 
     fn metrics(&self) -> Option<watch::Receiver<Metrics>> {
-        Some(self.engine.as_ref()?.raft.metrics())
+        Some(self.raft_node.as_ref()?.raft.metrics())
     }
 
     /// Managers in the newest membership, sorted by node id, with their addresses.
@@ -221,8 +221,8 @@ impl LeaderClient {
 
     /// Checks that this manager's writes are durable.
     fn check_log(&self) -> Result<(), ProposeError> {
-        let engine = self.engine.as_ref();
-        engine.map_or(Ok(()), |engine| check_log(&engine.log))
+        let raft_node = self.raft_node.as_ref();
+        raft_node.map_or(Ok(()), |raft_node| check_log(&raft_node.log))
     }
 
     /// Retries until the command took effect, was refused, or its outcome cannot be determined. It
@@ -297,7 +297,7 @@ impl LeaderClient {
         let is_known = !matches!(*route.borrow(), LeaderRoute::Unknown);
         // An election that cannot succeed is not awaited.
         if Instant::now() >= until
-            || (!is_known && self.engine.as_ref().is_some_and(Engine::cannot_elect))
+            || (!is_known && self.raft_node.as_ref().is_some_and(RaftNode::cannot_elect))
         {
             return None;
         }

@@ -17,14 +17,14 @@ use waxseal_wire::{
 
 use super::wire_result;
 use crate::{
-    authorize, consensus::node::Engine, context::Core, leader::LeaderSlot,
+    authorize, consensus::node::RaftNode, context::Core, leader::LeaderSlot,
     log_broker::IncompleteLogs,
 };
 
 /// Serves `Control`.
 pub(crate) struct ControlService {
     pub(crate) core: Arc<Core>,
-    pub(crate) engine: Engine,
+    pub(crate) raft_node: RaftNode,
     pub(crate) slot: LeaderSlot,
 }
 
@@ -56,9 +56,9 @@ impl control_server::Control for ControlService {
             Status::failed_precondition(format!("the command cannot be proposed: {error}"))
         })?;
         // Notified before and after: the caller applies the command before it answers.
-        self.engine.commits.awaited();
+        self.raft_node.commits.awaited();
         let outcome = self.core.leader_client.propose_locally(encoded).await;
-        self.engine.commits.awaited();
+        self.raft_node.commits.awaited();
         Ok(Response::new(ProposeResponse {
             version: self.core.read(|state| state.version()),
             outcome: Some(wire_result::to_wire(outcome)),
@@ -74,7 +74,7 @@ impl control_server::Control for ControlService {
         if !self.core.leader_client.holds_lease() {
             return Err(not_leading());
         }
-        self.engine.commits.awaited();
+        self.raft_node.commits.awaited();
         let version = self.core.read(|state| state.version());
         Ok(Response::new(ReadIndexResponse { version }))
     }
@@ -142,7 +142,7 @@ impl control_server::Control for ControlService {
         if !self.core.leader_client.leads() {
             return Err(not_leading());
         }
-        let members = self.engine.members().into_iter().map(|member| Member {
+        let members = self.raft_node.members().into_iter().map(|member| Member {
             raft_id: member.raft_id,
             node_id: member.node_id,
             addr: member.addr,

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use waxseal_cluster::{Change, ChangeRecord, date_time, objects::TaskState};
 use waxseal_raft_store::Durations;
 
-use crate::{consensus::node::Engine, context::Core, leader::LeaderSlot};
+use crate::{consensus::node::RaftNode, context::Core, leader::LeaderSlot};
 
 /// Durations measured since the manager started.
 #[derive(Debug, Default)]
@@ -85,22 +85,22 @@ pub struct Measured {
 }
 
 impl Measured {
-    pub(crate) fn of(core: &Core, engine: &Engine, slot: &LeaderSlot) -> Measured {
-        let metrics = engine.raft.metrics();
+    pub(crate) fn of(core: &Core, raft_node: &RaftNode, slot: &LeaderSlot) -> Measured {
+        let metrics = raft_node.raft.metrics();
         let metrics = metrics.borrow();
         let index = |id: Option<openraft::LogId<_>>| id.map_or(0, |id| id.index);
-        let snapshot = engine.snapshots.latest();
+        let snapshot = raft_node.snapshots.latest();
         Measured {
             term: metrics.current_term,
             last_log_index: metrics.last_log_index.unwrap_or(0),
             applied_index: index(metrics.last_applied),
             snapshot_index: index(metrics.snapshot),
-            log_bytes: engine.log.usage_since(None).bytes,
+            log_bytes: raft_node.log.usage_since(None).bytes,
             snapshot_bytes: snapshot.map_or(0, |snapshot| snapshot.file_bytes()),
-            written_bytes: engine.log.written_bytes(),
-            has_room: engine.has_room(),
+            written_bytes: raft_node.log.written_bytes(),
+            has_room: raft_node.has_room(),
             sessions: slot.leading().map(|leading| leading.sessions.count()),
-            syncs: engine.log.syncs(),
+            syncs: raft_node.log.syncs(),
             timings: Arc::clone(&core.timings),
         }
     }

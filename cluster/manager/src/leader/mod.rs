@@ -43,7 +43,7 @@ use waxseal_wire::{
 
 use crate::{
     ca::{Ca, IssuerError, NodeCaService, ReclaimService, Rotation},
-    consensus::node::Engine,
+    consensus::node::RaftNode,
     context::Core,
     dispatcher::{Dispatcher, Sessions},
     election::leader::Leader,
@@ -89,7 +89,7 @@ impl LeaderSlot {
 #[derive(Clone)]
 pub(crate) struct LeaderTasks {
     pub(crate) core: Arc<Core>,
-    pub(crate) engine: Engine,
+    pub(crate) raft_node: RaftNode,
     pub(crate) connections: Connections,
     pub(crate) changes: broadcast::Sender<ChangeRecord>,
     /// This manager's identity, for an external CA.
@@ -106,7 +106,7 @@ pub(crate) struct LeaderTasks {
 impl LeaderTasks {
     /// Runs the leader's tasks whenever this manager leads, until it stops.
     pub(crate) async fn run(self) {
-        let mut leader = self.engine.leader();
+        let mut leader = self.raft_node.leader();
         let stopped = self.stopped.clone();
         loop {
             let leads = leader.wait_for(|leader| matches!(leader, Leader::Me { .. }));
@@ -120,7 +120,7 @@ impl LeaderTasks {
                     tracing::error!(%error, "this manager cannot lead; another is to");
                     self.trouble.send_replace(Some(Arc::new(error)));
                     // There may be no other manager.
-                    let _ = self.engine.transfer_leadership(None).await;
+                    let _ = self.raft_node.transfer_leadership(None).await;
                     stopped
                         .run_until_cancelled(tokio::time::sleep(RETRY_INTERVAL))
                         .await;
@@ -142,7 +142,7 @@ impl LeaderTasks {
         self.trouble.send_replace(None);
         let leading = Arc::new(leading);
         self.slot.0.store(Some(Arc::clone(&leading)));
-        let settling = self.engine.clone();
+        let settling = self.raft_node.clone();
         leading.tasks.spawn({
             let stopped = leading.stopped.clone();
             async move {
@@ -205,7 +205,7 @@ impl LeaderTasks {
         tasks.spawn(async move { ca.keep_signing().await });
         let roles = Roles {
             core: Arc::clone(core),
-            engine: self.engine.clone(),
+            raft_node: self.raft_node.clone(),
             feature_level: self.feature_level,
             due: Arc::clone(&loops.roles_due),
             stopped: stopped.clone(),

@@ -214,11 +214,11 @@ impl Loops {
         for _ in 0..MAX_ROUNDS {
             let begin = Instant::now();
             let (asked, node_wake) = self.plan_nodes(serving_since).await?;
-            let (follows, contents_wake) = self.plan_contents().await?;
+            let (ordered, version_wake) = self.plan_versions().await?;
             let (changed, service_wake) = self.plan_services().await?;
             let scheduled = self.plan_placement().await?;
-            wake = node_wake.min(service_wake).min(contents_wake);
-            if !asked && !follows && !changed && !scheduled {
+            wake = node_wake.min(service_wake).min(version_wake);
+            if !asked && !ordered && !changed && !scheduled {
                 let rest = begin.elapsed().saturating_mul(PAUSE_FACTOR).min(MAX_PAUSE);
                 return Ok(Settled { wake, rest });
             }
@@ -277,7 +277,7 @@ impl Loops {
     }
 
     /// Gives tasks new versions of secrets and configs.
-    async fn plan_contents(&self) -> Result<(bool, Duration), ProposeError> {
+    async fn plan_versions(&self) -> Result<(bool, Duration), ProposeError> {
         let now = self.core.clock.now();
         let plan = self.core.read(|state| plan::plan_versions(state, now));
         let is_due = !plan.ops.is_empty();

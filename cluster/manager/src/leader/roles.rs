@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 use waxseal_cluster::plan::{MemberView, RoleStep, plan_roles};
 
 use crate::{
-    consensus::{RaftId, node::Engine},
+    consensus::{RaftId, node::RaftNode},
     context::Core,
     error::{MembershipError, ProposeError},
 };
@@ -29,7 +29,7 @@ const ABANDONED_AFTER: Duration = Duration::from_secs(20);
 /// Everything that the loop uses.
 pub(crate) struct Roles {
     pub(crate) core: Arc<Core>,
-    pub(crate) engine: Engine,
+    pub(crate) raft_node: RaftNode,
     /// Newest feature level that this manager supports.
     pub(crate) feature_level: u32,
     /// Signals that a node or the membership changed.
@@ -76,8 +76,8 @@ impl Roles {
     async fn settle(&self, waiting: &mut BTreeSet<String>) -> Result<(), StepError> {
         for _ in 0..MAX_ROUNDS {
             // No node may become a voter between the plan and the change of its record.
-            let still = self.engine.hold_membership().await;
-            let members = self.engine.members();
+            let still = self.raft_node.hold_membership().await;
+            let members = self.raft_node.members();
             let plan = self
                 .core
                 .read(|state| plan_roles(state, &members, self.feature_level));
@@ -96,13 +96,13 @@ impl Roles {
             drop(still);
             match change {
                 Some(RoleStep::RemoveMember { raft_id }) => {
-                    self.engine.remove_member(raft_id).await?;
+                    self.raft_node.remove_member(raft_id).await?;
                 }
                 Some(RoleStep::TransferLeadership { to }) => {
                     tracing::info!(
                         "this manager leads and is to become a worker; another takes over"
                     );
-                    self.engine.transfer_leadership(Some(to)).await?;
+                    self.raft_node.transfer_leadership(Some(to)).await?;
                 }
                 Some(RoleStep::Propose(_)) | None => {}
             }
@@ -115,13 +115,13 @@ impl Roles {
         &self,
         silent: &mut BTreeMap<RaftId, Instant>,
     ) -> Result<(), MembershipError> {
-        let members = self.engine.members();
+        let members = self.raft_node.members();
         for raft_id in abandoned(silent, &members, Instant::now()) {
             tracing::warn!(
                 raft_id,
                 "a manager began to join and is not there any more; it is no member"
             );
-            self.engine.remove_member(raft_id).await?;
+            self.raft_node.remove_member(raft_id).await?;
         }
         Ok(())
     }

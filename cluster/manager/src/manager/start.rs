@@ -21,7 +21,7 @@ use crate::{
     consensus::{
         Identity,
         failure::Monitor,
-        node::{Engine, refused},
+        node::{RaftNode, refused},
         peers::Peers,
         proposer::Proposer,
         state_machine::{StateMachine, write_first_snapshot},
@@ -69,12 +69,12 @@ impl Manager {
             start => (start, None),
         };
         let forced = matches!(start, Start::ForceNew) || restored.is_some();
-        let (engine, state) = open_engine(disk, &config, forced, restored).await?;
+        let (raft_node, state) = open_raft_node(disk, &config, forced, restored).await?;
         // 3. Services and loops.
-        match Manager::assemble(&config, engine.clone(), state, listener, start).await {
+        match Manager::assemble(&config, raft_node.clone(), state, listener, start).await {
             Ok(manager) => Ok(manager),
             Err(error) => {
-                engine.stop().await;
+                raft_node.stop().await;
                 Err(error)
             }
         }
@@ -82,7 +82,7 @@ impl Manager {
 
     async fn assemble(
         config: &ManagerConfig,
-        engine: Engine,
+        raft_node: RaftNode,
         state: Arc<RwLock<State>>,
         listener: TcpListener,
         start: Start,
@@ -91,25 +91,25 @@ impl Manager {
         let (stopped, ended) = (CancellationToken::new(), CancellationToken::new());
         let stop = [stopped.clone().drop_guard(), ended.clone().drop_guard()];
         let (proposer, proposing) = Proposer::new(
-            engine.raft.clone(),
-            engine.log.clone(),
-            engine.leader(),
-            engine.disk_space.clone(),
+            raft_node.raft.clone(),
+            raft_node.log.clone(),
+            raft_node.leader(),
+            raft_node.disk_space.clone(),
             tasks.clone(),
-            Arc::clone(&engine.monitor.timings),
+            Arc::clone(&raft_node.monitor.timings),
         );
         tasks.spawn(ended.clone().run_until_cancelled_owned(proposing));
         let (route_sender, route) = watch::channel(LeaderRoute::Unknown);
         let time = Arc::new(LeaderClock::new(
             Arc::clone(&config.clock),
-            engine.lease.clone(),
+            raft_node.lease.clone(),
             Arc::clone(&state),
         ));
         let leader_client = LeaderClient::new(
             proposer,
             Arc::clone(&state),
             route.clone(),
-            &engine,
+            &raft_node,
             Arc::clone(&time),
         );
         let core = Arc::new(Core {
@@ -120,21 +120,21 @@ impl Manager {
             state,
             leader_client: Arc::new(leader_client),
             clock: Arc::clone(&config.clock),
-            timings: Arc::clone(&engine.monitor.timings),
+            timings: Arc::clone(&raft_node.monitor.timings),
             closed_ports: ClosedPorts::default(),
             unknown_nodes: Default::default(),
         });
         let connection = LeaderConnection {
             core: Arc::clone(&core),
             tls: Arc::clone(&config.tls),
-            leader: engine.leader(),
+            leader: raft_node.leader(),
             route: route_sender,
             stopped: stopped.clone(),
         };
         tasks.spawn(connection.follow());
         let leader_tasks = LeaderTasks {
             core: Arc::clone(&core),
-            engine: engine.clone(),
+            raft_node: raft_node.clone(),
             connections: members_connections(&core),
             changes: config.changes.clone(),
             tls: Arc::clone(&config.tls),
@@ -149,19 +149,19 @@ impl Manager {
         // 2. With `ForceNew`: mark the former managers before they reach this one, which they take
         //    for a member of their cluster.
         if matches!(start, Start::ForceNew) {
-            engine.catch_up().await?;
-            engine.monitor.go_live();
+            raft_node.catch_up().await?;
+            raft_node.monitor.go_live();
             mark_former_managers(&core).await?;
-            raise_incarnation(&core, &engine).await?;
+            raise_incarnation(&core, &raft_node).await?;
         }
         // 3. Load which members separated from the cluster, before asking the others.
-        engine.load_parted(&core);
+        raft_node.load_parted(&core);
         // 4. The server: other managers must reach this one before it becomes a member.
         let listening = serve(config, &leader_tasks, route, &tasks, listener)?;
         let manager = Manager {
             slot: leader_tasks.slot.clone(),
             core,
-            raft: engine,
+            raft: raft_node,
             tls: Arc::clone(&config.tls),
             listening: Mutex::new(Some(listening)),
             tasks,
@@ -183,29 +183,29 @@ impl Manager {
         start: Start,
         leader_tasks: LeaderTasks,
     ) -> Result<(), StartError> {
-        let engine = &self.raft;
+        let raft_node = &self.raft;
         let is_bootstrap = matches!(start, Start::Bootstrap(_));
         if is_bootstrap {
-            let members = BTreeMap::from([(engine.me.raft_id, engine.me.member())]);
-            let created = engine.raft.initialize(members).await;
+            let members = BTreeMap::from([(raft_node.me.raft_id, raft_node.me.member())]);
+            let created = raft_node.raft.initialize(members).await;
             created.map_err(refused)?;
         }
         // Also needed if an earlier attempt to join got so far that the cluster relies on this log.
-        if !engine.lease.has_former_log() {
-            let asking = engine.clone().ask_former_log(self.stopped.clone());
+        if !raft_node.lease.has_former_log() {
+            let asking = raft_node.clone().ask_former_log(self.stopped.clone());
             self.tasks.spawn(asking);
         }
         if let Start::Join(JoinCluster { remotes }) = &start {
             self.tasks.spawn(leader_tasks.run());
-            return engine.join(remotes, config.feature_level()).await;
+            return raft_node.join(remotes, config.feature_level()).await;
         }
-        if !is_bootstrap && !engine.is_alone() {
+        if !is_bootstrap && !raft_node.is_alone() {
             self.tasks.spawn(leader_tasks.run());
             return Ok(());
         }
         if !matches!(start, Start::ForceNew) {
-            engine.catch_up().await?;
-            engine.monitor.go_live();
+            raft_node.catch_up().await?;
+            raft_node.monitor.go_live();
         }
         if let Start::Bootstrap(new) = start {
             let NewCluster { cluster, node } = *new;
@@ -219,7 +219,7 @@ impl Manager {
                 .map_err(StartError::Bootstrap)?;
         }
         let mut trouble = leader_tasks.trouble.subscribe();
-        let mut leader = engine.leader();
+        let mut leader = raft_node.leader();
         self.tasks.spawn(leader_tasks.run());
         // `start_on` returns once the leader's services are up.
         while self.slot.leading().is_none() {
@@ -262,12 +262,12 @@ impl Manager {
 }
 
 /// Opens the log and starts the engine on it. The state of a backup becomes its first snapshot.
-async fn open_engine(
+async fn open_raft_node(
     disk: Arc<dyn Disk>,
     config: &ManagerConfig,
     forced: bool,
     restored: Option<Box<State>>,
-) -> Result<(Engine, Arc<RwLock<State>>), StartError> {
+) -> Result<(RaftNode, Arc<RwLock<State>>), StartError> {
     let vault: Arc<dyn Vault> = Arc::new(PageVault::new()?);
     let options = StoreOptions {
         disk,
@@ -311,7 +311,7 @@ async fn open_engine(
         let state = known.read();
         authorize::check_certificate(&state, clock.now(), manager).is_ok()
     });
-    match Engine::start(
+    match RaftNode::start(
         me,
         forced,
         peers,
@@ -322,14 +322,14 @@ async fn open_engine(
     )
     .await
     {
-        Ok(engine) => {
+        Ok(raft_node) => {
             if opened.recovery.doubted
-                && let Err(error) = engine.mark_incomplete().await
+                && let Err(error) = raft_node.mark_incomplete().await
             {
-                engine.stop().await;
+                raft_node.stop().await;
                 return Err(error.into());
             }
-            Ok((engine, state))
+            Ok((raft_node, state))
         }
         Err(error) => {
             // The error has the cause; the directory must be free again.
@@ -365,7 +365,7 @@ async fn mark_former_managers(core: &Core) -> Result<(), StartError> {
 
 /// Raises the cluster's incarnation, which separates it from the one that its former managers may
 /// continue.
-async fn raise_incarnation(core: &Core, engine: &Engine) -> Result<(), StartError> {
+async fn raise_incarnation(core: &Core, raft_node: &RaftNode) -> Result<(), StartError> {
     let cluster = core.read(|state| state.cluster().cloned());
     let Some(cluster) = cluster else {
         return Err(refused("there is no cluster in the log of this manager"));
@@ -381,7 +381,7 @@ async fn raise_incarnation(core: &Core, engine: &Engine) -> Result<(), StartErro
     core.propose(component("force-new-cluster"), Op::UpdateCluster(update))
         .await
         .map_err(StartError::Bootstrap)?;
-    engine.me.learn_incarnation(incarnation);
+    raft_node.me.learn_incarnation(incarnation);
     tracing::warn!(incarnation, "this manager is the only one of its swarm now");
     Ok(())
 }
@@ -396,7 +396,7 @@ fn spawn_common_tasks(
 ) {
     let LeaderTasks {
         core,
-        engine,
+        raft_node,
         connections,
         changes,
         stopped,
@@ -405,7 +405,7 @@ fn spawn_common_tasks(
     let disconnector = Disconnector {
         core: Arc::clone(core),
         tls: Arc::clone(&config.tls),
-        engine: engine.clone(),
+        raft_node: raft_node.clone(),
         connections: connections.clone(),
         stopped: stopped.clone(),
     };
@@ -413,21 +413,21 @@ fn spawn_common_tasks(
     tasks.spawn(disconnector.clone().follow(changes.subscribe()));
     tasks.spawn(disconnect::announce(disconnector, changes.clone()));
     let keeping =
-        engine
+        raft_node
             .clone()
             .keep_snapshots(Arc::clone(core), changes.subscribe(), stopped.clone());
     tasks.spawn(keeping);
     // The leader keeps its role until open calls have ended.
-    tasks.spawn(engine.clone().keep_leadership(time, ended.clone()));
+    tasks.spawn(raft_node.clone().keep_leadership(time, ended.clone()));
     let clock = Arc::clone(&config.clock);
-    tasks.spawn(engine.clone().send_heartbeats(clock, ended.clone()));
-    tasks.spawn(engine.clone().keep_electing(stopped.clone()));
-    tasks.spawn(engine.clone().transfer_if_unfit(stopped.clone()));
-    let health = engine
+    tasks.spawn(raft_node.clone().send_heartbeats(clock, ended.clone()));
+    tasks.spawn(raft_node.clone().keep_electing(stopped.clone()));
+    tasks.spawn(raft_node.clone().transfer_if_unfit(stopped.clone()));
+    let health = raft_node
         .clone()
         .keep_healthy(Arc::clone(core), stopped.clone());
     tasks.spawn(health);
-    tasks.spawn(engine.clone().keep_address(stopped.clone()));
+    tasks.spawn(raft_node.clone().keep_address(stopped.clone()));
     tasks.spawn(introduce_engines(Arc::clone(core), stopped.clone()));
     tasks.spawn(check_engine_ports(Arc::clone(core), stopped.clone()));
 }

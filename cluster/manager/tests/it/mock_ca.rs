@@ -42,7 +42,7 @@ pub(crate) struct Asked {
     pub(crate) headers: HeaderMap,
 }
 
-struct Shared {
+struct MockState {
     root: RootAuthority,
     clock: Arc<ManualClock>,
     usual: Mutex<Answer>,
@@ -52,7 +52,7 @@ struct Shared {
 
 /// A CA with the key of a world's root. Dropping it stops the server.
 pub(crate) struct MockCa {
-    shared: Arc<Shared>,
+    shared: Arc<MockState>,
     port: u16,
     serving: JoinHandle<()>,
 }
@@ -65,7 +65,7 @@ impl MockCa {
         let acceptor = TlsAcceptor::from(Arc::new(server(&root, now)));
         let listener = TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
         let port = listener.local_addr().unwrap().port();
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(MockState {
             root,
             clock: Arc::clone(&world.clock),
             usual: Mutex::new(Answer::Sign),
@@ -153,7 +153,7 @@ fn server(root: &RootAuthority, now: time::OffsetDateTime) -> ServerConfig {
         .unwrap()
 }
 
-impl Shared {
+impl MockState {
     async fn answer(
         &self,
         request: Request<Incoming>,

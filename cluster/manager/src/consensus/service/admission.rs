@@ -55,7 +55,7 @@ impl RaftService {
     ) -> Result<NodeIdentity, Status> {
         let header = header.ok_or_else(|| Status::invalid_argument("the header is missing"))?;
         let identity = Peer::of(request)?.member()?.clone();
-        let me = &self.0.engine.me;
+        let me = &self.raft_node.me;
         // 1. The certificate must be a manager's, of this cluster.
         if identity.role != Role::Manager {
             return Err(denied("this call is for managers of the swarm"));
@@ -72,8 +72,7 @@ impl RaftService {
         let (theirs, ours) = (header.incarnation, me.incarnation());
         if theirs != 0 && ours != 0 && theirs < ours && !self.is_member(header.from, &identity) {
             if call == Call::Leader {
-                self.0
-                    .engine
+                self.raft_node
                     .conditions
                     .record_former_leader(&identity.node_id);
             }
@@ -103,14 +102,14 @@ impl RaftService {
     }
 
     fn is_member(&self, raft_id: RaftId, identity: &NodeIdentity) -> bool {
-        let metrics = self.0.engine.raft.server_metrics();
+        let metrics = self.raft_node.raft.server_metrics();
         let metrics = metrics.borrow();
         let member = metrics.membership_config.membership().get_node(&raft_id);
         member.is_some_and(|member| member.node_id == identity.node_id)
     }
 
     fn check_record(&self, identity: &NodeIdentity) -> Result<(), Status> {
-        let core = &self.0.core;
+        let core = &self.core;
         if core.clock.now() > identity.not_after {
             return Err(Status::unauthenticated(
                 "the node certificate has expired; the node must renew it or leave and join again",
@@ -129,7 +128,7 @@ impl RaftService {
     }
 
     fn check_membership(&self, from: RaftId, node_id: &str, call: Call) -> Result<(), Status> {
-        let metrics = self.0.engine.raft.server_metrics();
+        let metrics = self.raft_node.raft.server_metrics();
         let metrics = metrics.borrow();
         let membership = metrics.membership_config.membership();
         let other = || Status::failed_precondition("the Raft id belongs to another node");
