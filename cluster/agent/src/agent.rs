@@ -5,43 +5,18 @@ use std::{collections::BTreeMap, sync::Arc};
 use tokio::{sync::watch, task::JoinHandle};
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 use tracing::warn;
-use waxseal_ca::{Clock, LiveTls};
 use waxseal_cluster::objects::TaskStatus;
-use waxseal_engine::Gate;
 
 use crate::{
-    context::AgentContext,
+    context::{AgentConfig, AgentContext},
     identity::{reclaim::check_manager, renew::run_renewals},
-    session::{hold_sessions, managers::ManagerAddress, node_description::HostFacts},
+    session::{hold_sessions, managers::ManagerAddress},
     status::AgentStatus,
-    store::{IdentityStore, LocalCa},
     tasks::{
-        executor::Executor,
         versions::deliver_versions,
         worker::{NotRemoved, Worker},
     },
 };
-
-/// Settings and dependencies of an agent.
-pub struct AgentConfig {
-    /// Wall time.
-    pub clock: Arc<dyn Clock>,
-    /// This node's identity, which must exist, and its trust bundle. The agent replaces both while
-    /// it runs.
-    pub tls: Arc<LiveTls>,
-    /// The known managers, at least one.
-    pub managers: Vec<ManagerAddress>,
-    /// Stores the state that must outlive the process.
-    pub store: Arc<dyn IdentityStore>,
-    /// This node's own CA, if it is a manager.
-    pub local_ca: Option<Arc<dyn LocalCa>>,
-    /// Runs the tasks.
-    pub executor: Arc<dyn Executor>,
-    /// The gate to the Docker Engine of this host, which runs the containers.
-    pub gate: Option<Arc<Gate>>,
-    /// Facts that this node reports about itself.
-    pub facts: HostFacts,
-}
 
 /// An agent cannot be started.
 #[derive(Debug, thiserror::Error)]
@@ -77,7 +52,9 @@ impl Agent {
             return Err(StartError::NoManagers);
         }
         let context = Arc::new(AgentContext::new(config, identity.node_id, managers));
-        context.containers.report_to(&context);
+        if let Some(gate) = &context.containers.gate {
+            gate.set_status_receiver(Some(context.reports.clone()));
+        }
         let (assigned, assignments) = watch::channel(None);
         let leaving = CancellationToken::new();
         let versions = deliver_versions(Arc::clone(&context), context.assigned.subscribe());

@@ -15,12 +15,12 @@ use tokio::{
     sync::{Notify, watch},
     time as timer,
 };
-use waxseal_ca::{Clock, LiveTls};
+use waxseal_ca::{ChainError, Clock, LiveTls, Purpose, TrustBundle, chain_from_pem, verify_chain};
 use waxseal_cluster::objects::NodeDescription;
+use waxseal_engine::Gate;
 use waxseal_wire::{Credentials, DialError, ManagerChannel, Unreachable, assignments::AssignedSet};
 
 use crate::{
-    identity::reclaim::Verifier,
     random::random,
     session::{
         managers::{ManagerAddress, RecentFailures},
@@ -35,6 +35,27 @@ use crate::{
 /// Time limit for connecting to a manager if another one can be tried.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// Settings and dependencies of an agent.
+pub struct AgentConfig {
+    /// Wall time.
+    pub clock: Arc<dyn Clock>,
+    /// This node's identity, which must exist, and its trust bundle. The agent replaces both while
+    /// it runs.
+    pub tls: Arc<LiveTls>,
+    /// The known managers, at least one.
+    pub managers: Vec<ManagerAddress>,
+    /// Stores the state that must outlive the process.
+    pub store: Arc<dyn IdentityStore>,
+    /// This node's own CA, if it is a manager.
+    pub local_ca: Option<Arc<dyn LocalCa>>,
+    /// Runs the tasks.
+    pub executor: Arc<dyn Executor>,
+    /// The gate to the Docker Engine of this host, which runs the containers.
+    pub gate: Option<Arc<Gate>>,
+    /// Facts that this node reports about itself.
+    pub facts: HostFacts,
+}
+
 pub(crate) struct AgentContext {
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) tls: Arc<LiveTls>,
@@ -45,7 +66,7 @@ pub(crate) struct AgentContext {
     pub(crate) facts: HostFacts,
     pub(crate) node_id: String,
     pub(crate) status: watch::Sender<AgentStatus>,
-    pub(crate) reports: Reports,
+    pub(crate) reports: Arc<Reports>,
     /// All assigned tasks, native ones and containers; `None` until a manager has named them.
     pub(crate) assigned: watch::Sender<Option<AssignedSet>>,
     /// A manager requests a renewal before it is due.
@@ -66,7 +87,7 @@ pub(crate) struct AgentContext {
 
 impl AgentContext {
     pub(crate) fn new(
-        parts: crate::agent::AgentConfig,
+        parts: AgentConfig,
         node_id: String,
         managers: Vec<ManagerAddress>,
     ) -> AgentContext {
@@ -75,15 +96,18 @@ impl AgentContext {
             tls: parts.tls,
             store: parts.store,
             local_ca: parts.local_ca,
+            containers: Containers {
+                gate: parts.gate,
+                native: Arc::clone(&parts.executor),
+            },
             executor: parts.executor,
-            containers: Containers(parts.gate),
             facts: parts.facts,
             node_id,
             status: watch::Sender::new(AgentStatus {
                 managers,
                 ..AgentStatus::default()
             }),
-            reports: Reports::default(),
+            reports: Arc::default(),
             assigned: watch::Sender::default(),
             renew: Notify::new(),
             reclaim_needed: Notify::new(),
@@ -102,6 +126,21 @@ impl AgentContext {
         identity.is_some_and(|identity| !identity.is_valid_at(self.now()))
     }
 
+    /// Returns true if this node's certificate is valid now, under these roots.
+    pub(crate) fn is_valid_under(&self, trust: &TrustBundle) -> bool {
+        !self.is_out_of_validity() && self.check_own_certificate(trust).is_ok()
+    }
+
+    /// Checks that these roots verify this node's certificate.
+    pub(crate) fn check_own_certificate(&self, trust: &TrustBundle) -> Result<(), ChainError> {
+        let Some(credentials) = self.tls.credentials() else {
+            return Ok(());
+        };
+        let chain = chain_from_pem(credentials.chain_pem().as_bytes())?;
+        verify_chain(&chain, trust, self.now(), Purpose::Client)?;
+        Ok(())
+    }
+
     /// Returns true if this node has a session.
     pub(crate) fn has_session(&self) -> bool {
         self.status.borrow().session.is_registered()
@@ -111,14 +150,6 @@ impl AgentContext {
     pub(crate) fn describe(&self) -> NodeDescription {
         let engine = self.containers.description();
         self.facts.describe(&self.tls, engine.as_deref())
-    }
-
-    /// What managers are verified with, also without a valid certificate.
-    pub(crate) fn verifier(&self) -> Verifier<'_> {
-        Verifier {
-            tls: &self.tls,
-            clock: &self.clock,
-        }
     }
 
     /// The cluster of this node's certificate.

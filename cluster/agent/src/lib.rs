@@ -17,7 +17,8 @@ mod status;
 mod store;
 mod tasks;
 
-pub use agent::{Agent, AgentConfig, KnownManagers, Renewals, StartError};
+pub use agent::{Agent, KnownManagers, Renewals, StartError};
+pub use context::AgentConfig;
 pub use identity::certificate::CertificateError;
 pub use identity::join::{JoinError, JoinRequest, Joined, join};
 pub use identity::reclaim::{ConnectError, connect_without_certificate};

@@ -6,6 +6,7 @@ use std::{
         Arc,
         atomic::{AtomicBool, Ordering},
     },
+    time::Duration,
 };
 
 use parking_lot::Mutex;
@@ -24,12 +25,17 @@ use waxseal_wire::{
 
 use crate::{
     certificates::Certificates,
-    dispatcher::{keys::KeySets, service::Session, statuses::Statuses},
+    dispatcher::{
+        keys::KeySets,
+        session::{Certified, Session},
+        statuses::Statuses,
+    },
     logs::Subscriptions,
-    membership::Wanted,
-    presence::START_TIMEOUT,
     record::{GateRecord, GateStore},
 };
+
+/// Additional time in which an engine finds a gate that was away itself.
+pub(crate) const START_TIMEOUT: Duration = Duration::from_secs(25);
 
 pub(crate) struct GateContext {
     pub(crate) certificates: Certificates,
@@ -72,6 +78,37 @@ pub(crate) struct FromCluster {
     pub(crate) assigned: Option<Arc<AssignedSet>>,
 }
 
+/// The membership that the engine should have.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Wanted {
+    /// Not known yet: this host's node is starting, or locked. The engine stays as it is.
+    #[default]
+    Unknown,
+    /// It runs the containers of this node.
+    Member(Membership),
+    /// This host is in no cluster.
+    Nothing,
+}
+
+/// The node that an engine belongs to.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Membership {
+    /// The id of this host's node.
+    pub node_id: String,
+    /// The address at which other hosts reach the engine.
+    pub address: IpAddr,
+}
+
+impl Wanted {
+    /// The address that the engine's gossip listens on.
+    pub(crate) fn address(&self) -> Option<IpAddr> {
+        match self {
+            Wanted::Member(membership) => Some(membership.address),
+            Wanted::Unknown | Wanted::Nothing => None,
+        }
+    }
+}
+
 /// A join of the engine that this daemon has asked for.
 pub(crate) struct OpenJoin {
     /// Empty once it was used.
@@ -79,15 +116,6 @@ pub(crate) struct OpenJoin {
     pub(crate) node_id: String,
     /// The request and the certificate, once it was issued.
     pub(crate) issued: Option<(Vec<u8>, String)>,
-}
-
-/// The certificate that the engine shows.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Certified {
-    /// The gate has issued it.
-    Here,
-    /// It is from the time when the engine was a node of its own.
-    Before,
 }
 
 /// What is known of the engine.

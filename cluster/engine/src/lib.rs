@@ -45,21 +45,19 @@ use waxseal_wire::{
 
 pub use crate::{
     adopt::GateOffer,
-    context::EngineStatus,
+    context::{EngineStatus, Membership},
     dispatcher::statuses::StatusReceiver,
     docker::{ContainerState, DockerError as EngineCallError},
     logs::LogStream,
-    membership::Membership,
     record::GateStore,
 };
 use crate::{
     certificates::Certificates,
-    context::GateContext,
+    context::{GateContext, Wanted},
     dispatcher::service::Dispatcher,
     docker::DockerSocket,
-    membership::Wanted,
     record::{GateRecord, RecordError},
-    services::{attach, ca, gossip},
+    services::{attach, ca, gossip, log_broker},
 };
 
 /// The gate's port. Only root can listen below 1024, so that no other user takes it while the daemon
@@ -278,7 +276,7 @@ fn routes(context: &Arc<GateContext>) -> Routes {
                 .max_encoding_message_size(limits::CLIENT_MESSAGE_LIMIT),
         )
         .add_service(
-            LogBrokerServer::new(logs::LogBroker(Arc::clone(context)))
+            LogBrokerServer::new(log_broker::LogBroker(Arc::clone(context)))
                 .max_decoding_message_size(limits::SERVER_MESSAGE_LIMIT),
         )
         .add_service(

@@ -1,21 +1,11 @@
 //! The log broker that the engine talks to: it passes the output of containers on to the readers that
 //! the cluster names.
 
-use std::{collections::HashMap, pin::Pin, sync::Arc};
+use std::{collections::HashMap, sync::Arc};
 
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
-use tokio_stream::{Stream, StreamExt, wrappers::UnboundedReceiverStream};
-use tonic::{Request, Response, Status, Streaming};
-use waxseal_wire::{
-    logs::LogBatches,
-    swarmkit::{
-        ListenSubscriptionsRequest, PublishLogsMessage, PublishLogsResponse, SubscriptionMessage,
-        log_broker_server,
-    },
-};
-
-use crate::context::GateContext;
+use waxseal_wire::swarmkit::{PublishLogsMessage, SubscriptionMessage};
 
 /// Batches between the engine and a reader; beyond that the engine waits.
 const QUEUE: usize = 2;
@@ -47,7 +37,7 @@ struct Reader {
 }
 
 /// Notices the end of an engine's stream.
-struct Disconnection {
+pub(crate) struct Disconnection {
     subscriptions: Subscriptions,
     /// Alive while the engine has no newer stream.
     engine: mpsc::WeakUnboundedSender<SubscriptionMessage>,
@@ -113,7 +103,7 @@ impl Subscriptions {
         })
     }
 
-    fn close(&self, id: &str) {
+    pub(crate) fn close(&self, id: &str) {
         let mut open = self.0.lock();
         let Some(reader) = open.readers.remove(id) else {
             return;
@@ -128,7 +118,7 @@ impl Subscriptions {
     }
 
     /// Connects the engine, which gets the open subscriptions.
-    fn connect(&self) -> (mpsc::UnboundedReceiver<SubscriptionMessage>, Disconnection) {
+    pub(crate) fn connect(&self) -> (mpsc::UnboundedReceiver<SubscriptionMessage>, Disconnection) {
         let (sender, receiver) = mpsc::unbounded_channel();
         let mut open = self.0.lock();
         open.disconnect();
@@ -148,63 +138,9 @@ impl Subscriptions {
         self.0.lock().disconnect();
     }
 
-    fn reader(&self, id: &str) -> Option<mpsc::Sender<PublishLogsMessage>> {
+    pub(crate) fn reader(&self, id: &str) -> Option<mpsc::Sender<PublishLogsMessage>> {
         let open = self.0.lock();
         open.readers.get(id).map(|reader| reader.sender.clone())
-    }
-}
-
-/// Serves swarmkit's `LogBroker` to the engine.
-pub(crate) struct LogBroker(pub(crate) Arc<GateContext>);
-
-#[tonic::async_trait]
-impl log_broker_server::LogBroker for LogBroker {
-    type ListenSubscriptionsStream =
-        Pin<Box<dyn Stream<Item = Result<SubscriptionMessage, Status>> + Send>>;
-
-    async fn listen_subscriptions(
-        &self,
-        request: Request<ListenSubscriptionsRequest>,
-    ) -> Result<Response<Self::ListenSubscriptionsStream>, Status> {
-        self.0.check_engine(&request)?;
-        let (messages, disconnection) = self.0.logs.connect();
-        let messages = UnboundedReceiverStream::new(messages).map(move |message| {
-            // Dropped with the stream.
-            let _disconnection = &disconnection;
-            Ok(message)
-        });
-        Ok(Response::new(Box::pin(messages)))
-    }
-
-    async fn publish_logs(
-        &self,
-        request: Request<Streaming<PublishLogsMessage>>,
-    ) -> Result<Response<PublishLogsResponse>, Status> {
-        self.0.check_engine(&request)?;
-        let mut batches = LogBatches::new(request.into_inner());
-        let mut call = None;
-        while let Some(batch) = batches.next().await? {
-            let call = call.get_or_insert_with(|| Call {
-                id: batch.subscription_id.clone(),
-                subscriptions: &self.0.logs,
-            });
-            let unread = || Status::not_found("these logs no longer have a reader");
-            let reader = self.0.logs.reader(&call.id).ok_or_else(unread)?;
-            reader.send(batch).await.map_err(|_| unread())?;
-        }
-        Ok(Response::new(PublishLogsResponse {}))
-    }
-}
-
-/// Ends a subscription when the engine's call for it ends, for any reason.
-struct Call<'a> {
-    id: String,
-    subscriptions: &'a Subscriptions,
-}
-
-impl Drop for Call<'_> {
-    fn drop(&mut self) {
-        self.subscriptions.close(&self.id);
     }
 }
 

@@ -6,7 +6,7 @@ use tokio::time::sleep;
 
 use crate::{
     adopt::correct_addresses,
-    context::{FromCluster, GateContext, OpenJoin},
+    context::{FromCluster, GateContext, Membership, OpenJoin, Wanted},
     docker::{DockerError, DockerSocket, Info, Join, SwarmInfo},
 };
 
@@ -16,37 +16,6 @@ const INTERVAL: Duration = Duration::from_secs(30);
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// The first major version of engines whose overlay networks work between IPv6 addresses.
 const OVERLAY_OVER_IPV6: u32 = 29;
-
-/// The membership that the engine should have.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) enum Wanted {
-    /// Not known yet: this host's node is starting, or locked. The engine stays as it is.
-    #[default]
-    Unknown,
-    /// It runs the containers of this node.
-    Member(Membership),
-    /// This host is in no cluster.
-    Nothing,
-}
-
-/// The node that an engine belongs to.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Membership {
-    /// The id of this host's node.
-    pub node_id: String,
-    /// The address at which other hosts reach the engine.
-    pub address: IpAddr,
-}
-
-impl Wanted {
-    /// The address that the engine's gossip listens on.
-    pub(crate) fn address(&self) -> Option<IpAddr> {
-        match self {
-            Wanted::Member(membership) => Some(membership.address),
-            Wanted::Unknown | Wanted::Nothing => None,
-        }
-    }
-}
 
 /// What to do next.
 #[derive(Debug, PartialEq, Eq)]

@@ -10,14 +10,12 @@ use waxseal_cluster::{
     timestamp,
 };
 
-use crate::context::GateContext;
+use crate::context::{GateContext, START_TIMEOUT};
 
 /// Interval between checks.
 const INTERVAL: Duration = Duration::from_secs(1);
 /// Silence after which an engine is away: three heartbeats.
 const TIMEOUT: Duration = Duration::from_secs(16);
-/// Additional time in which an engine finds a gate that was away itself.
-pub(crate) const START_TIMEOUT: Duration = Duration::from_secs(25);
 /// Time between two checks from which on it was this process that did not run. A shorter pause leaves
 /// the engine's session open, and enough of [`TIMEOUT`] for its next heartbeat.
 const PAUSE_THRESHOLD: Duration = Duration::from_secs(5);

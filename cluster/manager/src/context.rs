@@ -1,18 +1,18 @@
 //! State, proposer and clock, shared by all parts of a manager.
 
-use std::{sync::Arc, time::Instant};
+use std::{collections::BTreeSet, sync::Arc, time::Instant};
 
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 use waxseal_ca::Clock;
 use waxseal_cluster::{
     Applied, State, Wiped, encode_command,
-    objects::{Actor, Command, command::Op},
+    objects::{Actor, Command, actor, command::Op},
     timestamp,
 };
 
 use crate::{
-    engines::ports::ClosedPorts, error::ProposeError, forward::LeaderClient,
-    health::metrics::Timings, manager, unknown_nodes::UnknownNodes,
+    error::ProposeError, forward::LeaderClient, health::timings::Timings,
+    unknown_nodes::UnknownNodes,
 };
 
 /// Shared by the manager's services and loops.
@@ -28,7 +28,8 @@ pub(crate) struct Core {
     pub(crate) leader_client: Arc<LeaderClient>,
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) timings: Arc<Timings>,
-    pub(crate) closed_ports: ClosedPorts,
+    /// Names of engines whose port is closed.
+    pub(crate) closed_ports: Mutex<BTreeSet<String>>,
     pub(crate) unknown_nodes: UnknownNodes,
 }
 
@@ -77,7 +78,7 @@ impl Core {
         component: &'static str,
         op: Op,
     ) -> impl Future<Output = Result<Applied, ProposeError>> + Send + use<> {
-        let encoded = self.encoded(manager::component(component), op);
+        let encoded = self.encoded(self::component(component), op);
         let (leader_client, timings) = (Arc::clone(&self.leader_client), Arc::clone(&self.timings));
         async move {
             let begun = Instant::now();
@@ -85,5 +86,12 @@ impl Core {
             timings.commands.note(begun.elapsed());
             proposed.map_err(ProposeError::from)
         }
+    }
+}
+
+/// The actor of commands from a component of the daemon.
+pub fn component(name: &str) -> Actor {
+    Actor {
+        who: Some(actor::Who::Component(name.to_owned())),
     }
 }

@@ -11,7 +11,7 @@ use waxseal_cluster::{
 };
 use waxseal_wire::Connections;
 
-use crate::{authorize, consensus::node::RaftNode, context::Core, election::leader::Leader};
+use crate::{authorize, consensus::node::RaftNode, context::Core, election::Leader};
 
 /// Interval at which a starting manager checks whether it has caught up.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use waxseal_cluster::{CodecError, Refusal};
 use waxseal_raft_store::StoreError;
 
-use crate::consensus::{RaftId, state_machine::TooOld};
+use crate::consensus::RaftId;
 
 /// Reason why a command had no effect, or why that is unknown.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -70,7 +70,7 @@ pub enum StartError {
     Store(#[from] StoreError),
     /// The newest snapshot could not be read.
     #[error(transparent)]
-    Restore(#[from] crate::consensus::state_machine::RestoreError),
+    Restore(#[from] RestoreError),
     /// The address cannot be listened on.
     #[error(
         "failed to listen on remote API address: listen tcp {address}: bind: {}",
@@ -171,6 +171,36 @@ pub enum ApplyError {
     /// A bug in this program.
     #[error("a command made the state machine panic")]
     Panicked,
+}
+
+/// A snapshot that cannot be restored; the manager does not start.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum RestoreError {
+    /// The file cannot be read.
+    #[error(transparent)]
+    Store(#[from] StoreError),
+    /// The content is not a valid state.
+    #[error(
+        "the newest snapshot cannot be read; start the binary that wrote it, or restore a backup"
+    )]
+    Content(#[from] Refusal),
+    /// The cluster's feature level is too new.
+    #[error(transparent)]
+    Level(#[from] TooOld),
+}
+
+/// The cluster's feature level is above this binary's, which may not understand what follows.
+#[derive(Clone, Debug, thiserror::Error)]
+#[error(
+    "the cluster has feature level {cluster} and this binary reads up to {binary}; start the \
+     version that ran on the other managers"
+)]
+pub struct TooOld {
+    /// Feature level of the cluster.
+    pub cluster: u32,
+    /// Newest feature level that this binary supports.
+    pub binary: u32,
 }
 
 /// Reason why the membership of the Raft group, or its leader, did not change.

@@ -2,6 +2,7 @@
 
 pub(crate) mod conditions;
 pub(crate) mod metrics;
+pub(crate) mod timings;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,13 +16,13 @@ use waxseal_cluster::{
     MAX_COMMAND_BYTES, PARTED_LEVEL, hostname,
     objects::{NodeObservation, ObserveNodes, command::Op},
 };
-use waxseal_raft_store::{LogFull, LogStore};
+use waxseal_raft_store::LogFull;
 
 use crate::{
-    consensus::{RaftId, TypeConfig, node::RaftNode},
+    consensus::{RaftId, node::RaftNode},
     context::Core,
-    election::leader::Leader,
-    error::ProposeError,
+    election::Leader,
+    engines::ports,
     health::conditions::Condition,
     warning::WarningKind,
 };
@@ -180,7 +181,7 @@ impl RaftNode {
     /// Warnings about the managers' logs and disks, and about nodes that networks do not reach.
     pub(crate) fn warnings(&self, core: &Core) -> BTreeMap<String, WarningKind> {
         let mut warnings = self.warnings_of_managers(core);
-        warnings.extend(core.closed_ports.warnings(core));
+        warnings.extend(ports::warnings(core));
         warnings
     }
 
@@ -249,22 +250,6 @@ fn former_leads(name: &str) -> String {
          later changes to the former one are lost. To keep the former one, run `docker swarm leave \
          --force` here, then join this node to it"
     )
-}
-
-/// Checks that this manager's writes survive a restart.
-///
-/// # Errors
-/// [`ProposeError::NoSpace`] with the cause; another manager may be able to write.
-pub(crate) fn check_log(log: &LogStore<TypeConfig>) -> Result<(), ProposeError> {
-    match log.lost_file() {
-        None => Ok(()),
-        Some(file) => Err(ProposeError::NoSpace {
-            reason: format!(
-                "{}; do not restart it before you have run `waxseal status` there",
-                LogFull::Removed { file }
-            ),
-        }),
-    }
 }
 
 fn is_of_disk(condition: &Condition) -> bool {

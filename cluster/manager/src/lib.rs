@@ -31,14 +31,17 @@ mod warning;
 pub use ca::{ExternalConfigError, ExternalError, ExternalSigner, IssuerError, OwnCertificate};
 pub use config::{JoinCluster, ManagerConfig, NewCluster, Start};
 pub use consensus::node::RaftNode;
-pub use consensus::state_machine::{RestoreError, TooOld};
-pub use election::leader::Leader;
-pub use error::{ApplyError, Failure, MembershipError, ProposeError, RotateError, StartError};
+pub use context::component;
+pub use election::Leader;
+pub use error::{
+    ApplyError, Failure, MembershipError, ProposeError, RestoreError, RotateError, StartError,
+    TooOld,
+};
 pub use forward::{LogsError, ReadError};
-pub use health::metrics::{Measured, Timings};
+pub use health::{metrics::Measured, timings::Timings};
 pub use log_broker::{IncompleteLogs, LogLines, TooManyReaders};
 pub use log_content::LogContent;
-pub use manager::{Manager, component};
+pub use manager::Manager;
 pub use memory_vault::{PageVault, VaultError};
 pub use warning::WarningKind;
 pub use waxseal_cluster::plan::MemberView;

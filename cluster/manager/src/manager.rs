@@ -13,7 +13,7 @@ use tokio_util::{
 use waxseal_ca::LiveTls;
 use waxseal_cluster::{
     Applied, State,
-    objects::{Actor, actor, command::Op},
+    objects::{Actor, command::Op},
 };
 use waxseal_wire::{
     Listening,
@@ -24,7 +24,7 @@ use crate::{
     ca::{ExternalConfigError, ExternalSigner, OwnCertificate, OwnNode, certify_for_now},
     consensus::node::RaftNode,
     context::Core,
-    election::leader::{CLOCK_WARNING, Leader},
+    election::{Leader, leader::CLOCK_WARNING},
     error::{Failure, ProposeError},
     forward::{LogsError, ReadError, across_leaders},
     health::metrics::Measured,
@@ -252,12 +252,5 @@ impl Manager {
         if timeout_at(until, self.tasks.wait()).await.is_err() {
             tracing::warn!("tasks of the manager did not end in time");
         }
-    }
-}
-
-/// The actor of commands from a component of the daemon.
-pub fn component(name: &str) -> Actor {
-    Actor {
-        who: Some(actor::Who::Component(name.to_owned())),
     }
 }

@@ -17,7 +17,8 @@ use waxseal_cluster::{
 };
 
 use crate::{
-    context::Core, engines::ports::ClosedPorts, forward::LeaderClient, manager::component,
+    context::{Core, component},
+    forward::LeaderClient,
 };
 
 pub(crate) const NOW: i64 = 1_800_000_000;
@@ -163,7 +164,7 @@ impl World {
             state,
             clock,
             timings: Arc::default(),
-            closed_ports: ClosedPorts::default(),
+            closed_ports: Default::default(),
             unknown_nodes: Default::default(),
         })
     }

@@ -22,10 +22,10 @@ use crate::error::LaunchError;
 use crate::launch_frame::{self, Answer, Launch};
 use crate::logs::{self, LogOptions, LogRecord};
 use crate::records::{self, ExitRecord, Meta, TaskDirs, is_task_id};
-use crate::running_task::{RunningTask, ShimState, ShimTask, query_shim};
+use crate::running_task::{Adopted, RunningTask, ShimState, ShimTask, query_shim};
 use crate::shim::PROBE;
 use crate::shims::{self, SHIM, Shim};
-use crate::types::{Adopted, HostReport, NativeConfig, OrphanPolicy, TaskLaunch};
+use crate::types::{HostReport, NativeConfig, OrphanPolicy, TaskLaunch};
 
 /// Time limit for a start, which may mirror directories and copy large files.
 const START_TIMEOUT: Duration = Duration::from_secs(60);

@@ -33,11 +33,10 @@ pub use error::LaunchError;
 pub use executor::NativeExecutor;
 pub use image::is_native_image;
 pub use logs::{LogOptions, LogRecord, LogStream, Streams};
-pub use running_task::RunningTask;
+pub use running_task::{Adopted, RunningTask};
 pub use shim::shim_main;
 pub use types::{
-    Adopted, Exit, HostReport, NativeConfig, Network, OrphanPolicy, TaskLaunch, UnknownPolicy,
-    UserPolicy,
+    Exit, HostReport, NativeConfig, Network, OrphanPolicy, TaskLaunch, UnknownPolicy, UserPolicy,
 };
 pub use ulimit::raise_open_files;
 pub use waxseal_mount::TaskFile;

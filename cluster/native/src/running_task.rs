@@ -42,6 +42,20 @@ const SHIM_KILLED: &str = "the task's shim was killed, and the task with it";
 /// Exit message if the directory for the record was deleted.
 const UNKNOWN_END: &str = "how the task ended is not known: its records were deleted while it ran";
 
+/// A task started by an earlier daemon process.
+#[derive(Debug)]
+pub enum Adopted {
+    /// It is still running.
+    Running(RunningTask),
+    /// It ended while no daemon was running, or an earlier daemon did not call `remove`.
+    Ended {
+        /// The task's id.
+        task_id: String,
+        /// Its exit status, returned by every adoption until `remove`.
+        exit: Exit,
+    },
+}
+
 /// A running task. Dropping it does not affect the task.
 #[derive(Debug, Clone)]
 pub struct RunningTask {

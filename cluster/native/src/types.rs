@@ -9,8 +9,6 @@ use serde::{Deserialize, Serialize};
 use waxseal_cluster::objects;
 use waxseal_mount::TaskFile;
 
-use crate::running_task::RunningTask;
-
 /// Directories and policies of the executor.
 #[derive(Debug, Clone)]
 pub struct NativeConfig {
@@ -193,20 +191,6 @@ pub struct Exit {
     pub oom: bool,
     /// More details, for example that the shim was killed.
     pub message: Option<String>,
-}
-
-/// A task started by an earlier daemon process.
-#[derive(Debug)]
-pub enum Adopted {
-    /// It is still running.
-    Running(RunningTask),
-    /// It ended while no daemon was running, or an earlier daemon did not call `remove`.
-    Ended {
-        /// The task's id.
-        task_id: String,
-        /// Its exit status, returned by every adoption until `remove`.
-        exit: Exit,
-    },
 }
 
 /// Features of this host for native tasks, shown by `waxseal node inspect`.

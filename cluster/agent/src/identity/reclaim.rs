@@ -25,10 +25,7 @@ use waxseal_wire::{
 
 use crate::{
     context::AgentContext,
-    identity::{
-        certificate::{CertificateError, IssuedChain, PreparedRequest, call_with_timeout},
-        renew::is_valid_under,
-    },
+    identity::certificate::{CertificateError, IssuedChain, PreparedRequest, call_with_timeout},
     session::managers::ManagerAddress,
 };
 
@@ -138,6 +135,13 @@ pub(crate) struct Verifier<'a> {
     pub(crate) clock: &'a Arc<dyn Clock>,
 }
 
+impl Verifier<'_> {
+    fn from_context(context: &AgentContext) -> Verifier<'_> {
+        let AgentContext { tls, clock, .. } = context;
+        Verifier { tls, clock }
+    }
+}
+
 /// No manager of the cluster answers at an address.
 #[derive(Debug, thiserror::Error)]
 #[error(transparent)]
@@ -185,7 +189,7 @@ pub(crate) async fn check_manager(
     context: &AgentContext,
     manager: &ManagerAddress,
 ) -> Result<(), ReclaimError> {
-    let (channel, _) = connect_verified(context.verifier(), manager)
+    let (channel, _) = connect_verified(Verifier::from_context(context), manager)
         .await
         .map_err(|error| match error {
             ReclaimError::Unsupported => ReclaimError::OtherServer,
@@ -211,10 +215,10 @@ async fn reclaim_from(
     prepared: &mut Option<PreparedRequest>,
 ) -> Result<Reclaimed, ReclaimError> {
     // 1. Connect to a manager of this cluster.
-    let (channel, trust) = connect_verified(context.verifier(), manager).await?;
+    let (channel, trust) = connect_verified(Verifier::from_context(context), manager).await?;
     // 2. A newer trust bundle may be all that was missing.
     let is_newer = trust.digest() != context.tls.trust().digest();
-    if is_newer && is_valid_under(context, &trust) {
+    if is_newer && context.is_valid_under(&trust) {
         return Ok(Reclaimed::Trust(trust));
     }
     // 3. Prove possession of the old key.
@@ -227,7 +231,7 @@ async fn reclaim_from(
     let now = context.now();
     let trust = match chain.leads_to(&trust, now) {
         true => trust,
-        false => fetch_root_path(context.verifier(), &channel).await?,
+        false => fetch_root_path(Verifier::from_context(context), &channel).await?,
     };
     let request = prepared.take().ok_or(ReclaimError::NoBinding)?;
     let credentials = chain.check(request, &trust, now)?;

@@ -8,8 +8,7 @@ use time::OffsetDateTime;
 use tokio::time as timer;
 use tracing::{debug, info, warn};
 use waxseal_ca::{
-    ChainError, NodeCredentials, Purpose, Role, TrustBundle, TrustError, chain_from_pem,
-    renewal_backoff, renewal_time, verify_chain,
+    ChainError, NodeCredentials, Role, TrustBundle, TrustError, renewal_backoff, renewal_time,
 };
 use waxseal_cluster::objects::{Availability, IssuanceState, Node, NodeRole};
 use waxseal_wire::{DialError, ManagerChannel, peer_text, swarmkit::GetRootCaCertificateRequest};
@@ -471,26 +470,8 @@ async fn check(
     let answer = call_with_timeout(request, |request| ca.get_root_ca_certificate(request));
     let pem = answer.await.map_err(RenewError::Call)?.certificate;
     let newer = Arc::new(TrustBundle::from_pem(&pem, now)?);
-    check_own_certificate(context, &newer)?;
+    context.check_own_certificate(&newer)?;
     Ok((chain.check(prepared, &newer, now)?, newer))
-}
-
-/// Returns true if this node's certificate is valid now, under these roots.
-pub(crate) fn is_valid_under(context: &AgentContext, trust: &TrustBundle) -> bool {
-    !context.is_out_of_validity() && check_own_certificate(context, trust).is_ok()
-}
-
-/// Checks that these roots verify this node's certificate.
-pub(crate) fn check_own_certificate(
-    context: &AgentContext,
-    trust: &TrustBundle,
-) -> Result<(), ChainError> {
-    let Some(credentials) = context.tls.credentials() else {
-        return Ok(());
-    };
-    let chain = chain_from_pem(credentials.chain_pem().as_bytes())?;
-    verify_chain(&chain, trust, context.now(), Purpose::Client)?;
-    Ok(())
 }
 
 /// Returns true if the node object from a manager requests a renewal.

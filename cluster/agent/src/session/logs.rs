@@ -164,7 +164,7 @@ impl Subscription {
             return Err(Incomplete);
         }
         let mut senders = JoinSet::new();
-        if let Some(gate) = self.agent.containers.0.clone() {
+        if let Some(gate) = self.agent.containers.gate.clone() {
             let (message, output) = (self.message.clone(), output.clone());
             if options.follow {
                 let position = LogPosition::new(options.clone(), timestamp(self.agent.now()));
@@ -215,7 +215,7 @@ impl Subscription {
         let agent = &self.agent;
         let assigned = agent.assigned.borrow();
         let task = assigned.as_ref()?.tasks.values().find(|task| {
-            matches(selector, task, &agent.node_id) && agent.containers.is_container(agent, task)
+            matches(selector, task, &agent.node_id) && agent.containers.is_container(task)
         })?;
         Some(context_of(task, agent))
     }

@@ -4,6 +4,7 @@
 //! There is one session at a time, with one manager. If any part of it ends, the whole session
 //! ends; the next one starts with a complete set of assignments. Running tasks are not affected.
 
+mod adopt;
 mod logs;
 pub(crate) mod managers;
 pub(crate) mod node_description;
@@ -29,10 +30,10 @@ use crate::{
     context::AgentContext,
     identity::{
         certificate::{call_with_timeout, is_role_change},
-        renew::{check_own_certificate, role_of, wants_renewal},
+        renew::{role_of, wants_renewal},
     },
     random::random,
-    session::managers::managers_of,
+    session::{adopt::adopt_engines, managers::managers_of},
     status::SessionStatus,
 };
 
@@ -228,7 +229,7 @@ impl SessionLoop {
             end = logs::serve(&context, &channel, &self.assigned) => {
                 end.map_err(|status| SessionEnd::Call { call: "ListenSubscriptions", status })
             }
-            never = context.containers.adopt_engines(&context, &channel) => match never {},
+            never = adopt_engines(&context, &channel) => match never {},
             () = description_changes(&context, &description) => {
                 Err(SessionEnd::Renewed("this node's description changed"))
             }
@@ -488,7 +489,7 @@ async fn follow_root(context: &AgentContext, pem: &[u8]) -> Result<(), SessionEn
             return Ok(());
         }
     };
-    if let Err(error) = check_own_certificate(context, &trust) {
+    if let Err(error) = context.check_own_certificate(&trust) {
         warn!(%error, "the manager sent a root certificate that does not cover this node's own");
         note_ignored(context, IGNORED_ROOT, true);
         return Ok(());
@@ -562,7 +563,7 @@ async fn follow_assignments(
     while let Some(message) = messages.message().await.map_err(failed)? {
         let set = stream.apply(message)?;
         context.assigned.send_replace(Some(set.clone()));
-        assigned.send_replace(Some(context.containers.take(context, set)));
+        assigned.send_replace(Some(context.containers.take(set)));
     }
     Err(SessionEnd::Ended("the assignments"))
 }

@@ -9,6 +9,7 @@ use parking_lot::Mutex;
 use tokio::{sync::Notify, time};
 use tonic::{Code, Status};
 use waxseal_cluster::objects::{TaskStatus, VersionReport};
+use waxseal_engine::StatusReceiver;
 use waxseal_wire::{
     ManagerChannel,
     swarmkit::{TaskStatusUpdate, UpdateTaskStatusRequest},
@@ -37,9 +38,9 @@ struct Kept {
     versions: BTreeMap<String, VersionReport>,
 }
 
-impl Reports {
+impl StatusReceiver for Reports {
     /// Records a task's status; an earlier state than the last one is ignored.
-    pub(crate) fn report(&self, task_id: &str, status: TaskStatus) {
+    fn report(&self, task_id: &str, status: TaskStatus) {
         let mut kept = self.kept.lock();
         if kept
             .last
@@ -54,6 +55,16 @@ impl Reports {
         self.changed.notify_one();
     }
 
+    /// Forgets a task that is no longer assigned.
+    fn forget(&self, task_id: &str) {
+        let mut kept = self.kept.lock();
+        kept.last.remove(task_id);
+        kept.unsent.remove(task_id);
+        kept.versions.remove(task_id);
+    }
+}
+
+impl Reports {
     /// Records the report about a task's files without sending it. It goes with the next status.
     pub(crate) fn set_versions(&self, task_id: &str, report: Option<VersionReport>) {
         let versions = &mut self.kept.lock().versions;
@@ -73,14 +84,6 @@ impl Reports {
     /// The last status of a task.
     pub(crate) fn last(&self, task_id: &str) -> Option<TaskStatus> {
         self.kept.lock().last.get(task_id).cloned()
-    }
-
-    /// Forgets a task that is no longer assigned.
-    pub(crate) fn forget(&self, task_id: &str) {
-        let mut kept = self.kept.lock();
-        kept.last.remove(task_id);
-        kept.unsent.remove(task_id);
-        kept.versions.remove(task_id);
     }
 
     /// The last status of each task.

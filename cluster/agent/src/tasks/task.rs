@@ -10,6 +10,7 @@ use tokio::{sync::watch, time};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 use waxseal_cluster::objects::{ContainerStatus, Task, TaskState, TaskStatus};
+use waxseal_engine::StatusReceiver;
 use waxseal_native::{Exit, LaunchError, TaskLaunch};
 use waxseal_wire::assignments::AssignedSet;
 

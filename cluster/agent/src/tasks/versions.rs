@@ -347,7 +347,7 @@ async fn process_of(
     task: &Task,
     status: TaskStatus,
 ) -> Result<(RunningProcess, FilesOf), Obstacle> {
-    if !context.containers.is_container(context, task) {
+    if !context.containers.is_container(task) {
         let process = context.executor.process(&task.id);
         let process = process.filter(|_| status.state() == TaskState::Running);
         return Ok((process.ok_or(Obstacle::NotStarted)?, FilesOf::NativeTask));

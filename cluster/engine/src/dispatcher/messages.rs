@@ -11,7 +11,10 @@ use waxseal_cluster::{
 };
 use waxseal_wire::swarmkit::{SessionMessage, WeightedPeer};
 
-use crate::context::{Certified, FromCluster, GateContext};
+use crate::{
+    context::{FromCluster, GateContext},
+    dispatcher::session::Certified,
+};
 
 /// Time after which the message about the routing mesh is repeated: an engine that sets it up
 /// sometimes misses its own address, and any later message mends that.

@@ -4,4 +4,5 @@ mod assignments;
 pub(crate) mod keys;
 mod messages;
 pub(crate) mod service;
+pub(crate) mod session;
 pub(crate) mod statuses;

@@ -7,23 +7,25 @@ use std::{
     time::Duration,
 };
 
-use parking_lot::Mutex;
 use tokio::{
-    sync::{mpsc, watch},
+    sync::mpsc,
     time::{Instant, sleep, timeout},
 };
 use tokio_stream::{Stream, StreamExt, wrappers::ReceiverStream};
-use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
-use waxseal_cluster::{objects::NodeDescription, random_id};
+use waxseal_cluster::objects::NodeDescription;
 use waxseal_wire::swarmkit::{
     AssignmentsMessage, AssignmentsRequest, HeartbeatRequest, HeartbeatResponse, SessionMessage,
     SessionRequest, UpdateTaskStatusRequest, UpdateTaskStatusResponse, dispatcher_server,
 };
 
 use crate::{
-    context::{Certified, FromCluster, GateContext},
-    dispatcher::{assignments::SentTasks, messages::SessionNews},
+    context::{FromCluster, GateContext},
+    dispatcher::{
+        assignments::SentTasks,
+        messages::SessionNews,
+        session::{Certified, Session},
+    },
 };
 
 /// Interval of the engine's heartbeats.
@@ -45,23 +47,6 @@ const ADDRESS_TIMEOUT: Duration = Duration::from_secs(1);
 /// Messages that wait for the engine.
 const BACKLOG: usize = 4;
 
-/// One session of the engine.
-pub(crate) struct Session {
-    id: String,
-    certified: Certified,
-    /// True if this is the first session of the engine's process.
-    is_first: bool,
-    /// How the engine describes itself, until that is passed on.
-    description: Mutex<Option<NodeDescription>>,
-    /// True once the engine knows its node, with its networks and keys: tasks come after that.
-    knows_node: watch::Sender<bool>,
-    /// The networks in which the engine was sent an address, and when the latest was added.
-    networks: watch::Sender<(BTreeSet<String>, Instant)>,
-    /// True once the engine has sent statuses.
-    has_reported: watch::Sender<bool>,
-    ended: CancellationToken,
-}
-
 /// Serves swarmkit's `Dispatcher` to the engine.
 pub(crate) struct Dispatcher(pub(crate) Arc<GateContext>);
 
@@ -69,32 +54,6 @@ type Messages<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 fn stream_of<T: Send + 'static>(receiver: mpsc::Receiver<Result<T, Status>>) -> Messages<T> {
     Box::pin(ReceiverStream::new(receiver).map(|message| message))
-}
-
-impl Session {
-    fn new(certified: Certified, request: SessionRequest) -> Result<Session, Status> {
-        Ok(Session {
-            id: random_id(getrandom::fill).map_err(|_| Status::internal("no random bytes"))?,
-            certified,
-            is_first: request.session_id.is_empty(),
-            description: Mutex::new(request.description),
-            knows_node: watch::Sender::default(),
-            networks: watch::Sender::new((BTreeSet::new(), Instant::now())),
-            has_reported: watch::Sender::default(),
-            ended: CancellationToken::new(),
-        })
-    }
-
-    /// Returns true while the tasks of an engine that is taken over are not this node's yet.
-    fn is_arriving(&self, cluster: &FromCluster) -> bool {
-        let node = cluster.node.as_ref();
-        self.certified == Certified::Before && node.is_none_or(|node| !node.takes_engine.is_empty())
-    }
-
-    /// Ends it, so that the engine opens another one.
-    pub(crate) fn end(&self) {
-        self.ended.cancel();
-    }
 }
 
 impl Dispatcher {
@@ -221,7 +180,7 @@ async fn send_news(
             sleep(KEYS_DELAY).await;
         }
         let mut from_cluster = cluster.borrow_and_update().clone();
-        if session.is_arriving(&from_cluster) {
+        if session.is_arriving(from_cluster.node.as_deref()) {
             context.arrived.send_replace(true);
             from_cluster = FromCluster::default();
         } else if let Some(description) = session.description.lock().take() {

@@ -4,3 +4,4 @@ pub(crate) mod attach;
 pub(crate) mod ca;
 pub(crate) mod gossip;
 mod local_peer;
+pub(crate) mod log_broker;

@@ -7,61 +7,29 @@
 //! addresses.
 
 use std::{
-    collections::BTreeMap,
     net::IpAddr,
     sync::Arc,
     time::{Duration, Instant},
 };
 
-use parking_lot::Mutex;
 use tokio::time::timeout;
 use tonic::{Code, Status};
 use waxseal_ca::NodeIdentity;
 use waxseal_cluster::trust::reclaim;
 use waxseal_raft_store::Member;
-use waxseal_wire::{peer_text, waxseal::ProbeRequest};
+use waxseal_wire::waxseal::ProbeRequest;
 
 use crate::{
     ca::clones::{self, Sighting, held_elsewhere},
-    consensus::{RaftId, node::RaftNode},
+    consensus::{RaftId, hosts::Refused, node::RaftNode},
     context::Core,
-    election::leader::Leader,
+    election::Leader,
 };
 
 /// Timeout for the host at the other address to report its process number.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
-/// A refused host is refused again without another check for this long.
-const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Interval at which a refused manager asks again.
 pub(crate) const REFUSED_RETRY_INTERVAL: Duration = Duration::from_secs(3);
-/// A refusal is valid for this long; while its reason lasts, members repeat it.
-const REFUSAL_LIFETIME: Duration = Duration::from_secs(12);
-
-/// Known hosts that share an identity. Clones share this state.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Hosts(Arc<Mutex<Known>>);
-
-#[derive(Debug, Default)]
-struct Known {
-    members: BTreeMap<RaftId, Holder>,
-    /// Reason why another host has this manager's membership, and when it was reported.
-    own: Option<(String, Instant)>,
-}
-
-/// The process that holds a membership.
-#[derive(Debug, Default)]
-struct Holder {
-    process: Option<u64>,
-    refused: Option<Refused>,
-}
-
-#[derive(Clone, Debug)]
-struct Refused {
-    process: u64,
-    /// Address of the host that holds the membership.
-    holder: String,
-    at: Instant,
-}
 
 /// A manager that reports its address.
 #[derive(Clone, Debug)]
@@ -73,65 +41,6 @@ pub(crate) struct Arrival {
     pub(crate) addr: String,
     /// Source address of the call.
     pub(crate) host: IpAddr,
-}
-
-impl Hosts {
-    fn hold(&self, member: RaftId, process: Option<u64>) {
-        let process = process.filter(|process| *process != 0);
-        let mut known = self.0.lock();
-        known.members.entry(member).or_default().process = process;
-    }
-
-    /// Returns true if the refusal is new: a caller that timed out may have asked again meanwhile.
-    fn refuse(&self, member: RaftId, refused: Refused) -> bool {
-        let is_known = self.refused(member, refused.process).is_some();
-        self.0.lock().members.entry(member).or_default().refused = Some(refused);
-        !is_known
-    }
-
-    fn refused(&self, member: RaftId, process: u64) -> Option<Refused> {
-        let known = self.0.lock();
-        let refused = known.members.get(&member)?.refused.clone()?;
-        (refused.process == process && refused.at.elapsed() < RECHECK_INTERVAL).then_some(refused)
-    }
-
-    /// Returns true if a process may take part in elections for a member. Older binaries send no
-    /// process number.
-    fn may_stand(&self, member: RaftId, process: u64) -> bool {
-        let known = self.0.lock();
-        let holder = known.members.get(&member).and_then(|known| known.process);
-        process == 0 || holder.is_none_or(|holder| holder == process)
-    }
-
-    /// Drops all members but these.
-    fn retain(&self, members: &[RaftId]) {
-        self.0.lock().members.retain(|id, _| members.contains(id));
-    }
-
-    /// Records a member's refusal, if `status` is one.
-    pub(crate) fn record_refusal(&self, status: &Status) {
-        if status.code() == Code::AlreadyExists {
-            let text = peer_text(status.message());
-            let before = self.0.lock().own.replace((text.clone(), Instant::now()));
-            if before.is_none_or(|(before, _)| before != text) {
-                tracing::warn!("this manager may not vote or lead: {text}");
-            }
-        }
-    }
-
-    /// Returns true if a member reported since `then` that another host has this manager's
-    /// membership.
-    pub(crate) fn was_refused_since(&self, then: Instant) -> bool {
-        let known = self.0.lock();
-        known.own.as_ref().is_some_and(|(_, at)| *at >= then)
-    }
-
-    /// Reason why this manager may not vote or lead although its disk says that it is a member.
-    pub(crate) fn refusal(&self) -> Option<String> {
-        let known = self.0.lock();
-        let (text, at) = known.own.as_ref()?;
-        (at.elapsed() < REFUSAL_LIFETIME).then(|| text.clone())
-    }
 }
 
 impl RaftNode {
@@ -292,39 +201,4 @@ fn is_refusal(status: &Status) -> bool {
         status.code(),
         Code::FailedPrecondition | Code::PermissionDenied | Code::Unauthenticated
     )
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_the_process_that_is_the_member_stands_for_election() {
-        let hosts = Hosts::default();
-        assert!(hosts.may_stand(3, 7), "nobody else asked");
-        hosts.hold(3, Some(7));
-        assert!(hosts.may_stand(3, 7) && !hosts.may_stand(3, 8));
-        assert!(hosts.may_stand(3, 0) && hosts.may_stand(4, 8));
-        // No host answers as the member any more.
-        hosts.hold(3, None);
-        assert!(hosts.may_stand(3, 8));
-        hosts.hold(3, Some(0));
-        assert!(hosts.may_stand(3, 8));
-        hosts.hold(3, Some(7));
-        hosts.retain(&[4]);
-        assert!(hosts.may_stand(3, 8));
-    }
-
-    #[test]
-    fn a_manager_knows_why_it_was_refused() {
-        let hosts = Hosts::default();
-        let begun = Instant::now();
-        hosts.record_refusal(&Status::unavailable("no leader"));
-        assert!(!hosts.was_refused_since(begun));
-        assert_eq!(hosts.refusal(), None);
-        hosts.record_refusal(&held_elsewhere("n3", Some("192.0.2.3:2377")));
-        assert!(hosts.was_refused_since(begun));
-        let refusal = hosts.refusal().unwrap();
-        assert!(refusal.contains("192.0.2.3:2377") && refusal.contains("leave --force"));
-    }
 }

@@ -12,7 +12,7 @@ use waxseal_raft_store::{Member, StoreError};
 use crate::{
     consensus::RaftId,
     error::{Failure, StartError},
-    health::metrics::Timings,
+    health::timings::Timings,
 };
 
 type Metrics = openraft::RaftMetrics<RaftId, Member>;

@@ -14,7 +14,7 @@ use waxseal_wire::{
 
 use crate::{
     consensus::{clones::REFUSED_RETRY_INTERVAL, node::RaftNode},
-    election::leader::Leader,
+    election::Leader,
     error::{MembershipError, StartError},
 };
 

@@ -27,7 +27,7 @@ use waxseal_wire::{
 use crate::{
     consensus::{RaftId, clones::Arrival, codec, node::RaftNode},
     context::Core,
-    election::leader::Leader,
+    election::Leader,
     error::MembershipError,
 };
 

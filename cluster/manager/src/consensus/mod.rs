@@ -4,6 +4,7 @@ pub(crate) mod clones;
 pub(crate) mod codec;
 pub(crate) mod commits;
 pub(crate) mod failure;
+mod hosts;
 pub(crate) mod join;
 pub(crate) mod membership;
 pub(crate) mod network;

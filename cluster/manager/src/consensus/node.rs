@@ -20,12 +20,12 @@ use waxseal_raft_store::{LogLimits, LogStore, SnapshotStore, StoreError};
 
 use crate::{
     consensus::{
-        Identity, Raft, RaftId, TypeConfig, clones::Hosts, commits::Commits, failure::Monitor,
+        Identity, Raft, RaftId, TypeConfig, commits::Commits, failure::Monitor, hosts::Hosts,
         network::Network, peers::Peers, state_machine::StateMachine,
     },
     election::{
+        Leader,
         disk_space::DiskSpace,
-        leader::Leader,
         lease::{FormerLog, LeaderLease},
         quorum::Quorum,
     },

@@ -20,9 +20,9 @@ use waxseal_raft_store::{LogFull, LogStore};
 
 use crate::{
     consensus::{Outcomes, Payload, Raft, TypeConfig},
-    election::{disk_space::DiskSpace, leader::Leader},
+    election::{Leader, disk_space::DiskSpace},
     error::ProposeError,
-    health::metrics::Timings,
+    health::timings::Timings,
 };
 
 /// Largest number of commands in one entry.

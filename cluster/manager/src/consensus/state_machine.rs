@@ -25,7 +25,7 @@ use zeroize::Zeroizing;
 
 use crate::{
     consensus::{Outcomes, RaftId, TypeConfig, failure::Monitor},
-    error::{ApplyError, Failure},
+    error::{ApplyError, Failure, RestoreError, TooOld},
 };
 
 /// Interval between attempts at a first snapshot on a full disk.
@@ -164,36 +164,6 @@ impl StateMachine {
         }
         Ok(outcome)
     }
-}
-
-/// A snapshot that cannot be restored; the manager does not start.
-#[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum RestoreError {
-    /// The file cannot be read.
-    #[error(transparent)]
-    Store(#[from] StoreError),
-    /// The content is not a valid state.
-    #[error(
-        "the newest snapshot cannot be read; start the binary that wrote it, or restore a backup"
-    )]
-    Content(#[from] Refusal),
-    /// The cluster's feature level is too new.
-    #[error(transparent)]
-    Level(#[from] TooOld),
-}
-
-/// The cluster's feature level is above this binary's, which may not understand what follows.
-#[derive(Clone, Debug, thiserror::Error)]
-#[error(
-    "the cluster has feature level {cluster} and this binary reads up to {binary}; start the \
-     version that ran on the other managers"
-)]
-pub struct TooOld {
-    /// Feature level of the cluster.
-    pub cluster: u32,
-    /// Newest feature level that this binary supports.
-    pub binary: u32,
 }
 
 fn check_level(state: &State, binary: u32) -> Result<(), TooOld> {

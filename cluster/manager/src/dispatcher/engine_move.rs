@@ -10,7 +10,7 @@ use tokio::time::sleep;
 use waxseal_cluster::objects::{Cluster, EngineMove, Node};
 use waxseal_wire::swarmkit::{Peer, SessionMessage, WeightedPeer};
 
-use super::{service::ToNode, session::Session};
+use super::session::{Session, ToNode};
 use crate::context::Core;
 
 /// Time in which an engine connects again because of another root. The session that lives longer has

@@ -25,16 +25,12 @@ use waxseal_wire::swarmkit::{Peer, SessionMessage, WeightedPeer};
 use super::{
     engine_move,
     networks::NetworkNews,
-    service::ToNode,
-    session::{Session, Sessions},
+    session::{Session, Sessions, ToNode},
 };
 use crate::context::Core;
 
 /// Weight of each manager in the list (swarmkit's default).
 const MANAGER_WEIGHT: i64 = 10;
-/// Number of nodes that may reconnect at once because of a new root. As many handshakes are
-/// accepted from members at once, even with few file descriptors.
-pub(super) const ROOT_TURNS: usize = 256;
 /// Timeout for a node to return; the next one then gets its turn.
 const ROOT_TURN_TIMEOUT: Duration = Duration::from_secs(2);
 

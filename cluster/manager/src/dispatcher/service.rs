@@ -36,7 +36,7 @@ use super::{
     description,
     messages::run_session,
     reports,
-    session::{Asker, Session, Sessions, StreamSignals},
+    session::{Asker, Session, Sessions, StreamSignals, ToNode},
 };
 use crate::{authorize, context::Core, error::propose_status};
 
@@ -167,8 +167,6 @@ impl Dispatcher {
     }
 }
 
-/// Sender of a stream's messages. Boxed: a channel allocates space for 32 at once.
-pub(super) type ToNode<T> = mpsc::Sender<Result<Box<T>, Status>>;
 type MessageStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 #[tonic::async_trait]

@@ -11,16 +11,15 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use tokio::sync::{Notify, Semaphore, watch};
+use tokio::sync::{Notify, Semaphore, mpsc, watch};
 use tokio_util::sync::CancellationToken;
+use tonic::Status;
 use waxseal_cluster::{
     Record, SerialKey,
     plan::{Heartbeat, MISSED_PERIODS},
 };
 
-use super::{
-    clock::SessionClock, messages::ROOT_TURNS, networks::UnconfirmedKeys, reports::Reports,
-};
+use super::{clock::SessionClock, networks::UnconfirmedKeys, reports::Reports};
 use crate::leader::attendance::Attendance;
 
 /// Largest number of calls of one kind by one node within [`RATE_WINDOW`] (swarmkit's limit).
@@ -29,11 +28,17 @@ pub(crate) const RATE_LIMIT: usize = 3;
 /// certificate and for the root, and another rotation may follow at once.
 const REGISTRATIONS: usize = 2 * RATE_LIMIT;
 const RATE_WINDOW: Duration = Duration::from_secs(8);
+/// Number of nodes that may reconnect at once because of a new root. As many handshakes are
+/// accepted from members at once, even with few file descriptors.
+const ROOT_TURNS: usize = 256;
 /// Tenths of the period after which a silent node has missed a heartbeat.
 const OVERDUE_TENTHS: u32 = 15;
 /// Longest time that a process with a new address waits for a heartbeat of another one: two
 /// heartbeats with the usual period.
 const MOVED_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Sender of a stream's messages. Boxed: a channel allocates space for 32 at once.
+pub(super) type ToNode<T> = mpsc::Sender<Result<Box<T>, Status>>;
 
 /// The session of a node.
 #[derive(Debug)]

@@ -32,7 +32,7 @@ use crate::{
         service::{is_former_refusal, is_refusal},
     },
     election::{
-        leader::Leader,
+        Leader,
         lease::{FormerLog, PROMISE_DURATION},
     },
     health::conditions::Condition,

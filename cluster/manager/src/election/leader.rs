@@ -24,7 +24,7 @@ use crate::{
         node::{HEARTBEAT_INTERVAL, RaftNode},
         peers::Lane,
     },
-    election::{clock::LeaderClock, lease::NoVote},
+    election::{Leader, clock::LeaderClock, lease::NoVote},
 };
 
 /// Interval between checks whether a leader still leads.
@@ -50,29 +50,6 @@ const SLOW_TRANSFER_INTERVAL: Duration = Duration::from_secs(60);
 /// Warning about a leader's clock.
 pub(crate) const CLOCK_WARNING: &str =
     "this manager's clock is over 5 min off those of the others; set it";
-
-/// The leader, as known to a manager.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub enum Leader {
-    /// This manager leads: it has applied every acknowledged command, and a quorum has answered it
-    /// recently.
-    Me {
-        /// Its term.
-        term: u64,
-    },
-    /// Another manager leads, and was heard recently.
-    Other {
-        /// Its Raft id.
-        raft_id: RaftId,
-        /// Its node's id.
-        node_id: String,
-        /// Its address, `host:port`.
-        addr: String,
-    },
-    /// No leader is known.
-    #[default]
-    None,
-}
 
 impl RaftNode {
     /// Publishes the leader, until `stopped`.

@@ -11,7 +11,7 @@ use waxseal_wire::waxseal::CampaignRequest;
 
 use crate::{
     consensus::{RaftId, codec, node::RaftNode, peers::Lane},
-    election::{leader::Leader, lease::PROMISE_DURATION},
+    election::{Leader, lease::PROMISE_DURATION},
     error::MembershipError,
 };
 

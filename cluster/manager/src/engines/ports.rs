@@ -4,7 +4,6 @@
 
 use std::{collections::BTreeSet, net::IpAddr, sync::Arc, time::Duration};
 
-use parking_lot::Mutex;
 use tokio::{
     net::TcpStream,
     time::{sleep, timeout},
@@ -25,37 +24,31 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// Timeout for a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Names of engines whose port is closed. Clones share them.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct ClosedPorts(Arc<Mutex<BTreeSet<String>>>);
-
-impl ClosedPorts {
-    /// Warnings for the operator about nodes that overlay networks do not reach.
-    pub(crate) fn warnings(&self, core: &Core) -> Vec<(String, WarningKind)> {
-        let closed: Vec<String> = self.0.lock().iter().cloned().collect();
-        let without_mesh = core.read(|state| {
-            let nodes = nodes_without_ingress(state).into_iter();
-            nodes.map(str::to_owned).collect::<Vec<_>>()
-        });
-        let closed = (!closed.is_empty()).then(|| {
-            format!(
-                "this manager does not reach the Docker Engine of {} on TCP port 7946, so that \
-                 containers there may have no connection to other nodes: open TCP and UDP 7946, and \
-                 UDP 4789, between all nodes",
-                closed.join(", ")
-            )
-        });
-        let without_mesh = (!without_mesh.is_empty()).then(|| {
-            format!(
-                "the ingress network is full, so that published ports do not answer on {}: remove it \
-                 and create it again with a larger subnet (docker network create --ingress)",
-                without_mesh.join(", ")
-            )
-        });
-        let closed = closed.map(|text| (text, WarningKind::PortsClosed));
-        let without_mesh = without_mesh.map(|text| (text, WarningKind::IngressFull));
-        closed.into_iter().chain(without_mesh).collect()
-    }
+/// Warnings for the operator about nodes that overlay networks do not reach.
+pub(crate) fn warnings(core: &Core) -> Vec<(String, WarningKind)> {
+    let closed: Vec<String> = core.closed_ports.lock().iter().cloned().collect();
+    let without_mesh = core.read(|state| {
+        let nodes = nodes_without_ingress(state).into_iter();
+        nodes.map(str::to_owned).collect::<Vec<_>>()
+    });
+    let closed = (!closed.is_empty()).then(|| {
+        format!(
+            "this manager does not reach the Docker Engine of {} on TCP port 7946, so that \
+             containers there may have no connection to other nodes: open TCP and UDP 7946, and \
+             UDP 4789, between all nodes",
+            closed.join(", ")
+        )
+    });
+    let without_mesh = (!without_mesh.is_empty()).then(|| {
+        format!(
+            "the ingress network is full, so that published ports do not answer on {}: remove it \
+             and create it again with a larger subnet (docker network create --ingress)",
+            without_mesh.join(", ")
+        )
+    });
+    let closed = closed.map(|text| (text, WarningKind::PortsClosed));
+    let without_mesh = without_mesh.map(|text| (text, WarningKind::IngressFull));
+    closed.into_iter().chain(without_mesh).collect()
 }
 
 /// Checks all engines again and again.
@@ -71,7 +64,7 @@ pub(crate) async fn check_engine_ports(core: Arc<Core>, stopped: CancellationTok
                     failed.insert(name);
                 }
             }
-            *core.closed_ports.0.lock() = failed.intersection(&suspects).cloned().collect();
+            *core.closed_ports.lock() = failed.intersection(&suspects).cloned().collect();
             suspects = failed;
         }
     };

@@ -10,7 +10,7 @@ use waxseal_wire::{
     Credentials, LeaderRoute, ManagerChannel, RemoteLeader, waxseal::ReadIndexRequest,
 };
 
-use crate::{context::Core, election::leader::Leader};
+use crate::{context::Core, election::Leader};
 
 /// Interval before the second attempt to reach the leader; it doubles each time.
 const FIRST_PAUSE: Duration = Duration::from_millis(50);

@@ -14,7 +14,7 @@ use waxseal_ca::Clock;
 use waxseal_cluster::{
     Applied, CodecError, MAX_COMMAND_BYTES, State, Wiped, decode_command, encode_command, timestamp,
 };
-use waxseal_raft_store::Member;
+use waxseal_raft_store::{LogFull, Member};
 use waxseal_wire::{
     LeaderRoute, RemoteLeader,
     swarmkit::{LogSelector, LogSubscriptionOptions},
@@ -35,9 +35,8 @@ use crate::{
         node::RaftNode,
         proposer::{Proposer, Rejected},
     },
-    election::{clock::LeaderClock, leader::Leader},
+    election::{Leader, clock::LeaderClock},
     error::ProposeError,
-    health::check_log,
     log_broker::LogLines,
 };
 
@@ -219,10 +218,21 @@ impl LeaderClient {
         }
     }
 
-    /// Checks that this manager's writes are durable.
+    /// Checks that this manager's writes survive a restart.
+    ///
+    /// # Errors
+    /// [`ProposeError::NoSpace`] with the cause; another manager may be able to write.
     fn check_log(&self) -> Result<(), ProposeError> {
         let raft_node = self.raft_node.as_ref();
-        raft_node.map_or(Ok(()), |raft_node| check_log(&raft_node.log))
+        match raft_node.and_then(|raft_node| raft_node.log.lost_file()) {
+            None => Ok(()),
+            Some(file) => Err(ProposeError::NoSpace {
+                reason: format!(
+                    "{}; do not restart it before you have run `waxseal status` there",
+                    LogFull::Removed { file }
+                ),
+            }),
+        }
     }
 
     /// Retries until the command took effect, was refused, or its outcome cannot be determined. It

@@ -2,59 +2,11 @@
 
 use std::sync::Arc;
 
-use waxseal_cluster::{Change, ChangeRecord, date_time, objects::TaskState};
 use waxseal_raft_store::Durations;
 
-use crate::{consensus::node::RaftNode, context::Core, leader::LeaderSlot};
-
-/// Durations measured since the manager started.
-#[derive(Debug, Default)]
-pub struct Timings {
-    /// From a command's arrival until its outcome was known here.
-    pub commands: Durations,
-    /// From an entry's proposal until it was applied; on the leader.
-    pub entries: Durations,
-    /// Applying an entry.
-    pub applying: Durations,
-    /// Time for which the state was locked to apply a command.
-    pub locked: Durations,
-    /// Time that a reader held the state, including the wait for it.
-    pub reads: Durations,
-    /// The same without the wait.
-    pub lookups: Durations,
-    /// Writing a snapshot.
-    pub snapshots: Durations,
-    /// From a task's creation until it ran; on the leader.
-    pub task_starts: Durations,
-}
-
-impl Timings {
-    /// Records the tasks that began to run.
-    pub(crate) fn note_started(&self, record: &ChangeRecord) {
-        for change in &record.changes {
-            let Change::Task {
-                old: Some(old),
-                new: Some(new),
-            } = change
-            else {
-                continue;
-            };
-            let state = |task: &waxseal_cluster::objects::Task| {
-                task.status.as_ref().map_or(0, |status| status.state)
-            };
-            let running = TaskState::Running as i32;
-            if state(old) >= running || state(new) != running {
-                continue;
-            }
-            let created = new.meta.as_ref().and_then(|meta| meta.created_at.as_ref());
-            if let Some(created) = created.and_then(date_time) {
-                // Timestamps of commands never decrease.
-                let took = (record.time - created).try_into().unwrap_or_default();
-                self.task_starts.note(took);
-            }
-        }
-    }
-}
+use crate::{
+    consensus::node::RaftNode, context::Core, health::timings::Timings, leader::LeaderSlot,
+};
 
 /// Measurements of a manager.
 #[derive(Clone, Debug)]
@@ -103,53 +55,5 @@ impl Measured {
             syncs: raft_node.log.syncs(),
             timings: Arc::clone(&core.timings),
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::time::Duration;
-
-    use time::OffsetDateTime;
-    use waxseal_cluster::{
-        objects::{Meta, Task, TaskStatus},
-        timestamp,
-    };
-
-    use super::*;
-
-    fn task(state: TaskState, created: OffsetDateTime) -> Option<Arc<Task>> {
-        Some(Arc::new(Task {
-            meta: Some(Meta {
-                created_at: Some(timestamp(created)),
-                ..Meta::default()
-            }),
-            status: Some(TaskStatus {
-                state: state.into(),
-                ..TaskStatus::default()
-            }),
-            ..Task::default()
-        }))
-    }
-
-    #[test]
-    fn a_task_counts_once_when_it_begins_to_run() {
-        let timings = Timings::default();
-        let created = OffsetDateTime::UNIX_EPOCH + Duration::from_secs(100);
-        let change = |old, new| {
-            timings.note_started(&ChangeRecord {
-                time: created + Duration::from_secs(2),
-                changes: vec![Change::Task {
-                    old: task(old, created),
-                    new: task(new, created),
-                }],
-            });
-            timings.task_starts.count()
-        };
-        assert_eq!(change(TaskState::Assigned, TaskState::Preparing), 0);
-        assert_eq!(change(TaskState::Starting, TaskState::Failed), 0);
-        assert_eq!(change(TaskState::Starting, TaskState::Running), 1);
-        assert_eq!(change(TaskState::Running, TaskState::Running), 1);
-        assert_eq!(timings.task_starts.total(), Duration::from_secs(2));
     }
 }

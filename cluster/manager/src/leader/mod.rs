@@ -46,7 +46,7 @@ use crate::{
     consensus::node::RaftNode,
     context::Core,
     dispatcher::{Dispatcher, Sessions},
-    election::leader::Leader,
+    election::Leader,
     leader::{
         attendance::Attendance, machines::Machines, networks::Networks, reconcile::Loops,
         roles::Roles,

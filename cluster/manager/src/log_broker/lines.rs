@@ -8,10 +8,20 @@ use std::{
 
 use futures::Stream;
 use tokio::sync::{mpsc, oneshot};
-use waxseal_wire::swarmkit::LogMessage;
+use waxseal_wire::{limits::LOG_SUBSCRIPTIONS_PER_NODE, swarmkit::LogMessage};
 
+/// Largest number of subscriptions; each is a reader of the API.
+pub(super) const MAX_SUBSCRIPTIONS: usize = 256;
 /// Number of batches that wait for a reader. When they're full, the nodes wait too.
 const BACKLOG: usize = 4;
+
+/// There are too many readers of logs.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "too many log readers: the limit is {MAX_SUBSCRIPTIONS} per cluster and \
+     {LOG_SUBSCRIPTIONS_PER_NODE} per node; stop one of them and try again"
+)]
+pub struct TooManyReaders;
 
 /// The reason why some output is missing.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

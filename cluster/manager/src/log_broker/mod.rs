@@ -5,7 +5,6 @@ mod service;
 mod subscriptions;
 
 pub(crate) use lines::LinesSender;
-pub use lines::{IncompleteLogs, LogLines};
+pub use lines::{IncompleteLogs, LogLines, TooManyReaders};
 pub(crate) use service::LogBroker;
 pub(crate) use subscriptions::Subscriptions;
-pub use subscriptions::TooManyReaders;

@@ -25,11 +25,9 @@ use waxseal_wire::{
     swarmkit::{LogContext, LogMessage, LogSelector, LogSubscriptionOptions, SubscriptionMessage},
 };
 
-use super::lines::{LinesSender, LogLines};
+use super::lines::{LinesSender, LogLines, MAX_SUBSCRIPTIONS, TooManyReaders};
 use crate::context::Core;
 
-/// Largest number of subscriptions; each is a reader of the API.
-const MAX_SUBSCRIPTIONS: usize = 256;
 /// Maximum number of messages that wait for a node. A subscription needs up to three.
 const LISTENER_BACKLOG: usize = 3 * MAX_SUBSCRIPTIONS;
 /// Delay before a node is asked again after its followed output broke off.
@@ -42,14 +40,6 @@ const MAX_ATTRIBUTE_BYTES: usize = 64 * 1024;
 // Boxed: a channel allocates space for 32 messages at once, and each node has one.
 type ToNode = mpsc::Sender<Result<Box<SubscriptionMessage>, Status>>;
 type FromBroker = mpsc::Receiver<Result<Box<SubscriptionMessage>, Status>>;
-
-/// There are too many readers of logs.
-#[derive(Debug, thiserror::Error)]
-#[error(
-    "too many log readers: the limit is {MAX_SUBSCRIPTIONS} per cluster and \
-     {LOG_SUBSCRIPTIONS_PER_NODE} per node; stop one of them and try again"
-)]
-pub struct TooManyReaders;
 
 /// Open subscriptions, and the nodes that listen for them.
 pub(crate) struct Subscriptions {

@@ -26,17 +26,14 @@ use crate::{
         proposer::Proposer,
         state_machine::{StateMachine, write_first_snapshot},
     },
-    context::Core,
+    context::{Core, component},
     disconnect::{self, Disconnector},
     election::clock::LeaderClock,
-    engines::{
-        gossip::introduce_engines,
-        ports::{ClosedPorts, check_engine_ports},
-    },
+    engines::{gossip::introduce_engines, ports::check_engine_ports},
     error::StartError,
     forward::{LeaderClient, LeaderConnection},
     leader::{LeaderSlot, LeaderTasks},
-    manager::{Manager, component},
+    manager::Manager,
     memory_vault::PageVault,
     server::{members_connections, serve},
 };
@@ -121,7 +118,7 @@ impl Manager {
             leader_client: Arc::new(leader_client),
             clock: Arc::clone(&config.clock),
             timings: Arc::clone(&raft_node.monitor.timings),
-            closed_ports: ClosedPorts::default(),
+            closed_ports: Default::default(),
             unknown_nodes: Default::default(),
         });
         let connection = LeaderConnection {

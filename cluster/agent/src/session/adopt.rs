@@ -1,0 +1,74 @@
+//! Moves a Docker Engine that was a separate node behind this node's gate (`waxseal engine adopt`).
+
+use std::{convert::Infallible, error::Error, time::Duration};
+
+use tokio::{sync::watch, time};
+use tracing::warn;
+use waxseal_engine::Gate;
+use waxseal_wire::{
+    ManagerChannel,
+    waxseal::{OfferGateRequest, TakeEngineRequest},
+};
+
+use crate::{context::AgentContext, status::AgentStatus};
+
+/// Interval between attempts to take an engine over.
+const ADOPT_RETRY_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Takes over each engine of this host that an operator gives to this node. Never returns.
+pub(crate) async fn adopt_engines(context: &AgentContext, channel: &ManagerChannel) -> Infallible {
+    let mut status = context.status.subscribe();
+    loop {
+        let engine = wait_for_engine(&mut status, |engine| !engine.is_empty()).await;
+        let taken = match &context.containers.gate {
+            Some(gate) => adopt(gate, context, channel, &engine).await,
+            None => Err("this daemon has no engine; run `waxseal engine attach`".into()),
+        };
+        match taken {
+            Ok(()) => drop(wait_for_engine(&mut status, |now| now != engine).await),
+            Err(error) => {
+                warn!(%engine, %error, "the Docker Engine of this host is not taken over yet");
+                time::sleep(ADOPT_RETRY_INTERVAL).await;
+            }
+        }
+    }
+}
+
+/// Waits until the node of the engine that this node takes over is as asked, and returns its id.
+async fn wait_for_engine(
+    status: &mut watch::Receiver<AgentStatus>,
+    is_it: impl Fn(&str) -> bool,
+) -> String {
+    let engine = |status: &AgentStatus| {
+        let node = status.node.as_ref();
+        node.map_or_else(String::new, |node| node.takes_engine.clone())
+    };
+    let found = status.wait_for(|status| is_it(&engine(status))).await;
+    let found = found.map(|status| engine(&status)).ok();
+    match found {
+        Some(engine) => engine,
+        None => std::future::pending().await,
+    }
+}
+
+/// Has the managers send an engine here, and makes its tasks this node's.
+async fn adopt(
+    gate: &Gate,
+    context: &AgentContext,
+    channel: &ManagerChannel,
+    engine: &str,
+) -> Result<(), Box<dyn Error + Send + Sync>> {
+    let offer = gate.expect(engine, &context.node_id, context.tls.trust().pem())?;
+    let mut engines = channel.engines();
+    let offer = OfferGateRequest {
+        engine_node_id: engine.to_owned(),
+        gate_id: offer.gate_id,
+        gate_addr: offer.gate_addr,
+        gate_root: offer.gate_root,
+    };
+    engines.offer(offer).await?;
+    gate.arrived().await;
+    let engine_node_id = engine.to_owned();
+    engines.take(TakeEngineRequest { engine_node_id }).await?;
+    Ok(())
+}
