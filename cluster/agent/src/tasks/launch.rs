@@ -175,16 +175,12 @@ fn files_of_spec(
     expander: &Expander<'_>,
 ) -> Result<Vec<TaskFile>, SpecError> {
     let secrets = container.secrets.iter().map(|reference| {
-        let payload = set
-            .secret(&reference.secret_id, &task.id)
-            .map(|found| found.1);
+        let payload = set.payload(Kind::Secret, &reference.secret_id, &task.id);
         let (name, target) = (&reference.secret_name, reference.file.as_ref());
         (Kind::Secret, name, target, payload)
     });
     let configs = container.configs.iter().map(|reference| {
-        let payload = set
-            .config(&reference.config_id, &task.id)
-            .map(|found| found.1);
+        let payload = set.payload(Kind::Config, &reference.config_id, &task.id);
         let target = match &reference.target {
             Some(config_reference::Target::File(target)) => Some(target),
             Some(config_reference::Target::Runtime(_)) | None => None,
@@ -290,7 +286,8 @@ mod tests {
             template_driver: None,
             version: 1,
         };
-        set.secrets.insert("s".to_owned(), Arc::new(payload));
+        set.payloads
+            .insert((Kind::Secret, "s".to_owned()), Arc::new(payload));
         set
     }
 

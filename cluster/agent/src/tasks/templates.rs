@@ -162,7 +162,9 @@ impl TaskFiles for Files<'_> {
             let file = reference.file.as_ref();
             file.is_some_and(|file| file.name.as_bytes() == target)
         })?;
-        let (_, payload) = self.set.secret(&reference.secret_id, self.task_id)?;
+        let payload = self
+            .set
+            .payload(Kind::Secret, &reference.secret_id, self.task_id)?;
         Some(&payload.data)
     }
 
@@ -173,7 +175,9 @@ impl TaskFiles for Files<'_> {
                 Some(config_reference::Target::File(file)) if file.name.as_bytes() == target
             )
         })?;
-        let (_, payload) = self.set.config(&reference.config_id, self.task_id)?;
+        let payload = self
+            .set
+            .payload(Kind::Config, &reference.config_id, self.task_id)?;
         Some(&payload.data)
     }
 
@@ -244,7 +248,7 @@ mod tests {
     fn set() -> AssignedSet {
         let mut set = AssignedSet::default();
         let secret = template(b"hunter2{{.Task.ID}}", "golang");
-        set.secrets.insert("s1".to_owned(), secret);
+        set.payloads.insert((Kind::Secret, "s1".to_owned()), secret);
         set
     }
 

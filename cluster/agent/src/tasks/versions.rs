@@ -22,7 +22,6 @@ use waxseal_mount::{
     ChangeError, FilesOf, NewContent, RunningProcess, change_files, differing_files,
 };
 use waxseal_native::signal_number;
-use waxseal_secrets::Kind;
 use waxseal_wire::assignments::AssignedSet;
 
 use crate::{
@@ -211,8 +210,7 @@ impl TaskUpdater {
         if work == FileWork::Check {
             // A rollout may have continued after the backup, so the current versions count too.
             let mut candidates = vec![(files, versions_in(task, &data))];
-            data.secrets.retain(|id, _| !id.contains('.'));
-            data.configs.retain(|id, _| !id.contains('.'));
+            data.payloads.retain(|(_, id), _| !id.contains('.'));
             if let Ok(files) = files_from(&self.context, task, &data, files_of) {
                 candidates.insert(0, (files, versions_in(task, &data)));
             }
@@ -302,10 +300,7 @@ fn ordered_data(task: &Task, assigned: &Assignments) -> Result<AssignedSet, Obst
 /// The versions that a task gets from a set, by object ID.
 fn versions_in(task: &Task, set: &AssignedSet) -> HashMap<String, u64> {
     let versions = objects_of(task).filter_map(|(kind, id)| {
-        let (_, payload) = match kind {
-            Kind::Secret => set.secret(id, &task.id),
-            Kind::Config => set.config(id, &task.id),
-        }?;
+        let payload = set.payload(kind, id, &task.id)?;
         Some((id.to_owned(), payload.version))
     });
     versions.collect()

@@ -1,4 +1,4 @@
-//! The tasks that one assignment stream has sent to the engine, and those still to send.
+//! Supplies the tasks, secrets, and configs for the engine's assignment stream.
 
 use std::{
     collections::BTreeMap,
@@ -6,187 +6,125 @@ use std::{
 };
 
 use waxseal_cluster::{
-    objects::{Config, ConfigSpec, Driver, Secret, SecretSpec, Task, TaskState},
-    plan::{check_outgoing_task, is_attachment},
+    objects::{Config, ConfigSpec, Driver, Secret, SecretSpec, Task, TaskState, TaskStatus},
+    plan::is_attachment,
 };
+use waxseal_secrets::Kind;
 use waxseal_wire::{
-    assignments::{AssignedSet, AssignmentMessages, Payload, TaskGroup, remove, update},
-    swarmkit::{AssignmentChange, AssignmentsMessage, assignment::Item},
+    assignments::{AssignedSet, AssignmentSource, Payload, PayloadKey, PayloadRef},
+    swarmkit::assignment::Item,
 };
 
 use crate::dispatcher::statuses::Statuses;
 
-/// State of one stream.
-#[derive(Default)]
-pub(crate) struct SentTasks {
-    /// Sent tasks with the desired state that they were sent with.
-    tasks: BTreeMap<String, i32>,
-    /// The secrets and configs that were sent. A version number doesn't identify the data if a
-    /// manager's data directory was replaced with an older copy.
-    secrets: BTreeMap<String, Weak<Payload>>,
-    configs: BTreeMap<String, Weak<Payload>>,
-    messages: AssignmentMessages,
+/// The containers that are assigned to this node, with a snapshot of their statuses.
+pub(super) struct EngineAssignments<'a> {
+    assigned: &'a AssignedSet,
+    statuses: BTreeMap<&'a str, TaskStatus>,
 }
 
-impl SentTasks {
-    /// The first messages of a stream, with every task.
-    pub(crate) fn first(
-        assigned: &AssignedSet,
-        statuses: &Statuses,
-    ) -> (SentTasks, Vec<AssignmentsMessage>) {
-        let mut sent = SentTasks::default();
-        let groups = sent.missing(assigned, statuses);
-        let messages = sent.messages.first(groups);
-        (sent, messages)
-    }
+/// Compares payloads by address. A version number doesn't identify the data if a manager's data
+/// directory was replaced with an older copy.
+pub(super) struct PayloadIdentity(Weak<Payload>);
 
-    /// Changes since the last message; none if nothing has changed.
-    pub(crate) fn next(
-        &mut self,
-        assigned: &AssignedSet,
-        statuses: &Statuses,
-    ) -> Vec<AssignmentsMessage> {
-        let missing = self.missing(assigned, statuses).into_iter();
-        let mut changes: Vec<_> = missing.flat_map(|group| group.changes).collect();
-        changes.extend(self.surplus(assigned));
-        self.messages.next(changes)
+impl PartialEq for PayloadIdentity {
+    fn eq(&self, other: &PayloadIdentity) -> bool {
+        self.0.ptr_eq(&other.0)
     }
+}
 
-    /// Tasks that the engine lacks, each after the secrets and configs that it needs.
-    fn missing(&mut self, assigned: &AssignedSet, statuses: &Statuses) -> Vec<TaskGroup> {
+impl<'a> EngineAssignments<'a> {
+    pub(super) fn new(assigned: &'a AssignedSet, statuses: &Statuses) -> EngineAssignments<'a> {
         let tasks = assigned.tasks.values();
-        let mut tasks: Vec<_> = tasks.map(|task| (task, statuses.of(task))).collect();
-        // A payload is sent with the first task that needs it, and tasks that are starting need
-        // theirs at once.
-        tasks.sort_by_key(|(_, status)| status.state() >= TaskState::Running);
-        let mut groups = Vec::new();
-        for (task, status) in tasks {
-            let state = status.state();
-            // When an engine drops an attachment, it deletes the network unless a container is
-            // already connected. That would break a container that is just starting.
-            if is_attachment(task) && state > TaskState::Running {
-                continue;
-            }
-            let is_new = self.tasks.get(&task.id) != Some(&task.desired_state);
-            let outgoing = is_new.then(|| Task {
-                status: Some(status),
-                ..Task::clone(task)
-            });
-            if let Some(Err(fault)) = outgoing.as_ref().map(check_outgoing_task) {
-                tracing::error!(task = %task.id, %fault, "task not sent: an engine would fail on it");
-                continue;
-            }
-            let mut changes = Vec::new();
-            if state <= TaskState::Running {
-                changes.extend(self.payloads_of(task, assigned));
-            }
-            if let Some(outgoing) = outgoing {
-                self.tasks
-                    .insert(outgoing.id.clone(), outgoing.desired_state);
-                changes.push(update(Item::Task(outgoing)));
-            }
-            if !changes.is_empty() {
-                groups.push(TaskGroup {
-                    changes,
-                    known: state > TaskState::Assigned,
-                    running: state == TaskState::Running,
-                });
-            }
+        let statuses = tasks.map(|task| (&*task.id, statuses.of(task))).collect();
+        EngineAssignments { assigned, statuses }
+    }
+}
+
+impl AssignmentSource for EngineAssignments<'_> {
+    type Version = PayloadIdentity;
+
+    fn tasks(&self) -> Vec<(&Task, TaskState)> {
+        let tasks = self.assigned.tasks.values();
+        let mut tasks: Vec<_> = tasks
+            .map(|task| (&**task, self.statuses[&*task.id].state()))
+            .collect();
+        // When an engine drops an attachment, it deletes the network unless a container is
+        // already connected. That would break a container that is just starting.
+        tasks.retain(|(task, state)| !is_attachment(task) || *state <= TaskState::Running);
+        tasks.sort_by_key(|(_, state)| *state >= TaskState::Running);
+        tasks
+    }
+
+    fn has_task(&self, task_id: &str) -> bool {
+        self.assigned.tasks.contains_key(task_id)
+    }
+
+    /// The agent updates a container's files, so the engine never needs to know.
+    fn file_order(&self, _task: &Task) -> (u64, u64) {
+        (0, 0)
+    }
+
+    fn outgoing(&self, task: &Task) -> Task {
+        Task {
+            status: self.statuses.get(&*task.id).cloned(),
+            ..task.clone()
         }
-        groups
     }
 
-    fn payloads_of(&mut self, task: &Task, assigned: &AssignedSet) -> Vec<AssignmentChange> {
-        let secrets = assigned.secrets_of(task).filter_map(|(id, payload)| {
-            let is_new = mark_sent(&mut self.secrets, id, payload);
-            is_new.then(|| update(Item::Secret(secret(id, payload))))
-        });
-        let configs = assigned.configs_of(task).filter_map(|(id, payload)| {
-            let is_new = mark_sent(&mut self.configs, id, payload);
-            is_new.then(|| update(Item::Config(config(id, payload))))
-        });
-        secrets.chain(configs).collect()
+    fn payloads<'a>(
+        &'a self,
+        task: &'a Task,
+    ) -> impl Iterator<Item = PayloadRef<'a, PayloadIdentity>> {
+        let payloads = self.assigned.payloads_of(task);
+        payloads.map(|(key, payload)| PayloadRef {
+            key: key.clone(),
+            source_id: &key.1,
+            version: PayloadIdentity(Arc::downgrade(payload)),
+        })
     }
 
-    /// Removals: tasks that are gone, then payloads that the cluster has taken back.
-    fn surplus(&mut self, assigned: &AssignedSet) -> Vec<AssignmentChange> {
-        let AssignedSet {
-            tasks,
-            secrets,
-            configs,
-        } = assigned;
-        let gone_tasks = self.tasks.extract_if(.., |id, _| !tasks.contains_key(id));
-        let gone_tasks = gone_tasks.map(|(id, _)| {
-            remove(Item::Task(Task {
-                id,
-                ..Task::default()
-            }))
+    fn load(&self, payload: &PayloadRef<'_, PayloadIdentity>) -> Option<Item> {
+        let (kind, id) = payload.key.clone();
+        let payload = self.assigned.payloads.get(&payload.key)?;
+        let data = payload.data.to_vec();
+        let templating = payload.template_driver.clone().map(|name| Driver {
+            name,
+            ..Driver::default()
         });
-        let mut changes: Vec<_> = gone_tasks.collect();
-        let gone_secrets = self
-            .secrets
-            .extract_if(.., |id, _| !secrets.contains_key(id));
-        changes.extend(gone_secrets.map(|(id, _)| {
-            remove(Item::Secret(Secret {
+        Some(match kind {
+            Kind::Secret => Item::Secret(Secret {
+                // For one task alone.
+                internal: id.contains('.'),
                 id,
+                spec: Some(SecretSpec {
+                    data,
+                    templating,
+                    ..SecretSpec::default()
+                }),
                 ..Secret::default()
-            }))
-        }));
-        let gone_configs = self
-            .configs
-            .extract_if(.., |id, _| !configs.contains_key(id));
-        changes.extend(gone_configs.map(|(id, _)| {
-            remove(Item::Config(Config {
+            }),
+            Kind::Config => Item::Config(Config {
                 id,
+                spec: Some(ConfigSpec {
+                    data,
+                    templating,
+                    ..ConfigSpec::default()
+                }),
                 ..Config::default()
-            }))
-        }));
-        changes
+            }),
+        })
     }
-}
 
-/// Returns true if this payload hasn't been sent yet.
-fn mark_sent(sent: &mut BTreeMap<String, Weak<Payload>>, id: &str, payload: &Arc<Payload>) -> bool {
-    let before = sent.insert(id.to_owned(), Arc::downgrade(payload));
-    before.is_none_or(|before| before.as_ptr() != Arc::as_ptr(payload))
-}
-
-fn templating(payload: &Payload) -> Option<Driver> {
-    payload.template_driver.clone().map(|name| Driver {
-        name,
-        ..Driver::default()
-    })
-}
-
-fn secret(id: &str, payload: &Arc<Payload>) -> Secret {
-    Secret {
-        id: id.to_owned(),
-        // For one task alone.
-        internal: id.contains('.'),
-        spec: Some(SecretSpec {
-            data: payload.data.to_vec(),
-            templating: templating(payload),
-            ..SecretSpec::default()
-        }),
-        ..Secret::default()
-    }
-}
-
-fn config(id: &str, payload: &Arc<Payload>) -> Config {
-    Config {
-        id: id.to_owned(),
-        spec: Some(ConfigSpec {
-            data: payload.data.to_vec(),
-            templating: templating(payload),
-            ..ConfigSpec::default()
-        }),
-        ..Config::default()
+    fn needed_payloads(&self) -> impl Fn(&PayloadKey) -> bool {
+        |key| self.assigned.payloads.contains_key(key)
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use waxseal_cluster::objects::{ContainerAttachmentSpec, TaskSpec, TaskStatus};
+    use waxseal_cluster::objects::{ContainerAttachmentSpec, TaskSpec};
+    use waxseal_wire::assignments::AssignmentTracker;
 
     use super::*;
 
@@ -217,7 +155,15 @@ mod tests {
     fn a_restarted_engine_does_not_get_the_attachments_of_its_earlier_process() {
         let assigned = attachments(&[("new", TaskState::Assigned), ("old", TaskState::Running)]);
         let statuses = Statuses::default();
-        let sent = || SentTasks::first(&assigned, &statuses).0.tasks.into_keys();
+        let sent = || {
+            let source = EngineAssignments::new(&assigned, &statuses);
+            let messages = AssignmentTracker::first(&source).1.into_iter();
+            let changes = messages.flat_map(|message| message.changes);
+            changes.map(|change| match change.assignment.unwrap().item {
+                Some(Item::Task(task)) => task.id,
+                _ => panic!("expected a task"),
+            })
+        };
         assert!(sent().eq(["new", "old"]));
         statuses.end_started_attachments(&assigned);
         assert!(sent().eq(["new"]));

@@ -14,15 +14,19 @@ use tokio::{
 use tokio_stream::{Stream, StreamExt, wrappers::ReceiverStream};
 use tonic::{Request, Response, Status};
 use waxseal_cluster::objects::NodeDescription;
-use waxseal_wire::swarmkit::{
-    AssignmentsMessage, AssignmentsRequest, HeartbeatRequest, HeartbeatResponse, SessionMessage,
-    SessionRequest, UpdateTaskStatusRequest, UpdateTaskStatusResponse, dispatcher_server,
+use waxseal_wire::{
+    assignments::AssignmentTracker,
+    swarmkit::{
+        AssignmentsMessage, AssignmentsRequest, HeartbeatRequest, HeartbeatResponse,
+        SessionMessage, SessionRequest, UpdateTaskStatusRequest, UpdateTaskStatusResponse,
+        dispatcher_server,
+    },
 };
 
 use crate::{
     context::{FromCluster, GateContext},
     dispatcher::{
-        assignments::SentTasks,
+        assignments::EngineAssignments,
         messages::SessionNews,
         session::{Certified, Session},
     },
@@ -277,7 +281,7 @@ async fn send_assignments(
     }
     // 2. Everything that is assigned; until the cluster has said what that is, nothing. An empty set
     // stops all containers.
-    let mut sent: Option<SentTasks> = None;
+    let mut sent: Option<AssignmentTracker<_>> = None;
     loop {
         let (assigned, networks) = {
             let cluster = cluster.borrow_and_update();
@@ -290,13 +294,14 @@ async fn send_assignments(
             if !assigned.tasks.is_empty() {
                 wait_for_addresses(session, &networks).await;
             }
+            let source = || EngineAssignments::new(&assigned, &context.statuses);
             let messages = match &mut sent {
-                Some(sent) => sent.next(&assigned, &context.statuses),
+                Some(sent) => sent.next(&source()),
                 None => {
                     if session.is_first {
                         context.statuses.end_started_attachments(&assigned);
                     }
-                    let (first, messages) = SentTasks::first(&assigned, &context.statuses);
+                    let (first, messages) = AssignmentTracker::first(&source());
                     sent = Some(first);
                     messages
                 }

@@ -1,170 +1,95 @@
-//! The assignments that one stream has sent to a node, and those still to send.
-
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-};
+//! Reads a node's tasks, secrets, and configs from the cluster state for its assignment stream.
 
 use waxseal_cluster::{
-    SentVersion, State, is_final,
+    State,
     objects::{Config, Secret, Task, TaskState, VersionHistory},
-    observed_state, plan,
+    observed_state,
 };
 use waxseal_secrets::Kind;
 use waxseal_wire::{
-    assignments::{AssignmentMessages, TaskGroup, remove, update},
-    swarmkit::{AssignmentChange, AssignmentsMessage, assignment},
+    assignments::{AssignmentSource, PayloadKey, PayloadRef},
+    swarmkit::assignment::Item,
 };
 
-/// State of one stream: the assignments that were sent.
-#[derive(Debug, Default)]
-pub(crate) struct Sent {
-    /// Sent tasks with what they were sent with.
-    tasks: BTreeMap<String, SentTask>,
-    /// Versions of sent secrets, by the ids that they have on the node.
-    secrets: BTreeMap<String, u64>,
-    /// Versions of sent configs, in the same way.
-    configs: BTreeMap<String, u64>,
-    messages: AssignmentMessages,
-}
-
-/// The parts of a task that change while its node runs it.
-#[derive(Debug, PartialEq)]
-struct SentTask {
-    desired: TaskState,
-    /// The numbers of the order and the check for its files.
-    order: (u64, u64),
-}
-
-impl Sent {
-    /// The first messages of a stream.
-    pub(crate) fn first(state: &State, node_id: &str) -> (Sent, Vec<AssignmentsMessage>) {
-        let mut sent = Sent::default();
-        let groups = sent.missing(state, node_id);
-        let messages = sent.messages.first(groups);
-        (sent, messages)
-    }
-
-    /// Changes for the node since the last message; empty if there are none.
-    pub(crate) fn next(&mut self, state: &State, node_id: &str) -> Vec<AssignmentsMessage> {
-        let mut changes: Vec<_> = self
-            .missing(state, node_id)
-            .into_iter()
-            .flat_map(|group| group.changes)
-            .collect();
-        changes.extend(self.surplus(state, node_id));
-        self.messages.next(changes)
-    }
-
-    /// Tasks and payloads that the node lacks; marks them as sent. Each payload is sent with the
-    /// first task that needs it. Starting tasks come first, as they need theirs at once.
-    fn missing(&mut self, state: &State, node_id: &str) -> Vec<TaskGroup> {
-        let mut tasks: Vec<_> = assigned(state, node_id).collect();
-        tasks.sort_by_key(|task| !is_starting(task));
-        let mut groups = Vec::new();
-        for task in tasks {
-            let now = SentTask {
-                desired: task.desired_state(),
-                order: state.order_for_node(task),
-            };
-            let is_new = self.tasks.get(&task.id) != Some(&now);
-            // Checked before its payloads are taken, as other tasks may need them.
-            let outgoing = is_new.then(|| state.task_for_node(task));
-            if let Some(outgoing) = &outgoing
-                && let Err(fault) = plan::check_outgoing_task(outgoing)
-            {
-                tracing::error!(task = %task.id, %fault, "task not sent: a node would fail on it");
-                continue;
-            }
-            let mut group = TaskGroup {
-                changes: Vec::new(),
-                known: observed_state(task) > TaskState::Assigned,
-                running: observed_state(task) == TaskState::Running,
-            };
-            if !is_final(task) {
-                for kind in [Kind::Secret, Kind::Config] {
-                    for content in state.versions_of_task(task, kind) {
-                        group.changes.extend(self.news(state, kind, content));
-                    }
-                }
-            }
-            if let Some(outgoing) = outgoing {
-                self.tasks.insert(task.id.clone(), now);
-                group.changes.push(update(assignment::Item::Task(outgoing)));
-            }
-            if !group.changes.is_empty() {
-                groups.push(group);
-            }
-        }
-        groups
-    }
-
-    /// A secret or config, if the node does not have this version of it.
-    fn news(
-        &mut self,
-        state: &State,
-        kind: Kind,
-        content: SentVersion<'_>,
-    ) -> Option<AssignmentChange> {
-        let sent = match kind {
-            Kind::Secret => &mut self.secrets,
-            Kind::Config => &mut self.configs,
-        };
-        if sent.get(&content.sent_id) == Some(&content.version) {
-            return None;
-        }
-        let item = with_payload(state, kind, &content)?;
-        sent.insert(content.sent_id, content.version);
-        Some(update(item))
-    }
-
-    /// Removals: tasks that are gone, then payloads that no task on the node needs any more.
-    fn surplus(&mut self, state: &State, node_id: &str) -> Vec<AssignmentChange> {
-        let present: BTreeSet<&str> = assigned(state, node_id)
-            .map(|task| task.id.as_str())
-            .collect();
-        let gone: Vec<String> = self
-            .tasks
-            .keys()
-            .filter(|id| !present.contains(id.as_str()))
-            .cloned()
-            .collect();
-        let mut changes = Vec::new();
-        for id in gone {
-            self.tasks.remove(&id);
-            changes.push(remove(assignment::Item::Task(Task {
-                id,
-                ..Task::default()
-            })));
-        }
-        let needed = state.assignment_set(node_id);
-        for (id, _) in self
-            .secrets
-            .extract_if(.., |id, _| !needed.needs_secret(id))
-        {
-            changes.push(remove(assignment::Item::Secret(Secret {
-                id,
-                ..Secret::default()
-            })));
-        }
-        for (id, _) in self
-            .configs
-            .extract_if(.., |id, _| !needed.needs_config(id))
-        {
-            changes.push(remove(assignment::Item::Config(Config {
-                id,
-                ..Config::default()
-            })));
-        }
-        changes
-    }
-}
-
 /// Tasks for a node: those that the scheduler assigned to it.
-fn assigned<'a>(state: &'a State, node_id: &str) -> impl Iterator<Item = &'a Arc<Task>> {
-    state
-        .tasks_of_node(node_id)
-        .filter(|task| observed_state(task) >= TaskState::Assigned)
+pub(super) struct NodeAssignments<'a> {
+    pub(super) state: &'a State,
+    pub(super) node_id: &'a str,
+}
+
+impl AssignmentSource for NodeAssignments<'_> {
+    type Version = u64;
+
+    fn tasks(&self) -> Vec<(&Task, TaskState)> {
+        let tasks = self.state.tasks_of_node(self.node_id);
+        let tasks = tasks.map(|task| (&**task, observed_state(task)));
+        let mut tasks: Vec<_> = tasks
+            .filter(|(_, state)| *state >= TaskState::Assigned)
+            .collect();
+        tasks.sort_by_key(|(task, _)| !is_starting(task));
+        tasks
+    }
+
+    fn has_task(&self, task_id: &str) -> bool {
+        self.state.task(task_id).is_some_and(|task| {
+            task.node_id == self.node_id && observed_state(task) >= TaskState::Assigned
+        })
+    }
+
+    fn file_order(&self, task: &Task) -> (u64, u64) {
+        self.state.order_for_node(task)
+    }
+
+    fn outgoing(&self, task: &Task) -> Task {
+        self.state.task_for_node(task)
+    }
+
+    fn payloads<'a>(&'a self, task: &'a Task) -> impl Iterator<Item = PayloadRef<'a, u64>> {
+        [Kind::Secret, Kind::Config]
+            .into_iter()
+            .flat_map(move |kind| {
+                let versions = self.state.versions_of_task(task, kind);
+                versions.map(move |sent| PayloadRef {
+                    key: (kind, sent.sent_id),
+                    source_id: sent.object_id,
+                    version: sent.version,
+                })
+            })
+    }
+
+    /// A version of a secret or config with its data; `None` if it was removed.
+    fn load(&self, payload: &PayloadRef<'_, u64>) -> Option<Item> {
+        let (state, object_id) = (self.state, payload.source_id);
+        let (kind, id) = payload.key.clone();
+        let data = std::mem::take(&mut *state.version_data(kind, object_id, payload.version)?);
+        let history = state.history(kind, object_id).map(|_| VersionHistory {
+            present: payload.version,
+            ..VersionHistory::default()
+        });
+        Some(match kind {
+            Kind::Secret => {
+                let mut secret = Secret::clone(state.secret(object_id)?);
+                secret.spec.as_mut()?.data = data;
+                secret.internal = id != object_id;
+                (secret.id, secret.history) = (id, history);
+                Item::Secret(secret)
+            }
+            Kind::Config => {
+                let mut config = Config::clone(state.config(object_id)?);
+                config.spec.as_mut()?.data = data;
+                (config.id, config.history) = (id, history);
+                Item::Config(config)
+            }
+        })
+    }
+
+    fn needed_payloads(&self) -> impl Fn(&PayloadKey) -> bool {
+        let needed = self.state.assignment_set(self.node_id);
+        move |(kind, id)| match kind {
+            Kind::Secret => needed.needs_secret(id),
+            Kind::Config => needed.needs_config(id),
+        }
+    }
 }
 
 /// Returns true if the node knows the task, which does not run yet. A worker fails such a task if
@@ -174,51 +99,25 @@ fn is_starting(task: &Task) -> bool {
     observed > TaskState::Assigned && observed < TaskState::Running
 }
 
-/// A version of a secret or config with its data; `None` if it was removed.
-fn with_payload(state: &State, kind: Kind, content: &SentVersion<'_>) -> Option<assignment::Item> {
-    let mut payload = state.version_data(kind, content.object_id, content.version)?;
-    let data = std::mem::take(&mut *payload);
-    let id = content.sent_id.clone();
-    let is_changed = state.history(kind, content.object_id).is_some();
-    let history = is_changed.then(|| VersionHistory {
-        present: content.version,
-        ..VersionHistory::default()
-    });
-    Some(match kind {
-        Kind::Secret => {
-            let secret = Secret::clone(state.secret(content.object_id)?);
-            let mut spec = secret.spec?;
-            spec.data = data;
-            assignment::Item::Secret(Secret {
-                internal: id != content.object_id,
-                id,
-                spec: Some(spec),
-                history,
-                ..secret
-            })
-        }
-        Kind::Config => {
-            let config = Config::clone(state.config(content.object_id)?);
-            let mut spec = config.spec?;
-            spec.data = data;
-            assignment::Item::Config(Config {
-                id,
-                spec: Some(spec),
-                history,
-                ..config
-            })
-        }
-    })
-}
-
 #[cfg(test)]
 mod tests {
     use prost::Message;
     use waxseal_cluster::objects::{TaskUpdate, task_change};
-    use waxseal_wire::{limits::ASSIGNMENTS_LIMIT, swarmkit::assignment_change};
+    use waxseal_wire::{
+        assignments::AssignmentTracker,
+        limits::ASSIGNMENTS_LIMIT,
+        swarmkit::{AssignmentChange, AssignmentsMessage, assignment, assignment_change},
+    };
 
     use super::*;
     use crate::testing::World;
+
+    fn assignments<'a>(world: &'a World, node_id: &'a str) -> NodeAssignments<'a> {
+        NodeAssignments {
+            state: &world.state,
+            node_id,
+        }
+    }
 
     /// Changes in each message: `+t1` for an update of task t1, `-s1` for a removal.
     fn shown(messages: &[AssignmentsMessage]) -> Vec<Vec<String>> {
@@ -264,7 +163,7 @@ mod tests {
                 world.create_service(&service, &[&secret]);
                 world.create_task(&service, &format!("a-{n}"), "w1", TaskState::Assigned);
             }
-            let (_, messages) = Sent::first(&world.state, "w1");
+            let (_, messages) = AssignmentTracker::first(&assignments(&world, "w1"));
             let complete = &shown(&messages)[0];
             let place = |what: &str| complete.iter().position(|shown| shown == what);
             let (secret, task) = (place("+s1"), place(&format!("+{starting}")));
@@ -286,7 +185,7 @@ mod tests {
             world.create_service(&service, &[&secret]);
             world.create_task(&service, &format!("t-{n}"), "w1", TaskState::Running);
         }
-        let (_, messages) = Sent::first(&world.state, "w1");
+        let (_, messages) = AssignmentTracker::first(&assignments(&world, "w1"));
         let shown = shown(&messages);
         let tasks = shown[0].iter().filter(|what| what.starts_with("+t-"));
         assert_eq!(
@@ -310,33 +209,33 @@ mod tests {
         let container = broken.spec.as_mut().unwrap().container.as_mut().unwrap();
         container.image.clear();
         world.change_task(task_change::Change::Create(broken));
-        let (mut sent, first) = Sent::first(&world.state, "w1");
+        let (mut sent, first) = AssignmentTracker::first(&assignments(&world, "w1"));
         assert_eq!(shown(&first), [Vec::<String>::new()]);
         world.create_task("svc1", "t1", "w1", TaskState::Assigned);
-        let next = sent.next(&world.state, "w1");
+        let next = sent.next(&assignments(&world, "w1"));
         assert_eq!(shown(&next), [["+s1", "+t1"]]);
         assert_eq!(next[0].applies_to, first[0].results_in);
-        assert!(sent.next(&world.state, "w1").is_empty());
+        assert!(sent.next(&assignments(&world, "w1")).is_empty());
     }
 
     #[test]
     fn a_payload_is_sent_once() {
         let mut world = World::new();
         world.create_task("svc1", "t1", "w1", TaskState::Assigned);
-        let (mut sent, first) = Sent::first(&world.state, "w1");
+        let (mut sent, first) = AssignmentTracker::first(&assignments(&world, "w1"));
         assert_eq!(shown(&first), [["+s1", "+t1"]]);
         world.create_task("svc1", "t2", "w1", TaskState::Assigned);
-        let next = sent.next(&world.state, "w1");
+        let next = sent.next(&assignments(&world, "w1"));
         assert_eq!(shown(&next), [["+t2"]], "the payload is there already");
         assert_eq!(next[0].applies_to, first[0].results_in);
-        assert!(sent.next(&world.state, "w1").is_empty());
+        assert!(sent.next(&assignments(&world, "w1")).is_empty());
     }
 
     #[test]
     fn unneeded_payloads_are_removed_after_their_task() {
         let mut world = World::new();
         world.create_task("svc1", "t1", "w1", TaskState::Assigned);
-        let (mut sent, _) = Sent::first(&world.state, "w1");
+        let (mut sent, _) = AssignmentTracker::first(&assignments(&world, "w1"));
         let version = world.state.task("t1").unwrap().meta.as_ref().unwrap();
         let version = version.version.as_ref().unwrap().index;
         world.change_task(task_change::Change::Update(TaskUpdate {
@@ -345,9 +244,9 @@ mod tests {
             desired_state: Some(TaskState::Shutdown.into()),
             ..TaskUpdate::default()
         }));
-        let next = sent.next(&world.state, "w1");
+        let next = sent.next(&assignments(&world, "w1"));
         assert_eq!(shown(&next), [["+t1"]], "still running: keeps its secret");
-        let (_, other) = Sent::first(&world.state, "w2");
+        let (_, other) = AssignmentTracker::first(&assignments(&world, "w2"));
         assert_eq!(shown(&other), [Vec::<String>::new()]);
     }
 }

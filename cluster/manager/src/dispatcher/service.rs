@@ -23,7 +23,9 @@ use waxseal_cluster::{
     trust::reclaim,
 };
 use waxseal_wire::{
-    Peer as Caller, limits,
+    Peer as Caller,
+    assignments::AssignmentTracker,
+    limits,
     swarmkit::{
         AssignmentsMessage, AssignmentsRequest, HeartbeatRequest, HeartbeatResponse,
         SessionMessage, SessionRequest, UpdateTaskStatusRequest, UpdateTaskStatusResponse,
@@ -32,7 +34,7 @@ use waxseal_wire::{
 };
 
 use super::{
-    assignments::Sent,
+    assignments::NodeAssignments,
     description,
     messages::run_session,
     reports,
@@ -419,7 +421,8 @@ async fn send_assignments(
 ) {
     // Later changes wake the loop again.
     tasks_changed.mark_unchanged();
-    let (mut sent, mut messages) = core.read(|state| Sent::first(state, node_id));
+    let (mut sent, mut messages) =
+        core.read(|state| AssignmentTracker::first(&NodeAssignments { state, node_id }));
     loop {
         for message in messages.drain(..) {
             if sender.send(Ok(Box::new(message))).await.is_err() {
@@ -432,7 +435,7 @@ async fn send_assignments(
         }
         tokio::time::sleep(ASSIGNMENT_INTERVAL).await;
         tasks_changed.mark_unchanged();
-        messages = core.read(|state| sent.next(state, node_id));
+        messages = core.read(|state| sent.next(&NodeAssignments { state, node_id }));
     }
 }
 

@@ -1,6 +1,7 @@
 //! The messages of an assignment stream, numbered and below the size that every engine accepts.
 
 use prost::Message;
+use waxseal_cluster::objects::TaskState;
 
 use crate::{
     limits::ASSIGNMENTS_LIMIT,
@@ -16,19 +17,18 @@ use crate::{
 /// last `results_in` reopens the stream for ever. So a lost message ends the stream, and the next
 /// stream starts from the beginning.
 #[derive(Debug, Default)]
-pub struct AssignmentMessages {
+pub(super) struct AssignmentMessages {
     mark: u64,
 }
 
 /// A task with the secrets and configs that it needs, in the order in which they must be sent.
 #[derive(Debug)]
-pub struct TaskGroup {
+pub(super) struct TaskGroup {
     /// The secrets and configs, then the task.
-    pub changes: Vec<AssignmentChange>,
-    /// True if the worker knows the task already: leaving it out would stop it.
-    pub known: bool,
-    /// True if the task is running.
-    pub running: bool,
+    pub(super) changes: Vec<AssignmentChange>,
+    /// The task's observed state. The worker already knows a task that is past `Assigned`, and stops
+    /// it if the first message leaves it out.
+    pub(super) state: TaskState,
 }
 
 impl AssignmentMessages {
@@ -37,13 +37,13 @@ impl AssignmentMessages {
     /// COMPLETE has every task that the node may already know, and the payloads of tasks that are
     /// starting. Payloads of running tasks, and tasks that are new to the node, may follow in
     /// INCREMENTAL messages.
-    pub fn first(&mut self, groups: Vec<TaskGroup>) -> Vec<AssignmentsMessage> {
+    pub(super) fn first(&mut self, groups: Vec<TaskGroup>) -> Vec<AssignmentsMessage> {
         let mut must = Vec::new();
         let mut may = Vec::new();
         for group in groups {
-            if !group.known {
+            if group.state <= TaskState::Assigned {
                 may.extend(group.changes);
-            } else if group.running {
+            } else if group.state == TaskState::Running {
                 let (tasks, payloads): (Vec<_>, Vec<_>) =
                     group.changes.into_iter().partition(is_task);
                 must.extend(tasks);
@@ -70,7 +70,7 @@ impl AssignmentMessages {
     }
 
     /// The messages for later changes; none if there are no changes.
-    pub fn next(&mut self, changes: Vec<AssignmentChange>) -> Vec<AssignmentsMessage> {
+    pub(super) fn next(&mut self, changes: Vec<AssignmentChange>) -> Vec<AssignmentsMessage> {
         let mut messages = Vec::new();
         let mut part = Vec::new();
         let mut bytes = 0;
@@ -124,12 +124,12 @@ fn encoded_len(changes: &[AssignmentChange]) -> usize {
 }
 
 /// An object that the node gets.
-pub fn update(item: assignment::Item) -> AssignmentChange {
+pub(super) fn update(item: assignment::Item) -> AssignmentChange {
     change(item, assignment_change::Action::Update)
 }
 
 /// An object that the node no longer needs; only its id counts.
-pub fn remove(item: assignment::Item) -> AssignmentChange {
+pub(super) fn remove(item: assignment::Item) -> AssignmentChange {
     change(item, assignment_change::Action::Remove)
 }
 

@@ -2,6 +2,7 @@
 
 mod messages;
 mod received;
+mod tracker;
 
-pub use messages::{AssignmentMessages, TaskGroup, remove, update};
-pub use received::{AssignedSet, AssignmentStream, Payload, SequenceError};
+pub use received::{AssignedSet, AssignmentStream, Payload, PayloadKey, SequenceError};
+pub use tracker::{AssignmentSource, AssignmentTracker, PayloadRef};

@@ -2,16 +2,17 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use waxseal_cluster::{
-    config_ids,
-    objects::{Config, Driver, Secret, Task, VersionHistory},
-    present_version, secret_ids,
-};
+use waxseal_cluster::{objects::Task, present_version, versions::objects_of};
+use waxseal_secrets::Kind;
 use zeroize::Zeroizing;
 
 use crate::swarmkit::{
     AssignmentsMessage, assignment::Item, assignment_change::Action, assignments_message::Type,
 };
+
+/// Identifies a secret or config on a node. If the payload is for a single task, the ID ends with a
+/// dot and that task's ID.
+pub type PayloadKey = (Kind, String);
 
 /// Content of a secret or config; wiped when it is dropped.
 pub struct Payload {
@@ -23,44 +24,20 @@ pub struct Payload {
     pub version: u64,
 }
 
-impl Payload {
-    fn of(
-        data: Vec<u8>,
-        templating: Option<Driver>,
-        history: Option<&VersionHistory>,
-    ) -> Arc<Payload> {
-        Arc::new(Payload {
-            data: Zeroizing::new(data),
-            // Clients send an empty driver for "none".
-            template_driver: templating
-                .map(|driver| driver.name)
-                .filter(|name| !name.is_empty()),
-            version: present_version(history),
-        })
-    }
-}
-
 /// The tasks of a node with their secrets and configs; a snapshot, cheap to clone.
 #[derive(Clone, Default)]
 pub struct AssignedSet {
     /// Tasks by id.
     pub tasks: BTreeMap<String, Arc<Task>>,
-    /// Secrets by id; one that is for a single task has that task's id after a dot.
-    pub secrets: BTreeMap<String, Arc<Payload>>,
-    /// Configs, in the same way.
-    pub configs: BTreeMap<String, Arc<Payload>>,
+    /// The secrets and configs that the tasks use.
+    pub payloads: BTreeMap<PayloadKey, Arc<Payload>>,
 }
 
 impl AssignedSet {
-    /// Returns a secret for a task with the id under which it was sent: the task's own version if the
-    /// manager created one, else the shared one.
-    pub fn secret(&self, secret_id: &str, task_id: &str) -> Option<(&str, &Arc<Payload>)> {
-        payload(&self.secrets, secret_id, task_id)
-    }
-
-    /// Returns a config for a task, in the same way.
-    pub fn config(&self, config_id: &str, task_id: &str) -> Option<(&str, &Arc<Payload>)> {
-        payload(&self.configs, config_id, task_id)
+    /// Returns a secret or config for a task, preferring a version that was sent for that task.
+    pub fn payload(&self, kind: Kind, id: &str, task_id: &str) -> Option<&Arc<Payload>> {
+        let (_, payload) = self.versions(kind, id, task_id).next()?;
+        Some(payload)
     }
 
     /// The part with some of the tasks, and with the secrets and configs that these refer to.
@@ -68,52 +45,32 @@ impl AssignedSet {
         let mut part = AssignedSet::default();
         for (task_id, task) in self.tasks.iter().filter(|(_, task)| is_in(task)) {
             part.tasks.insert(task_id.clone(), Arc::clone(task));
-            let Some(spec) = &task.spec else { continue };
-            let owned = |(id, payload): (&str, &Arc<Payload>)| (id.to_owned(), Arc::clone(payload));
-            let secrets = secret_ids(spec).flat_map(|id| versions(&self.secrets, id, task_id));
-            part.secrets.extend(secrets.map(owned));
-            let configs = config_ids(spec).flat_map(|id| versions(&self.configs, id, task_id));
-            part.configs.extend(configs.map(owned));
+            for (key, payload) in self.payloads_of(task) {
+                part.payloads.insert(key.clone(), Arc::clone(payload));
+            }
         }
         part
     }
 
-    /// All that came of a task's secrets, by the ids under which they came.
-    pub fn secrets_of<'a>(
+    /// Lists every received version of a task's secrets, and then of its configs.
+    pub fn payloads_of<'a>(
         &'a self,
         task: &'a Task,
-    ) -> impl Iterator<Item = (&'a str, &'a Arc<Payload>)> {
-        let ids = task.spec.as_deref().into_iter().flat_map(secret_ids);
-        ids.flat_map(|id| versions(&self.secrets, id, &task.id))
+    ) -> impl Iterator<Item = (&'a PayloadKey, &'a Arc<Payload>)> {
+        objects_of(task).flat_map(|(kind, id)| self.versions(kind, id, &task.id))
     }
 
-    /// All that came of a task's configs, in the same way.
-    pub fn configs_of<'a>(
+    /// The task's own version of an object, then the shared one.
+    fn versions<'a>(
         &'a self,
-        task: &'a Task,
-    ) -> impl Iterator<Item = (&'a str, &'a Arc<Payload>)> {
-        let ids = task.spec.as_deref().into_iter().flat_map(config_ids);
-        ids.flat_map(|id| versions(&self.configs, id, &task.id))
+        kind: Kind,
+        id: &str,
+        task_id: &str,
+    ) -> impl Iterator<Item = (&'a PayloadKey, &'a Arc<Payload>)> + use<'a> {
+        let keys = [(kind, format!("{id}.{task_id}")), (kind, id.to_owned())];
+        keys.into_iter()
+            .filter_map(|key| self.payloads.get_key_value(&key))
     }
-}
-
-fn payload<'a>(
-    payloads: &'a BTreeMap<String, Arc<Payload>>,
-    id: &str,
-    task_id: &str,
-) -> Option<(&'a str, &'a Arc<Payload>)> {
-    versions(payloads, id, task_id).next()
-}
-
-/// The task's own version of an object, then the shared one.
-fn versions<'a>(
-    payloads: &'a BTreeMap<String, Arc<Payload>>,
-    id: &str,
-    task_id: &str,
-) -> impl Iterator<Item = (&'a str, &'a Arc<Payload>)> + use<'a> {
-    let own = payloads.get_key_value(&format!("{id}.{task_id}"));
-    let found = own.into_iter().chain(payloads.get_key_value(id));
-    found.map(|(id, payload)| (id.as_str(), payload))
 }
 
 /// A message of an assignment stream does not follow the previous one.
@@ -165,44 +122,35 @@ impl AssignmentStream {
 
 impl AssignedSet {
     fn change(&mut self, action: Action, item: Item) {
-        match (action, item) {
-            (Action::Update, Item::Task(task)) => {
-                self.tasks.insert(task.id.clone(), Arc::new(task));
+        let (key, data, templating, history) = match item {
+            Item::Task(task) => {
+                match action {
+                    Action::Update => self.tasks.insert(task.id.clone(), Arc::new(task)),
+                    Action::Remove => self.tasks.remove(&task.id),
+                };
+                return;
             }
-            (Action::Remove, Item::Task(task)) => {
-                self.tasks.remove(&task.id);
+            Item::Secret(secret) => {
+                let (key, spec) = ((Kind::Secret, secret.id), secret.spec.unwrap_or_default());
+                (key, spec.data, spec.templating, secret.history)
             }
-            (
-                Action::Update,
-                Item::Secret(Secret {
-                    id, spec, history, ..
-                }),
-            ) => {
-                let spec = spec.unwrap_or_default();
-                self.secrets.insert(
-                    id,
-                    Payload::of(spec.data, spec.templating, history.as_ref()),
-                );
+            Item::Config(config) => {
+                let (key, spec) = ((Kind::Config, config.id), config.spec.unwrap_or_default());
+                (key, spec.data, spec.templating, config.history)
             }
-            (Action::Remove, Item::Secret(secret)) => {
-                self.secrets.remove(&secret.id);
-            }
-            (
-                Action::Update,
-                Item::Config(Config {
-                    id, spec, history, ..
-                }),
-            ) => {
-                let spec = spec.unwrap_or_default();
-                self.configs.insert(
-                    id,
-                    Payload::of(spec.data, spec.templating, history.as_ref()),
-                );
-            }
-            (Action::Remove, Item::Config(config)) => {
-                self.configs.remove(&config.id);
-            }
-        }
+        };
+        let payload = Payload {
+            data: Zeroizing::new(data),
+            // Clients send an empty driver for "none".
+            template_driver: templating
+                .map(|driver| driver.name)
+                .filter(|name| !name.is_empty()),
+            version: present_version(history.as_ref()),
+        };
+        match action {
+            Action::Update => self.payloads.insert(key, Arc::new(payload)),
+            Action::Remove => self.payloads.remove(&key),
+        };
     }
 }
 
@@ -210,7 +158,9 @@ impl AssignedSet {
 mod tests {
     use super::*;
     use crate::swarmkit::{Assignment, AssignmentChange};
-    use waxseal_cluster::objects::{ContainerSpec, SecretReference, SecretSpec, Shared, TaskSpec};
+    use waxseal_cluster::objects::{
+        ContainerSpec, Secret, SecretReference, SecretSpec, Shared, TaskSpec,
+    };
 
     fn task(id: &str) -> Item {
         Item::Task(Task {
@@ -295,8 +245,14 @@ mod tests {
         let set = stream
             .apply(message(Type::Complete, "", "1", changes))
             .unwrap();
-        assert_eq!(set.secret("s", "a").unwrap().1.data.as_slice(), b"for a");
-        assert_eq!(set.secret("s", "b").unwrap().1.data.as_slice(), b"one");
+        assert_eq!(
+            set.payload(Kind::Secret, "s", "a").unwrap().data.as_slice(),
+            b"for a"
+        );
+        assert_eq!(
+            set.payload(Kind::Secret, "s", "b").unwrap().data.as_slice(),
+            b"one"
+        );
         let changes = vec![
             (Action::Remove, secret("s", b"")),
             (Action::Update, task("b")),
@@ -305,11 +261,11 @@ mod tests {
             .apply(message(Type::Incremental, "1", "2", changes))
             .unwrap();
         assert_eq!(set.tasks.len(), 2);
-        assert!(set.secret("s", "b").is_none());
+        assert!(set.payload(Kind::Secret, "s", "b").is_none());
         let set = stream
             .apply(message(Type::Complete, "", "9", vec![]))
             .unwrap();
-        assert!(set.tasks.is_empty() && set.secrets.is_empty());
+        assert!(set.tasks.is_empty() && set.payloads.is_empty());
     }
 
     #[test]
@@ -342,7 +298,10 @@ mod tests {
         let set = stream.apply(message(Type::Complete, "", "1", changes));
         let part = set.unwrap().part(|task| task.id == "container");
         assert_eq!(part.tasks.keys().collect::<Vec<_>>(), ["container"]);
-        assert_eq!(part.secrets.keys().collect::<Vec<_>>(), ["b"]);
+        assert_eq!(
+            part.payloads.keys().collect::<Vec<_>>(),
+            [&(Kind::Secret, "b".to_owned())]
+        );
     }
 
     #[test]
