@@ -34,6 +34,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let mut config = tonic_prost_build::Config::new();
     config.btree_map(["."]).skip_debug(redacted);
     tonic_prost_build::configure()
+        .build_transport(false)
         .codec_path("crate::grpc::codec::SmallBufferCodec")
         .extern_path(".waxseal.objects.v1", "::waxseal_cluster::objects")
         .extern_path(

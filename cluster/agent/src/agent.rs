@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use tokio::{sync::watch, task::JoinHandle};
+use tokio::sync::watch;
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 use tracing::warn;
 use waxseal_cluster::objects::TaskStatus;
@@ -60,10 +60,13 @@ impl Agent {
         let versions = deliver_versions(Arc::clone(&context), context.assigned.subscribe());
         let worker = Worker::new(Arc::clone(&context), assignments, leaving.clone());
         Ok(Agent {
-            sessions: abort_on_drop(tokio::spawn(hold_sessions(Arc::clone(&context), assigned))),
-            renewals: abort_on_drop(tokio::spawn(run_renewals(Arc::clone(&context)))),
-            worker: abort_on_drop(tokio::spawn(worker.run())),
-            versions: abort_on_drop(tokio::spawn(async { match versions.await {} })),
+            sessions: AbortOnDropHandle::new(tokio::spawn(hold_sessions(
+                Arc::clone(&context),
+                assigned,
+            ))),
+            renewals: AbortOnDropHandle::new(tokio::spawn(run_renewals(Arc::clone(&context)))),
+            worker: AbortOnDropHandle::new(tokio::spawn(worker.run())),
+            versions: AbortOnDropHandle::new(tokio::spawn(async { match versions.await {} })),
             leaving,
             context,
         })
@@ -186,8 +189,4 @@ impl KnownManagers {
         let checked = check_manager(&self.0, &manager).await;
         checked.map_err(|error| error.to_string())
     }
-}
-
-fn abort_on_drop<T>(task: JoinHandle<T>) -> AbortOnDropHandle<T> {
-    AbortOnDropHandle::new(task)
 }

@@ -9,7 +9,6 @@ use std::{
 };
 
 use parking_lot::{Mutex, MutexGuard};
-use prost_types::Timestamp;
 use time::OffsetDateTime;
 use tokio::{
     sync::{Notify, watch},
@@ -241,46 +240,32 @@ impl RenewalRequests {
     }
 }
 
-/// Converts a time to the protobuf type.
-pub(crate) fn timestamp(time: OffsetDateTime) -> Timestamp {
-    Timestamp {
-        seconds: time.unix_timestamp(),
-        nanos: i32::try_from(time.nanosecond()).unwrap_or(0),
-    }
-}
-
-/// Converts a protobuf time; `None` if it is out of range.
-pub(crate) fn from_timestamp(time: &Timestamp) -> Option<OffsetDateTime> {
-    let seconds = OffsetDateTime::from_unix_timestamp(time.seconds).ok()?;
-    seconds
-        .replace_nanosecond(u32::try_from(time.nanos).ok()?)
-        .ok()
-}
-
 #[cfg(test)]
 mod tests {
     use futures::FutureExt;
+    use prost_types::Timestamp;
+    use waxseal_cluster::{date_time, timestamp};
 
     use super::*;
 
     #[test]
     fn times_out_of_range_are_refused() {
         assert_eq!(
-            from_timestamp(&Timestamp {
+            date_time(&Timestamp {
                 seconds: i64::MAX,
                 nanos: 0
             }),
             None
         );
         assert_eq!(
-            from_timestamp(&Timestamp {
+            date_time(&Timestamp {
                 seconds: 0,
                 nanos: -1
             }),
             None
         );
         assert_eq!(
-            from_timestamp(&Timestamp {
+            date_time(&Timestamp {
                 seconds: 0,
                 nanos: i32::MAX
             }),
@@ -302,6 +287,6 @@ mod tests {
     #[test]
     fn a_time_round_trips() {
         let time = OffsetDateTime::from_unix_timestamp_nanos(1_700_000_000_123_456_789).unwrap();
-        assert_eq!(from_timestamp(&timestamp(time)), Some(time));
+        assert_eq!(date_time(&timestamp(time)), Some(time));
     }
 }

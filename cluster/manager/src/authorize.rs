@@ -69,10 +69,7 @@ pub(crate) fn check_member(
 ) -> Result<(), Status> {
     let node = check_identity(state, cluster_id, now, identity)?;
     // The record decides on the role, so that a change acts at once.
-    let recorded = match node.role() {
-        NodeRole::Worker => Role::Worker,
-        NodeRole::Manager => Role::Manager,
-    };
+    let recorded = role_of(node.role());
     if recorded != identity.role {
         return Err(denied(format!(
             "the certificate says {}, the node's record says {}; renew the certificate",
@@ -212,6 +209,13 @@ fn is_over(state: &State, record: &Record) -> bool {
 
 fn denied(reason: String) -> Status {
     Status::permission_denied(format!("Permission denied: {reason}"))
+}
+
+pub(crate) fn role_of(role: NodeRole) -> Role {
+    match role {
+        NodeRole::Worker => Role::Worker,
+        NodeRole::Manager => Role::Manager,
+    }
 }
 
 #[cfg(test)]

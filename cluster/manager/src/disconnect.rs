@@ -3,7 +3,11 @@
 
 use std::{sync::Arc, time::Duration};
 
-use tokio::{sync::broadcast, time::Instant};
+use futures::future::OptionFuture;
+use tokio::{
+    sync::broadcast,
+    time::{Instant, sleep_until},
+};
 use tokio_util::sync::CancellationToken;
 use waxseal_ca::{LiveTls, Serial};
 use waxseal_cluster::{
@@ -52,7 +56,7 @@ impl Disconnector {
         loop {
             let record = tokio::select! {
                 record = changes.recv() => record,
-                () = sleep_until(recheck_at) => {
+                Some(()) = OptionFuture::from(recheck_at.map(sleep_until)) => {
                     recheck_at = None;
                     self.recheck_all();
                     continue;
@@ -116,13 +120,6 @@ fn is_superseded(change: &Change) -> bool {
         return false;
     };
     new.superseded_at != 0 && new.revoked.is_none()
-}
-
-async fn sleep_until(at: Option<Instant>) {
-    match at {
-        Some(at) => tokio::time::sleep_until(at).await,
-        None => std::future::pending().await,
-    }
 }
 
 /// Publishes changes once this manager has caught up: other managers have published those that its

@@ -5,35 +5,29 @@ use std::{net::IpAddr, sync::Arc};
 use tokio::{net::TcpListener, sync::watch};
 use tokio_util::task::TaskTracker;
 use tonic::service::Routes;
+use tower::service_fn;
 use waxseal_ca::{ClientCertificates, TlsOptions, server_tls};
 use waxseal_cluster::{State, objects::Node};
 use waxseal_wire::{
-    Acceptor, Connections, LeaderRoute, Listening, Relay, limits,
-    swarmkit::{
-        ca_server::CaServer, dispatcher_server::DispatcherServer,
-        log_broker_server::LogBrokerServer, node_ca_server::NodeCaServer,
-        resource_allocator_server::ResourceAllocatorServer,
-    },
+    Acceptor, Connections, LEADER_SERVICES, LeaderRoute, Listening, Relay, limits,
+    swarmkit::{ca_server::CaServer, resource_allocator_server::ResourceAllocatorServer},
     waxseal::{
         control_server::ControlServer, engines_server::EnginesServer, hello_server::HelloServer,
-        machines_server::MachinesServer, raft_server::RaftServer, reclaim_server::ReclaimServer,
-        root_path_server::RootPathServer,
+        raft_server::RaftServer, root_path_server::RootPathServer,
     },
 };
 
 use crate::{
     authorize,
-    ca::{CaService, NodeCaService, ReclaimService, RootPathService},
+    ca::{CaService, RootPathService},
     config::ManagerConfig,
     consensus::service::RaftService,
     context::Core,
-    dispatcher::Dispatcher,
     engines::{attachments::ResourceAllocator, service::Engines},
     error::StartError,
     forward::{ControlService, RelayedCallerVerifier},
     hello::HelloService,
-    leader::{LeaderOnly, LeaderTasks, machines::Machines},
-    log_broker::LogBroker,
+    leader::LeaderTasks,
 };
 
 /// Starts the server with all services, each for the callers that may use it.
@@ -77,12 +71,13 @@ pub(crate) fn serve(
             EnginesServer::new(Engines(Arc::clone(core)))
                 .max_decoding_message_size(limits::JOIN_MESSAGE_LIMIT),
         )
-        .add_service(RaftServer::new(raft).max_decoding_message_size(limits::SERVER_MESSAGE_LIMIT))
-        .add_service(LeaderOnly::<NodeCaServer<NodeCaService>>::new(slot))
-        .add_service(LeaderOnly::<ReclaimServer<ReclaimService>>::new(slot))
-        .add_service(LeaderOnly::<MachinesServer<Machines>>::new(slot))
-        .add_service(LeaderOnly::<DispatcherServer<Dispatcher>>::new(slot))
-        .add_service(LeaderOnly::<LogBrokerServer<LogBroker>>::new(slot));
+        .add_service(RaftServer::new(raft).max_decoding_message_size(limits::SERVER_MESSAGE_LIMIT));
+    let slot = slot.clone();
+    let leader_only = service_fn(move |request| slot.clone().serve(request));
+    let mut router = routes.into_axum_router();
+    for service in LEADER_SERVICES {
+        router = router.route_service(&format!("/{service}/{{*rest}}"), leader_only.clone());
+    }
     let options = TlsOptions {
         allow_tls12: config.allow_tls12,
         client_certificates: ClientCertificates::Optional,
@@ -92,7 +87,7 @@ pub(crate) fn serve(
         tracing::warn!(address = %config.listen, "TLS 1.2 is accepted on this port");
     }
     let acceptor = Acceptor {
-        routes,
+        routes: router.into(),
         tls,
         clock: Arc::clone(&config.clock),
         connections: connections.clone(),

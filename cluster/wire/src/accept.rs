@@ -20,7 +20,7 @@ mod tests;
 use std::{
     io,
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
-    pin::{Pin, pin},
+    pin::pin,
     sync::Arc,
     time::Duration,
 };
@@ -49,7 +49,7 @@ use self::{
 };
 pub use self::{
     registry::{Admit, Connections, Retain},
-    relay::{CallerVerifier, LeaderRoute, Relay, RelayClaim, RemoteLeader},
+    relay::{CallerVerifier, LEADER_SERVICES, LeaderRoute, Relay, RelayClaim, RemoteLeader},
 };
 use crate::{
     limits,
@@ -407,15 +407,15 @@ impl Server {
                 () = resets.exceeded.cancelled(), if !draining => {
                     warn!(%address, "connection resets too many streams; closing it");
                     draining = true;
-                    begin_drain(connection.as_mut());
+                    connection.as_mut().graceful_shutdown();
                 }
-                () = cancelled(calls_end), if !draining => {
+                () = calls_end.unwrap_or(&self.draining).cancelled(), if !draining => {
                     draining = true;
-                    begin_drain(connection.as_mut());
+                    connection.as_mut().graceful_shutdown();
                 }
                 () = self.draining.cancelled(), if !draining => {
                     draining = true;
-                    begin_drain(connection.as_mut());
+                    connection.as_mut().graceful_shutdown();
                 }
             }
         };
@@ -425,28 +425,6 @@ impl Server {
         }
     }
 }
-
-/// Completes when the token is cancelled; never without a token.
-async fn cancelled(token: Option<&CancellationToken>) {
-    match token {
-        Some(token) => token.cancelled().await,
-        None => std::future::pending().await,
-    }
-}
-
-/// Asks the peer to open no more streams; open ones continue.
-fn begin_drain<S>(connection: Pin<&mut http2::Connection<Io, S, StreamTasks>>)
-where
-    S: hyper::service::HttpService<hyper::body::Incoming>,
-    S::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
-    S::ResBody: 'static,
-    <S::ResBody as hyper::body::Body>::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
-    StreamTasks: hyper::rt::bounds::Http2ServerConnExec<S::Future, S::ResBody>,
-{
-    connection.graceful_shutdown();
-}
-
-type Io = TokioIo<Stream>;
 
 /// Kind of caller, which decides the HTTP/2 limits of its connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

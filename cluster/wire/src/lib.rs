@@ -41,8 +41,8 @@ mod tls;
 mod writes;
 
 pub use accept::{
-    Acceptor, Admit, CallerVerifier, Connections, LeaderRoute, Listening, Relay, RelayClaim,
-    RemoteLeader, Retain, listen,
+    Acceptor, Admit, CallerVerifier, Connections, LEADER_SERVICES, LeaderRoute, Listening, Relay,
+    RelayClaim, RemoteLeader, Retain, listen,
 };
 pub use dial::{Credentials, DialError, ManagerChannel, Unreachable, connect_tcp};
 pub use gossip::{GOSSIP_PORT, MAX_INTRODUCTIONS, connect_engine, introduce};

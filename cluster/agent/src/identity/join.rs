@@ -13,7 +13,7 @@ use waxseal_ca::{
     ChainError, Clock, CredentialsError, JoinToken, NodeCredentials, Role, TokenError, TrustBundle,
     TrustError, describe_root_skew, describe_skew, describe_validity_skew,
 };
-use waxseal_cluster::objects::Availability;
+use waxseal_cluster::{date_time, objects::Availability};
 use waxseal_wire::{
     Credentials, DialError, FEATURE_LEVEL, FEATURES, ManagerChannel, Unreachable, engine_text,
     peer_text, swarmkit::GetRootCaCertificateRequest, waxseal::HelloRequest,
@@ -21,7 +21,6 @@ use waxseal_wire::{
 use zeroize::Zeroizing;
 
 use crate::{
-    context::from_timestamp,
     identity::certificate::{CertificateError, PreparedRequest, call_with_timeout},
     random::random,
     session::managers::ManagerAddress,
@@ -313,7 +312,7 @@ impl Joiner {
             Err(status) if status.code() == Code::Unimplemented => return Ok(true),
             Err(status) => return Err(JoinError::Call(status)),
         };
-        let remote = answer.server_time.and_then(|time| from_timestamp(&time));
+        let remote = answer.server_time.and_then(|time| date_time(&time));
         match remote.and_then(|remote| describe_skew(self.clock.now(), remote)) {
             Some(skew) => Err(JoinError::Clock { skew }),
             None => Ok(false),

@@ -20,7 +20,7 @@ use tokio::{
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status};
 use tracing::{debug, warn};
-use waxseal_cluster::objects::Task;
+use waxseal_cluster::{date_time, objects::Task, timestamp};
 use waxseal_engine::Gate;
 use waxseal_native::{LogOptions, LogRecord, LogStream, Streams};
 use waxseal_wire::{
@@ -34,7 +34,7 @@ use waxseal_wire::{
     },
 };
 
-use crate::context::{AgentContext, from_timestamp, timestamp};
+use crate::context::AgentContext;
 
 /// Batches buffered between a subscription's tasks and its call.
 const QUEUE_BATCHES: usize = 2;
@@ -408,7 +408,7 @@ fn log_options(options: &LogSubscriptionOptions) -> LogOptions {
         options.streams.is_empty() || options.streams.contains(&i32::from(stream))
     };
     LogOptions {
-        since: options.since.as_ref().and_then(from_timestamp),
+        since: options.since.as_ref().and_then(date_time),
         // 0: all; -1: none; -(n + 1): the last n.
         tail: (options.tail < 0)
             .then(|| usize::try_from(-(options.tail + 1)).unwrap_or(usize::MAX)),

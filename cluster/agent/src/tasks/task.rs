@@ -9,13 +9,16 @@ use prost_types::Timestamp;
 use tokio::{sync::watch, time};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
-use waxseal_cluster::objects::{ContainerStatus, Task, TaskState, TaskStatus};
+use waxseal_cluster::{
+    objects::{ContainerStatus, Task, TaskState, TaskStatus},
+    timestamp,
+};
 use waxseal_engine::StatusReceiver;
 use waxseal_native::{Exit, LaunchError, TaskLaunch};
 use waxseal_wire::assignments::AssignedSet;
 
 use crate::{
-    context::{AgentContext, timestamp},
+    context::AgentContext,
     tasks::{
         executor::{Execution, Found},
         launch::{NodeNames, SpecError, launch_of},

@@ -13,7 +13,7 @@ use tokio_util::task::AbortOnDropHandle;
 use tracing::{info, warn};
 use waxseal_cluster::{
     objects::{Task, TaskState, TaskStatus, VersionReport},
-    task_name,
+    task_name, timestamp,
     versions::{FileWork, UNKNOWN_VERSION, objects_of, report_of},
     wanted_version,
 };
@@ -25,7 +25,7 @@ use waxseal_native::signal_number;
 use waxseal_wire::assignments::AssignedSet;
 
 use crate::{
-    context::{AgentContext, timestamp},
+    context::AgentContext,
     tasks::launch::{NodeNames, SpecError, updated_files},
 };
 

@@ -2,16 +2,16 @@
 
 use std::{
     collections::BTreeSet,
-    pin::Pin,
     sync::{Arc, atomic::Ordering},
     time::Duration,
 };
 
+use futures::future::OptionFuture;
 use tokio::{
     sync::mpsc,
-    time::{Instant, sleep, timeout},
+    time::{Instant, sleep, sleep_until, timeout},
 };
-use tokio_stream::{Stream, StreamExt, wrappers::ReceiverStream};
+use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 use waxseal_cluster::objects::NodeDescription;
 use waxseal_wire::{
@@ -54,11 +54,7 @@ const BACKLOG: usize = 4;
 /// Serves swarmkit's `Dispatcher` to the engine.
 pub(crate) struct Dispatcher(pub(crate) Arc<GateContext>);
 
-type Messages<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
-
-fn stream_of<T: Send + 'static>(receiver: mpsc::Receiver<Result<T, Status>>) -> Messages<T> {
-    Box::pin(ReceiverStream::new(receiver).map(|message| message))
-}
+type Messages<T> = ReceiverStream<Result<T, Status>>;
 
 impl Dispatcher {
     /// The session with this id.
@@ -124,7 +120,7 @@ impl dispatcher_server::Dispatcher for Dispatcher {
                 let _ = sender.try_send(Err(Status::aborted("node must disconnect")));
             }
         });
-        Ok(Response::new(stream_of(receiver)))
+        Ok(Response::new(ReceiverStream::new(receiver)))
     }
 
     async fn heartbeat(
@@ -166,7 +162,7 @@ impl dispatcher_server::Dispatcher for Dispatcher {
                 let _ = sender.try_send(Err(Status::aborted("node must disconnect")));
             }
         });
-        Ok(Response::new(stream_of(receiver)))
+        Ok(Response::new(ReceiverStream::new(receiver)))
     }
 }
 
@@ -227,15 +223,8 @@ async fn send_news(
         tokio::select! {
             changed = cluster.changed() => if changed.is_err() { return },
             () = sender.closed() => return,
-            () = wake_at(news.wake_at()) => news.wake(),
+            Some(()) = OptionFuture::from(news.wake_at().map(sleep_until)) => news.wake(),
         }
-    }
-}
-
-async fn wake_at(at: Option<Instant>) {
-    match at {
-        Some(at) => tokio::time::sleep_until(at).await,
-        None => std::future::pending().await,
     }
 }
 
@@ -253,7 +242,7 @@ async fn wait_for_addresses(session: &Session, networks: &BTreeSet<String>) {
     let has_all = sent.wait_for(|(sent, _)| networks.is_subset(sent));
     let _ = timeout(ADDRESS_TIMEOUT, has_all).await;
     let added_at = session.networks.borrow().1;
-    tokio::time::sleep_until(added_at + ADDRESS_LEAD).await;
+    sleep_until(added_at + ADDRESS_LEAD).await;
 }
 
 /// Sends tasks with their secrets and configs. Returns when the engine has disconnected.

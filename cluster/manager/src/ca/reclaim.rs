@@ -12,7 +12,7 @@ use std::{sync::Arc, time::Instant};
 use time::OffsetDateTime;
 use tonic::{Code, Request, Response, Status};
 use waxseal_ca::{
-    Csr, IssuerInfo, PublicKeyDigest, Serial,
+    IssuerInfo, PublicKeyDigest, Serial,
     reclaim::{
         KnownCertificate, KnownIssuer, LastReclaim, ReclaimDecision, ReclaimRecord, ReclaimRefusal,
         ReclaimRequest as Asked, ReclaimTable, ReclaimView, ReclaimWait, decide_reclaim,
@@ -22,8 +22,8 @@ use waxseal_ca::{
 use waxseal_cluster::{
     Refusal, State, date_time, leads_on,
     objects::{
-        Certificate, Cluster, GrantReturn, IssuanceState, Membership, Node, NoteReturn,
-        PendingReturn, RequestSource, command::Op,
+        Cluster, GrantReturn, IssuanceState, Membership, Node, NoteReturn, PendingReturn,
+        RequestSource, command::Op,
     },
     timestamp,
     trust::reclaim,
@@ -37,10 +37,11 @@ use waxseal_wire::{
 };
 
 use super::{
-    service::{Ca, STATUS_TIMEOUT, new_serial, role_of, status},
+    service::{Ca, STATUS_TIMEOUT, unsigned_certificate},
     withdraw,
 };
 use crate::{
+    authorize::role_of,
     ca::clones::{self, Sighting},
     context::Core,
     error::{ProposeError, propose_status},
@@ -197,23 +198,28 @@ impl Ca {
                 expected,
                 csr,
             } => {
-                let granted = Granted {
-                    node_id: node_id.clone(),
-                    presented,
-                    expected,
-                    csr_pem: request.csr.clone(),
-                    addr: addr.to_owned(),
+                let source = RequestSource {
+                    address: addr.to_owned(),
+                    token: String::new(),
                 };
+                let op = Op::GrantReturn(GrantReturn {
+                    node_id: node_id.clone(),
+                    presented_serial: presented.as_bytes().to_vec(),
+                    certificate: Some(unsigned_certificate(request.csr.clone(), &csr, source)?),
+                    addr: addr.to_owned(),
+                    expected_serial: expected.as_bytes().to_vec(),
+                });
+                match self.core.propose_as("reclaim", op).await {
+                    Ok(_) => {}
+                    Err(ProposeError::Refused(Refusal::Stale)) => return Err(Halt::Changed),
+                    Err(error) => return Err(Halt::Status(propose_status(&error))),
+                }
                 let key = csr.public_key_digest();
-                self.grant(granted, &csr).await?;
                 tracing::info!(
                     node = %node_id, %addr,
                     "a node reclaims its identity with its old key"
                 );
-                let this = Arc::clone(self);
-                let signed_id = node_id.clone();
-                self.tasks
-                    .spawn(async move { this.sign(&signed_id, Some(csr)).await });
+                self.spawn_signing(node_id.clone(), csr);
                 let chain = self.issued_chain(&node_id, key).await?;
                 Ok(reclaim_response::Outcome::Chain(chain))
             }
@@ -255,32 +261,6 @@ impl Ca {
             cluster.is_some_and(|cluster| cluster.restoration.is_some())
                 && !state.is_banned(node_id)
         })
-    }
-
-    async fn grant(&self, granted: Granted, csr: &Csr) -> Result<(), Halt> {
-        let certificate = Certificate {
-            csr: granted.csr_pem,
-            serial: new_serial()?.as_bytes().to_vec(),
-            public_key_digest: csr.public_key_digest().as_bytes().to_vec(),
-            status: status(IssuanceState::Renew),
-            source: Some(RequestSource {
-                address: granted.addr.clone(),
-                token: String::new(),
-            }),
-            ..Certificate::default()
-        };
-        let op = Op::GrantReturn(GrantReturn {
-            node_id: granted.node_id,
-            presented_serial: granted.presented.as_bytes().to_vec(),
-            certificate: Some(certificate),
-            addr: granted.addr,
-            expected_serial: granted.expected.as_bytes().to_vec(),
-        });
-        match self.core.propose_as("reclaim", op).await {
-            Ok(_) => Ok(()),
-            Err(ProposeError::Refused(Refusal::Stale)) => Err(Halt::Changed),
-            Err(error) => Err(Halt::Status(propose_status(&error))),
-        }
     }
 
     /// The certificate for this key, once it is signed.
@@ -371,15 +351,6 @@ impl From<Status> for Halt {
     fn from(status: Status) -> Halt {
         Halt::Status(status)
     }
-}
-
-/// A granted request, as it is recorded.
-struct Granted {
-    node_id: String,
-    presented: Serial,
-    expected: Serial,
-    csr_pem: Vec<u8>,
-    addr: String,
 }
 
 /// Issuers that sign or have signed for the cluster: its root, the next one during a rotation, and

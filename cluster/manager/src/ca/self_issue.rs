@@ -9,14 +9,12 @@ use tonic::Status;
 use waxseal_ca::{CertificateExpiry, Csr, LiveTls, NodeProfile, Role};
 use waxseal_cluster::{
     State,
-    objects::{
-        Certificate, IssuanceState, NodeRole, RequestCertificate, RequestSource, command::Op,
-    },
+    objects::{NodeRole, RequestCertificate, RequestSource, command::Op},
 };
 
 use super::{
     issuer::{Issuer, Signer},
-    service::{Ca, new_serial, status},
+    service::{Ca, new_serial, unsigned_certificate},
 };
 use crate::{authorize, error::propose_status};
 
@@ -51,17 +49,11 @@ impl Ca {
         let node_id = self.core.node_id.clone();
         let csr =
             Csr::parse(csr_pem).map_err(|error| Status::invalid_argument(error.to_string()))?;
-        let certificate = Certificate {
-            csr: csr_pem.to_vec(),
-            serial: new_serial()?.as_bytes().to_vec(),
-            public_key_digest: csr.public_key_digest().as_bytes().to_vec(),
-            status: status(IssuanceState::Renew),
-            source: Some(RequestSource {
-                address: self.own_address(),
-                token: String::new(),
-            }),
-            ..Certificate::default()
+        let source = RequestSource {
+            address: self.own_address(),
+            token: String::new(),
         };
+        let certificate = unsigned_certificate(csr_pem.to_vec(), &csr, source)?;
         let op = Op::RequestCertificate(RequestCertificate {
             node_id: node_id.clone(),
             certificate: Some(certificate),
@@ -69,10 +61,7 @@ impl Ca {
         let recorded = self.core.propose_as("ca", op).await;
         recorded.map_err(|error| propose_status(&error))?;
         let key = csr.public_key_digest();
-        let this = Arc::clone(self);
-        let signed_id = node_id.clone();
-        self.tasks
-            .spawn(async move { this.sign(&signed_id, Some(csr)).await });
+        self.spawn_signing(node_id.clone(), csr);
         let chain_pem = self.issued_chain(&node_id, key).await?;
         let root_pem = self.core.read(|state| {
             let root = state.cluster()?.root_ca.as_ref()?;

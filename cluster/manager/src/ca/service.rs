@@ -50,7 +50,7 @@ use super::{
     withdraw,
 };
 use crate::{
-    authorize,
+    authorize::{self, role_of},
     context::Core,
     dispatcher::{RATE_LIMIT, note_call},
     error::{ProposeError, propose_status},
@@ -250,10 +250,7 @@ impl Ca {
         let recorded = self.record(node, request.csr, &csr, availability, source);
         let node_id = recorded.await?;
         // 7. Sign and store in a task of its own; the status call waits for it.
-        let this = Arc::clone(self);
-        let signed_id = node_id.clone();
-        self.tasks
-            .spawn(async move { this.sign(&signed_id, Some(csr)).await });
+        self.spawn_signing(node_id.clone(), csr);
         Ok(IssueNodeCertificateResponse {
             node_id,
             node_membership: Membership::Accepted.into(),
@@ -320,13 +317,7 @@ impl Ca {
         availability: Availability,
         source: RequestSource,
     ) -> Result<String, Status> {
-        let mut certificate = Certificate {
-            csr: csr_pem,
-            serial: new_serial()?.as_bytes().to_vec(),
-            public_key_digest: csr.public_key_digest().as_bytes().to_vec(),
-            source: Some(source),
-            ..Certificate::default()
-        };
+        let mut certificate = unsigned_certificate(csr_pem, csr, source)?;
         let (node_id, op) = match node {
             IssuedNode::New { role } => {
                 let node_id = random_id(getrandom::fill)
@@ -355,7 +346,6 @@ impl Ca {
             IssuedNode::Existing { node_id, role } => {
                 certificate.role = node_role(role).into();
                 certificate.cn.clone_from(&node_id);
-                certificate.status = status(IssuanceState::Renew);
                 let request = RequestCertificate {
                     node_id: node_id.clone(),
                     certificate: Some(certificate),
@@ -533,13 +523,6 @@ fn record_of(node: &Node) -> NodeRecord {
     }
 }
 
-pub(super) fn role_of(role: NodeRole) -> Role {
-    match role {
-        NodeRole::Worker => Role::Worker,
-        NodeRole::Manager => Role::Manager,
-    }
-}
-
 fn node_role(role: Role) -> NodeRole {
     match role {
         Role::Worker => NodeRole::Worker,
@@ -554,10 +537,26 @@ pub(super) fn issuance_state(node: &Node) -> IssuanceState {
         .map_or(IssuanceState::Unknown, IssuanceStatus::state)
 }
 
-pub(super) fn status(state: IssuanceState) -> Option<IssuanceStatus> {
+fn status(state: IssuanceState) -> Option<IssuanceStatus> {
     Some(IssuanceStatus {
         state: state.into(),
         err: String::new(),
+    })
+}
+
+/// Builds the record of a renewal request, with a new serial number.
+pub(super) fn unsigned_certificate(
+    csr_pem: Vec<u8>,
+    csr: &Csr,
+    source: RequestSource,
+) -> Result<Certificate, Status> {
+    Ok(Certificate {
+        csr: csr_pem,
+        serial: new_serial()?.as_bytes().to_vec(),
+        public_key_digest: csr.public_key_digest().as_bytes().to_vec(),
+        status: status(IssuanceState::Renew),
+        source: Some(source),
+        ..Certificate::default()
     })
 }
 

@@ -81,13 +81,10 @@ fn membership_in(membership: RaftMembership) -> Result<Membership<RaftId, Member
     let members: BTreeMap<_, _> = membership
         .members
         .into_iter()
-        .map(
-            |RaftMember {
-                 raft_id,
-                 node_id,
-                 addr,
-             }| (raft_id, Member { node_id, addr }),
-        )
+        .map(|member| {
+            let (node_id, addr) = (member.node_id, member.addr);
+            (member.raft_id, Member { node_id, addr })
+        })
         .collect();
     let configs: Vec<std::collections::BTreeSet<_>> = membership
         .configs

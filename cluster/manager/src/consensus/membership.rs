@@ -21,7 +21,9 @@ use waxseal_cluster::{
 use waxseal_raft_store::Member;
 use waxseal_wire::{
     peer_text,
-    waxseal::{JoinResponse, Joined, ProbeRequest, ProbeResponse, join_response::Answer},
+    waxseal::{
+        JoinResponse, Joined, ProbeRequest, ProbeResponse, RaftMember, join_response::Answer,
+    },
 };
 
 use crate::{
@@ -90,29 +92,12 @@ impl RaftNode {
             error => Status::failed_precondition(error.to_string()),
         })?;
         tracing::info!(node = %member.node_id, addr = %member.addr, "a manager joined");
-        let unlock_key_epoch = core.read(|state| {
-            let key = state
-                .cluster()
-                .and_then(|cluster| cluster.unlock_key.as_ref());
-            key.map_or(0, |key| key.epoch)
+        let members = self.members().into_iter().map(|member| RaftMember {
+            raft_id: member.raft_id,
+            node_id: member.node_id,
+            addr: member.addr,
         });
-        let members = self.members().into_iter().map(|member| {
-            let raft_id = member.raft_id;
-            codec::member_out(
-                raft_id,
-                &Member {
-                    node_id: member.node_id,
-                    addr: member.addr,
-                },
-            )
-        });
-        Ok(JoinResponse {
-            answer: Some(Answer::Joined(Joined {
-                members: members.collect(),
-                incarnation: self.me.incarnation(),
-                unlock_key_epoch,
-            })),
-        })
+        Ok(self.joined_response(core, members.collect()))
     }
 
     /// Records a member's new address. A follower returns the leader's address instead.
@@ -151,19 +136,18 @@ impl RaftNode {
             MembershipError::Unreachable { .. } => Status::failed_precondition(error.to_string()),
             error => Status::unavailable(error.to_string()),
         })?;
-        let unlock_key_epoch = core.read(|state| {
-            let key = state
-                .cluster()
-                .and_then(|cluster| cluster.unlock_key.as_ref());
-            key.map_or(0, |key| key.epoch)
-        });
-        Ok(JoinResponse {
+        Ok(self.joined_response(core, Vec::new()))
+    }
+
+    fn joined_response(&self, core: &Core, members: Vec<RaftMember>) -> JoinResponse {
+        let epoch = core.read(|state| Some(state.cluster()?.unlock_key.as_ref()?.epoch));
+        JoinResponse {
             answer: Some(Answer::Joined(Joined {
-                members: Vec::new(),
+                members,
                 incarnation: self.me.incarnation(),
-                unlock_key_epoch,
+                unlock_key_epoch: epoch.unwrap_or(0),
             })),
-        })
+        }
     }
 
     /// The leader's address, if this manager does not lead.

@@ -30,7 +30,7 @@ use waxseal_wire::{
 
 use super::{Identity, RaftId, TypeConfig, codec, commits::Commits};
 use crate::{
-    consensus::peers::{Lane, PeerError, Peers},
+    consensus::peers::{Lane, Peers},
     election::lease::LeaderLease,
     health::conditions::Conditions,
 };
@@ -166,7 +166,7 @@ impl RaftNetwork<TypeConfig> for Client {
 impl Client {
     async fn channel(&self, lane: Lane) -> Result<waxseal_wire::ManagerChannel, RpcError> {
         let channel = self.network.peers.channel(self.target, lane).await;
-        channel.map_err(|error| RPCError::Unreachable(unreachable(&error)))
+        channel.map_err(|error| RPCError::Unreachable(Unreachable::new(&error)))
     }
 
     fn new(target: RaftId, network: &Network) -> Client {
@@ -252,7 +252,8 @@ impl Client {
             return Err(StreamingError::Network(NetworkError::new(&error)));
         };
         let channel = self.network.peers.channel(self.target, Lane::Log).await;
-        let channel = channel.map_err(|error| StreamingError::Unreachable(unreachable(&error)))?;
+        let channel =
+            channel.map_err(|error| StreamingError::Unreachable(Unreachable::new(&error)))?;
         let lost = |status: Status| StreamingError::Network(NetworkError::new(&status));
         let header = self.network.me.header(self.target);
         let leaders = self.network.log.leaders().into_iter();
@@ -327,10 +328,6 @@ async fn send(pieces: &mpsc::Sender<SnapshotRequest>, part: Part) -> Result<(), 
             "the member accepted no piece of the snapshot in time",
         )),
     }
-}
-
-fn unreachable(error: &PeerError) -> Unreachable {
-    Unreachable::new(error)
 }
 
 /// Converts an error. After `Unreachable` the engine pauses; after others it retries at once.

@@ -70,10 +70,12 @@ impl RaftService {
         }
     }
 
-    fn check_candidate(&self, header: Option<&RaftHeader>) -> Result<(), Status> {
-        header.map_or(Ok(()), |header| {
-            let raft_node = &self.raft_node;
-            raft_node.check_candidate(header.from, header.process)
+    fn check_candidate(&self, request: &Request<VoteMessage>) -> Result<(), Status> {
+        let VoteMessage { header, vote, .. } = request.get_ref();
+        self.admit(request, header.as_ref(), Call::Candidate)?;
+        check_speaker(header.as_ref(), vote.as_ref())?;
+        header.as_ref().map_or(Ok(()), |header| {
+            self.raft_node.check_candidate(header.from, header.process)
         })
     }
 
@@ -334,18 +336,12 @@ impl raft_server::Raft for RaftService {
     }
 
     async fn vote(&self, request: Request<VoteMessage>) -> Result<Response<VoteResponse>, Status> {
-        let call = request.get_ref();
-        self.admit(&request, call.header.as_ref(), Call::Candidate)?;
-        check_speaker(call.header.as_ref(), call.vote.as_ref())?;
-        self.check_candidate(call.header.as_ref())?;
+        self.check_candidate(&request)?;
         self.vote(request.into_inner()).await.map(Response::new)
     }
 
     async fn poll(&self, request: Request<VoteMessage>) -> Result<Response<VoteResponse>, Status> {
-        let call = request.get_ref();
-        self.admit(&request, call.header.as_ref(), Call::Candidate)?;
-        check_speaker(call.header.as_ref(), call.vote.as_ref())?;
-        self.check_candidate(call.header.as_ref())?;
+        self.check_candidate(&request)?;
         self.poll(request.into_inner()).map(Response::new)
     }
 

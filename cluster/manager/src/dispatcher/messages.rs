@@ -12,6 +12,7 @@ use std::{
     time::Duration,
 };
 
+use futures::future::OptionFuture;
 use prost::Message;
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore},
@@ -184,12 +185,12 @@ async fn send_session(
         tokio::select! {
             () = session.node_changed.notified() => {}
             () = sender.closed() => return ControlFlow::Break(()),
-            next = some(waiting.as_mut()) => {
+            Some(next) = OptionFuture::from(waiting.as_mut()) => {
                 waiting = None;
                 *turn = next;
             }
-            () = some(until.map(sleep_until)) => *turn = None,
-            () = some(last_message.networks.wake_at().map(sleep_until)) => {
+            Some(()) = OptionFuture::from(until.map(sleep_until)) => *turn = None,
+            Some(()) = OptionFuture::from(last_message.networks.wake_at().map(sleep_until)) => {
                 last_message.networks.wake();
             }
         }
@@ -218,14 +219,6 @@ async fn next_turn(turns: Arc<Semaphore>) -> Option<Turn> {
         _place: place,
         until: Instant::now() + ROOT_TURN_TIMEOUT,
     })
-}
-
-/// Completes with the future's output; never, if there is none.
-async fn some<F: Future>(future: Option<F>) -> F::Output {
-    match future {
-        Some(future) => future.await,
-        None => std::future::pending().await,
-    }
 }
 
 /// The session message for the current state; `None` once the node is gone.

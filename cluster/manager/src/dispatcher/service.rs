@@ -52,20 +52,12 @@ const REPORT_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Serves sessions and assignments.
 pub(crate) struct Dispatcher {
-    pub(super) core: Arc<Core>,
-    pub(super) sessions: Arc<Sessions>,
-    pub(super) tasks: TaskTracker,
+    pub(crate) core: Arc<Core>,
+    pub(crate) sessions: Arc<Sessions>,
+    pub(crate) tasks: TaskTracker,
 }
 
 impl Dispatcher {
-    pub(crate) fn new(core: Arc<Core>, sessions: Arc<Sessions>, tasks: TaskTracker) -> Dispatcher {
-        Dispatcher {
-            core,
-            sessions,
-            tasks,
-        }
-    }
-
     fn session(&self, node_id: &str, session_id: &str) -> Result<Arc<Session>, Status> {
         self.sessions
             .current(node_id, session_id)
@@ -119,10 +111,7 @@ impl Dispatcher {
             clock,
             ..NodeObservation::default()
         };
-        let op = Op::ObserveNodes(ObserveNodes {
-            nodes: vec![observed],
-        });
-        let noting = self.core.propose_as("dispatcher", op);
+        let noting = self.core.propose_as("dispatcher", observe(observed));
         self.tasks.spawn(async move {
             if let Err(error) = noting.await {
                 tracing::debug!(%error, "a node's clock is not on record");
@@ -148,10 +137,7 @@ impl Dispatcher {
             network_keys_seen: Some(time),
             ..NodeObservation::default()
         };
-        let op = Op::ObserveNodes(ObserveNodes {
-            nodes: vec![observed],
-        });
-        let noting = self.core.propose_as("dispatcher", op);
+        let noting = self.core.propose_as("dispatcher", observe(observed));
         let session = Arc::clone(session);
         self.tasks.spawn(async move {
             if let Err(error) = noting.await {
@@ -220,12 +206,7 @@ impl dispatcher_server::Dispatcher for Dispatcher {
             ..NodeObservation::default()
         };
         self.core
-            .propose_as(
-                "dispatcher",
-                Op::ObserveNodes(ObserveNodes {
-                    nodes: vec![observed],
-                }),
-            )
+            .propose_as("dispatcher", observe(observed))
             .await
             .map_err(|error| propose_status(&error))?;
         // 4. Run the stream until either side ends it.
@@ -307,6 +288,10 @@ impl dispatcher_server::Dispatcher for Dispatcher {
             .spawn(run_assignments(core, session, turn, sender));
         Ok(Response::new(stream_of(receiver)))
     }
+}
+
+fn observe(node: NodeObservation) -> Op {
+    Op::ObserveNodes(ObserveNodes { nodes: vec![node] })
 }
 
 fn stream_of<T: Send + 'static>(

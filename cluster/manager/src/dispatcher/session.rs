@@ -20,7 +20,7 @@ use waxseal_cluster::{
 };
 
 use super::{clock::SessionClock, networks::UnconfirmedKeys, reports::Reports};
-use crate::leader::attendance::Attendance;
+use crate::leader::attendance::{Attendance, signed};
 
 /// Largest number of calls of one kind by one node within [`RATE_WINDOW`] (swarmkit's limit).
 pub(crate) const RATE_LIMIT: usize = 3;
@@ -201,10 +201,6 @@ impl Session {
         let age = self.attendance.now().saturating_sub(beat.last);
         age >= beat.period * u32::from(MISSED_PERIODS)
     }
-}
-
-fn signed(duration: Duration) -> time::Duration {
-    time::Duration::try_from(duration).unwrap_or(time::Duration::MAX)
 }
 
 /// All sessions, by node.

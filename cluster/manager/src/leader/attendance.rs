@@ -120,6 +120,10 @@ fn uptime() -> Option<Duration> {
     Duration::try_from_secs_f64(seconds).ok()
 }
 
+pub(crate) fn signed(duration: Duration) -> ::time::Duration {
+    ::time::Duration::try_from(duration).unwrap_or(::time::Duration::MAX)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

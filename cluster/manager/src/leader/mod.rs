@@ -6,33 +6,26 @@
 //! another manager leads.
 
 pub(crate) mod attendance;
-pub(crate) mod machines;
+mod machines;
 mod networks;
 pub(crate) mod reconcile;
 pub(crate) mod roles;
 
 use std::{
     convert::Infallible,
-    marker::PhantomData,
-    pin::Pin,
     sync::Arc,
-    task::{Context, Poll},
     time::{Duration, Instant},
 };
 
 use arc_swap::ArcSwapOption;
+use axum::{extract::Request, http::Response};
 use tokio::sync::{Notify, broadcast, watch};
 use tokio_util::{
     sync::{CancellationToken, DropGuard},
     task::TaskTracker,
 };
-use tonic::{
-    Status,
-    body::Body,
-    codegen::{Service, http},
-    server::NamedService,
-    service::Routes,
-};
+use tonic::{Status, body::Body, service::Routes};
+use tower::ServiceExt;
 use waxseal_ca::{CertificateExpiry, LiveTls};
 use waxseal_cluster::ChangeRecord;
 use waxseal_wire::{
@@ -80,8 +73,14 @@ impl LeaderSlot {
         self.0.load_full()
     }
 
-    fn routes(&self) -> Option<Routes> {
-        self.0.load().as_ref().map(|leading| leading.routes.clone())
+    /// Forwards calls to a leader's service; if this manager does not lead, answers that there is no
+    /// leader.
+    pub(crate) async fn serve(self, request: Request) -> Result<Response<Body>, Infallible> {
+        let Some(routes) = self.leading().map(|leading| leading.routes.clone()) else {
+            let status = Status::unavailable("the swarm does not have a leader; try again");
+            return Ok(status.into_http());
+        };
+        routes.oneshot(request).await
     }
 }
 
@@ -95,7 +94,6 @@ pub(crate) struct LeaderTasks {
     /// This manager's identity, for an external CA.
     pub(crate) tls: Arc<LiveTls>,
     pub(crate) certificate_expiry: Option<CertificateExpiry>,
-    pub(crate) feature_level: u32,
     pub(crate) slot: LeaderSlot,
     /// Ends the leader's tasks for good.
     pub(crate) stopped: CancellationToken,
@@ -206,7 +204,6 @@ impl LeaderTasks {
         let roles = Roles {
             core: Arc::clone(core),
             raft_node: self.raft_node.clone(),
-            feature_level: self.feature_level,
             due: Arc::clone(&loops.roles_due),
             stopped: stopped.clone(),
         };
@@ -245,8 +242,16 @@ fn routes(loops: &Loops, tasks: &TaskTracker) -> Routes {
         stopped,
         ..
     } = loops;
-    let dispatcher = Dispatcher::new(Arc::clone(core), Arc::clone(sessions), tasks.clone());
-    let log_broker = LogBroker::new(Arc::clone(core), Arc::clone(subscriptions), stopped.clone());
+    let dispatcher = Dispatcher {
+        core: Arc::clone(core),
+        sessions: Arc::clone(sessions),
+        tasks: tasks.clone(),
+    };
+    let log_broker = LogBroker {
+        core: Arc::clone(core),
+        subscriptions: Arc::clone(subscriptions),
+        stopped: stopped.clone(),
+    };
     let node_ca = NodeCaServer::new(NodeCaService(Arc::clone(ca)))
         .max_decoding_message_size(limits::JOIN_MESSAGE_LIMIT);
     let log_broker =
@@ -261,57 +266,4 @@ fn routes(loops: &Loops, tasks: &TaskTracker) -> Routes {
         .add_service(DispatcherService::new(dispatcher))
         .add_service(log_broker)
         .prepare()
-}
-
-/// Forwards calls to a leader's service; if this manager does not lead, answers that there is no
-/// leader.
-pub(crate) struct LeaderOnly<S> {
-    slot: LeaderSlot,
-    service: PhantomData<fn() -> S>,
-}
-
-impl<S> LeaderOnly<S> {
-    pub(crate) fn new(slot: &LeaderSlot) -> LeaderOnly<S> {
-        LeaderOnly {
-            slot: slot.clone(),
-            service: PhantomData,
-        }
-    }
-}
-
-impl<S> Clone for LeaderOnly<S> {
-    fn clone(&self) -> LeaderOnly<S> {
-        LeaderOnly::new(&self.slot)
-    }
-}
-
-impl<S: NamedService> NamedService for LeaderOnly<S> {
-    const NAME: &'static str = S::NAME;
-}
-
-type Answer = http::Response<Body>;
-
-impl<S> Service<http::Request<Body>> for LeaderOnly<S> {
-    type Response = Answer;
-    type Error = Infallible;
-    type Future = Pin<Box<dyn Future<Output = Result<Answer, Infallible>> + Send>>;
-
-    fn poll_ready(&mut self, _cx: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
-        Poll::Ready(Ok(()))
-    }
-
-    fn call(&mut self, request: http::Request<Body>) -> Self::Future {
-        match self.slot.routes() {
-            Some(mut routes) => Box::pin(async move {
-                match routes.call(request).await {
-                    Ok(answer) => Ok(answer),
-                    Err(never) => match never {},
-                }
-            }),
-            None => {
-                let status = Status::unavailable("the swarm does not have a leader; try again");
-                Box::pin(std::future::ready(Ok(status.into_http())))
-            }
-        }
-    }
 }

@@ -24,7 +24,7 @@ use crate::{
     context::Core,
     dispatcher::{self, Sessions},
     error::ProposeError,
-    leader::attendance::Attendance,
+    leader::attendance::{Attendance, signed},
     log_broker::Subscriptions,
 };
 
@@ -371,8 +371,4 @@ fn tell_reachability(old: &Node, new: Option<&Node>) {
 fn is_down(observed: &NodeObservation) -> bool {
     let status = observed.status.as_ref();
     status.is_some_and(|status| status.state() == NodeState::Down)
-}
-
-fn signed(duration: Duration) -> time::Duration {
-    time::Duration::try_from(duration).unwrap_or(time::Duration::MAX)
 }

@@ -30,8 +30,6 @@ const ABANDONED_AFTER: Duration = Duration::from_secs(20);
 pub(crate) struct Roles {
     pub(crate) core: Arc<Core>,
     pub(crate) raft_node: RaftNode,
-    /// Newest feature level that this manager supports.
-    pub(crate) feature_level: u32,
     /// Signals that a node or the membership changed.
     pub(crate) due: Arc<Notify>,
     /// Signals that this manager no longer leads.
@@ -80,7 +78,7 @@ impl Roles {
             let members = self.raft_node.members();
             let plan = self
                 .core
-                .read(|state| plan_roles(state, &members, self.feature_level));
+                .read(|state| plan_roles(state, &members, self.core.feature_level));
             tell_waiting(waiting, plan.waiting);
             if plan.steps.is_empty() {
                 return Ok(());

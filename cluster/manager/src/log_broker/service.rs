@@ -19,24 +19,12 @@ use crate::{authorize, context::Core};
 
 /// Serves nodes that listen for subscriptions and send output.
 pub(crate) struct LogBroker {
-    core: Arc<Core>,
-    subscriptions: Arc<Subscriptions>,
-    stopped: CancellationToken,
+    pub(crate) core: Arc<Core>,
+    pub(crate) subscriptions: Arc<Subscriptions>,
+    pub(crate) stopped: CancellationToken,
 }
 
 impl LogBroker {
-    pub(crate) fn new(
-        core: Arc<Core>,
-        subscriptions: Arc<Subscriptions>,
-        stopped: CancellationToken,
-    ) -> LogBroker {
-        LogBroker {
-            core,
-            subscriptions,
-            stopped,
-        }
-    }
-
     async fn publish(
         &self,
         node_id: &str,

@@ -136,7 +136,6 @@ impl Manager {
             changes: config.changes.clone(),
             tls: Arc::clone(&config.tls),
             certificate_expiry: config.danger_certificate_expiry,
-            feature_level: config.feature_level(),
             slot: LeaderSlot::default(),
             stopped: stopped.clone(),
             trouble: watch::Sender::default(),

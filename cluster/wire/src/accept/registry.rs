@@ -65,6 +65,7 @@ struct Node {
 struct Entry {
     number: u64,
     identity: NodeIdentity,
+    #[cfg_attr(not(test), expect(dead_code, reason = "shown in Debug output"))]
     address: SocketAddr,
     kind: Kind,
     closed: CancellationToken,
@@ -210,7 +211,8 @@ impl Connections {
     }
 
     /// Remote addresses of a node's open connections and relayed calls, the newest last.
-    pub fn addresses_of_node(&self, node_id: &str) -> Vec<SocketAddr> {
+    #[cfg(test)]
+    pub(super) fn addresses_of_node(&self, node_id: &str) -> Vec<SocketAddr> {
         self.shared
             .lock()
             .nodes
@@ -220,7 +222,8 @@ impl Connections {
     }
 
     /// Number of open connections.
-    pub fn count(&self) -> usize {
+    #[cfg(test)]
+    pub(super) fn count(&self) -> usize {
         let registry = self.shared.lock();
         let open = registry.nodes.values().flat_map(|node| &node.open);
         open.filter(|entry| entry.kind == Kind::Connection).count()

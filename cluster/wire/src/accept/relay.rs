@@ -29,7 +29,7 @@ use crate::{dial::ManagerChannel, peer::Peer};
 /// Path prefix of relayed calls, before their own path.
 pub(super) const RELAY_PREFIX: &str = "/waxseal.v1.Relay/";
 /// The services that only the leader serves.
-const LEADER_SERVICES: [&str; 5] = [
+pub const LEADER_SERVICES: [&str; 5] = [
     "waxseal.v1.Machines",
     "waxseal.v1.Reclaim",
     "docker.swarmkit.v1.NodeCA",

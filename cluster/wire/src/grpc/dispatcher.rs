@@ -12,20 +12,14 @@ use http::{HeaderMap, HeaderValue, Request, Response, header::CONTENT_TYPE};
 use hyper::body::{Body, Frame};
 use tokio_stream::Stream;
 use tonic::{
-    Status, Streaming,
-    codec::{Codec, Decoder},
-    codegen::StdError,
-    metadata::MetadataMap,
+    Status, Streaming, body::Body as GrpcBody, codec::Codec, metadata::MetadataMap,
     server::NamedService,
 };
 
 use crate::{
     grpc::codec::SmallBufferCodec,
     limits,
-    swarmkit::{
-        AssignmentsMessage, AssignmentsRequest, SessionMessage, SessionRequest,
-        dispatcher_server::{Dispatcher, DispatcherServer},
-    },
+    swarmkit::dispatcher_server::{Dispatcher, DispatcherServer},
 };
 
 /// The two swarmkit calls that a node keeps open as long as it is connected.
@@ -67,13 +61,8 @@ impl<D> NamedService for DispatcherService<D> {
     const NAME: &'static str = DispatcherServer::<D>::NAME;
 }
 
-impl<D, B> tower::Service<Request<B>> for DispatcherService<D>
-where
-    D: Dispatcher,
-    B: Body + Send + 'static,
-    B::Error: Into<StdError> + Send + 'static,
-{
-    type Response = Response<tonic::body::Body>;
+impl<D: Dispatcher> tower::Service<Request<GrpcBody>> for DispatcherService<D> {
+    type Response = Response<GrpcBody>;
     type Error = Infallible;
     type Future = Pin<Box<dyn Future<Output = Result<Self::Response, Infallible>> + Send>>;
 
@@ -81,64 +70,32 @@ where
         Poll::Ready(Ok(()))
     }
 
-    fn call(&mut self, request: Request<B>) -> Self::Future {
+    fn call(&mut self, request: Request<GrpcBody>) -> Self::Future {
         let dispatcher = Arc::clone(&self.dispatcher);
         match request.uri().path() {
             ASSIGNMENTS => Box::pin(async move {
-                let answer = assignments(&*dispatcher, request).await;
-                Ok(answer.unwrap_or_else(Status::into_http))
+                let call = async { dispatcher.assignments(read_request(request).await?).await };
+                Ok(call
+                    .await
+                    .map_or_else(Status::into_http, streaming_response))
             }),
             SESSION => Box::pin(async move {
-                let answer = session(&*dispatcher, request).await;
-                Ok(answer.unwrap_or_else(Status::into_http))
+                let call = async { dispatcher.session(read_request(request).await?).await };
+                Ok(call
+                    .await
+                    .map_or_else(Status::into_http, streaming_response))
             }),
             _ => self.others.call(request),
         }
     }
 }
 
-async fn session<D, B>(
-    dispatcher: &D,
-    request: Request<B>,
-) -> Result<Response<tonic::body::Body>, Status>
-where
-    D: Dispatcher,
-    B: Body + Send + 'static,
-    B::Error: Into<StdError> + Send + 'static,
-{
-    let decoder = SmallBufferCodec::<SessionMessage, SessionRequest>::default().decoder();
-    let request = read_request(decoder, request).await?;
-    Ok(streaming_response(
-        dispatcher.session(request).await?.into_inner(),
-    ))
-}
-
-async fn assignments<D, B>(
-    dispatcher: &D,
-    request: Request<B>,
-) -> Result<Response<tonic::body::Body>, Status>
-where
-    D: Dispatcher,
-    B: Body + Send + 'static,
-    B::Error: Into<StdError> + Send + 'static,
-{
-    let decoder = SmallBufferCodec::<AssignmentsMessage, AssignmentsRequest>::default().decoder();
-    let request = read_request(decoder, request).await?;
-    Ok(streaming_response(
-        dispatcher.assignments(request).await?.into_inner(),
-    ))
-}
-
 /// Reads the single message of a request.
-async fn read_request<C, B>(
-    decoder: C,
-    request: Request<B>,
-) -> Result<tonic::Request<C::Item>, Status>
+async fn read_request<T>(request: Request<GrpcBody>) -> Result<tonic::Request<T>, Status>
 where
-    C: Decoder<Error = Status> + Send + 'static,
-    B: Body + Send + 'static,
-    B::Error: Into<StdError> + Send + 'static,
+    T: prost::Message + Default + 'static,
 {
+    let decoder = SmallBufferCodec::<(), T>::default().decoder();
     let (head, body) = request.into_parts();
     let limit = Some(limits::SERVER_MESSAGE_LIMIT);
     let message = Streaming::new_request(decoder, body, None, limit)
@@ -153,16 +110,16 @@ where
     ))
 }
 
-fn streaming_response<M, T>(messages: M) -> Response<tonic::body::Body>
+fn streaming_response<M, T>(response: tonic::Response<M>) -> Response<GrpcBody>
 where
     M: Stream<Item = Result<T, Status>> + Send + 'static,
     T: prost::Message + 'static,
 {
     let body = MessageBody {
-        messages: Box::pin(messages),
+        messages: Box::pin(response.into_inner()),
         is_over: false,
     };
-    let mut response = Response::new(tonic::body::Body::new(body));
+    let mut response = Response::new(GrpcBody::new(body));
     response
         .headers_mut()
         .insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));

@@ -7,7 +7,8 @@ use waxseal_ca::{IssuedNode, JoinToken, Role, find_limited};
 use waxseal_cluster::objects::LimitedToken;
 use waxseal_wire::refusal_status;
 
-use super::{Ca, role_of};
+use super::Ca;
+use crate::authorize::role_of;
 
 /// A limited token that a caller presented with the right secret.
 pub(super) struct PresentedToken {

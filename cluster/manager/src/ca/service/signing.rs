@@ -67,9 +67,16 @@ impl Drop for Turn<'_> {
 }
 
 impl Ca {
+    /// Signs a recorded request in the background.
+    pub(crate) fn spawn_signing(self: &Arc<Self>, node_id: String, csr: Csr) {
+        let this = Arc::clone(self);
+        self.tasks
+            .spawn(async move { this.sign(&node_id, Some(csr)).await });
+    }
+
     /// Signs a node's recorded request and stores the certificate, unless a task does so already.
     /// `checked` is the request if it was just parsed; if the record has another, that is parsed.
-    pub(crate) async fn sign(&self, node_id: &str, mut checked: Option<Csr>) {
+    async fn sign(&self, node_id: &str, mut checked: Option<Csr>) {
         let Some(mut turn) = self.signing_nodes.take(node_id) else {
             return;
         };
