@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
+use futures::future::BoxFuture;
 use tokio::sync::watch;
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 use tracing::warn;
@@ -184,9 +185,11 @@ impl KnownManagers {
     ///
     /// # Errors
     /// A text that says who answers instead, or why nobody does.
-    pub async fn check(&self, address: &str) -> Result<(), String> {
-        let manager = ManagerAddress::from_address(address);
-        let checked = check_manager(&self.0, &manager).await;
-        checked.map_err(|error| error.to_string())
+    pub fn check<'a>(&'a self, address: &'a str) -> BoxFuture<'a, Result<(), String>> {
+        Box::pin(async move {
+            let manager = ManagerAddress::from_address(address);
+            let checked = check_manager(&self.0, &manager).await;
+            checked.map_err(|error| error.to_string())
+        })
     }
 }

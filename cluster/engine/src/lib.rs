@@ -27,6 +27,7 @@ use std::{
     time::Duration,
 };
 
+use futures::future::BoxFuture;
 use tokio::{sync::watch, time::sleep};
 use tokio_util::task::AbortOnDropHandle;
 use tonic::service::Routes;
@@ -240,8 +241,11 @@ impl Gate {
     ///
     /// # Errors
     /// When the engine does not answer.
-    pub async fn container_state(&self, id: &str) -> Result<ContainerState, EngineCallError> {
-        DockerSocket::new(&self.docker).container_state(id).await
+    pub fn container_state<'a>(
+        &'a self,
+        id: &'a str,
+    ) -> BoxFuture<'a, Result<ContainerState, EngineCallError>> {
+        Box::pin(async move { DockerSocket::new(&self.docker).container_state(id).await })
     }
 
     /// Changes who receives the statuses of containers.

@@ -3,6 +3,9 @@
 //! Decisions are made in `waxseal-ca` and `waxseal-cluster`; this crate connects them to the log,
 //! the clock and the network. All traffic between hosts arrives at one TLS port, and every write
 //! goes through one proposer.
+//!
+//! Large public operations return boxed futures. The body of an `async fn` is compiled again in
+//! every crate that awaits it, along with all the openraft and tonic code that it calls.
 
 mod authorize;
 mod ca;

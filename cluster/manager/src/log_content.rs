@@ -3,6 +3,7 @@
 
 use std::{path::PathBuf, sync::Arc};
 
+use futures::future::BoxFuture;
 use openraft::{
     LogIdOptionExt, RaftLogReader, StorageError, StorageHelper,
     storage::{RaftLogStorage, RaftStateMachine},
@@ -39,42 +40,45 @@ impl LogContent {
     ///
     /// # Errors
     /// [`StartError`], as when a manager starts.
-    pub async fn read(
+    pub fn read(
         disk: Arc<dyn Disk>,
         dir: PathBuf,
         owner: Owner,
         deks: DekRing,
         feature_level: u32,
-    ) -> Result<LogContent, StartError> {
-        let vault: Arc<dyn Vault> = Arc::new(PageVault::new()?);
-        let options = StoreOptions {
-            disk,
-            ..StoreOptions::new(&dir, owner.clone(), deks)
-        };
-        let monitor = Monitor::default();
-        // Replayed changes are not published.
-        let (changes, _) = broadcast::channel(1);
-        let watched = monitor.clone();
-        let opening = move || {
-            let opened = waxseal_raft_store::open(options)?;
-            let snapshots = opened.snapshots.clone();
-            let machine = StateMachine::open(snapshots, vault, changes, watched, feature_level)?;
-            Ok::<_, StartError>((opened.log, machine))
-        };
-        let (mut log, mut machine) = tokio::task::spawn_blocking(opening)
-            .await
-            .map_err(|_| StoreError::Stopped)??;
-        let applied = apply_all(owner.raft_id, &mut log, &mut machine).await;
-        let closed = log.close().await;
-        let voters = applied.map_err(|error| monitor.start_error(error))?;
-        closed?;
-        let is_voter = voters.iter().any(|(raft_id, ..)| *raft_id == owner.raft_id);
-        let voters = voters.into_iter().map(|(_, node_id, addr)| (node_id, addr));
-        Ok(LogContent {
-            state: machine.state(),
-            voters: voters.collect(),
-            is_voter,
-            owner,
+    ) -> BoxFuture<'static, Result<LogContent, StartError>> {
+        Box::pin(async move {
+            let vault: Arc<dyn Vault> = Arc::new(PageVault::new()?);
+            let options = StoreOptions {
+                disk,
+                ..StoreOptions::new(&dir, owner.clone(), deks)
+            };
+            let monitor = Monitor::default();
+            // Replayed changes are not published.
+            let (changes, _) = broadcast::channel(1);
+            let watched = monitor.clone();
+            let opening = move || {
+                let opened = waxseal_raft_store::open(options)?;
+                let snapshots = opened.snapshots.clone();
+                let machine =
+                    StateMachine::open(snapshots, vault, changes, watched, feature_level)?;
+                Ok::<_, StartError>((opened.log, machine))
+            };
+            let (mut log, mut machine) = tokio::task::spawn_blocking(opening)
+                .await
+                .map_err(|_| StoreError::Stopped)??;
+            let applied = apply_all(owner.raft_id, &mut log, &mut machine).await;
+            let closed = log.close().await;
+            let voters = applied.map_err(|error| monitor.start_error(error))?;
+            closed?;
+            let is_voter = voters.iter().any(|(raft_id, ..)| *raft_id == owner.raft_id);
+            let voters = voters.into_iter().map(|(_, node_id, addr)| (node_id, addr));
+            Ok(LogContent {
+                state: machine.state(),
+                voters: voters.collect(),
+                is_voter,
+                owner,
+            })
         })
     }
 

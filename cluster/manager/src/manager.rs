@@ -4,6 +4,7 @@ mod start;
 
 use std::{collections::BTreeMap, net::SocketAddr, pin::pin, sync::Arc, time::Duration};
 
+use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::{
@@ -99,12 +100,14 @@ impl Manager {
     ///
     /// # Errors
     /// Those of the same call by other nodes.
-    pub async fn certify_self(
-        &self,
-        csr_pem: &[u8],
-    ) -> Option<Result<OwnCertificate, tonic::Status>> {
-        let leading = self.slot.leading()?;
-        Some(leading.ca.certify_self(csr_pem).await)
+    pub fn certify_self<'a>(
+        &'a self,
+        csr_pem: &'a [u8],
+    ) -> BoxFuture<'a, Option<Result<OwnCertificate, tonic::Status>>> {
+        Box::pin(async move {
+            let leading = self.slot.leading()?;
+            Some(leading.ca.certify_self(csr_pem).await)
+        })
     }
 
     /// Issues a short-lived certificate for this manager's own node without recording it, also
@@ -134,37 +137,39 @@ impl Manager {
     ///
     /// # Errors
     /// [`LogsError`].
-    pub async fn logs(
+    pub fn logs(
         &self,
         selector: LogSelector,
         options: LogSubscriptionOptions,
-    ) -> Result<LogLines, LogsError> {
-        let (slot, core, tasks) = (self.slot.clone(), self.core.clone(), self.tasks.clone());
-        let subscribe = move |options: LogSubscriptionOptions| {
-            let (slot, core, tasks) = (slot.clone(), core.clone(), tasks.clone());
-            let selector = selector.clone();
-            async move {
-                match slot.leading() {
-                    Some(leading) => Ok(leading.subscriptions.subscribe(selector, options)?),
-                    None => core.leader_client.logs(selector, options, &tasks).await,
+    ) -> BoxFuture<'_, Result<LogLines, LogsError>> {
+        Box::pin(async move {
+            let (slot, core, tasks) = (self.slot.clone(), self.core.clone(), self.tasks.clone());
+            let subscribe = move |options: LogSubscriptionOptions| {
+                let (slot, core, tasks) = (slot.clone(), core.clone(), tasks.clone());
+                let selector = selector.clone();
+                async move {
+                    match slot.leading() {
+                        Some(leading) => Ok(leading.subscriptions.subscribe(selector, options)?),
+                        None => core.leader_client.logs(selector, options, &tasks).await,
+                    }
                 }
+            };
+            let now = waxseal_cluster::timestamp(self.core.clock.now());
+            let lines = subscribe(options.clone()).await?;
+            // A single manager has no successor to continue with.
+            if !options.follow || self.core.leader_client.managers().len() < 2 {
+                return Ok(lines);
             }
-        };
-        let now = waxseal_cluster::timestamp(self.core.clock.now());
-        let lines = subscribe(options.clone()).await?;
-        // A single manager has no successor to continue with.
-        if !options.follow || self.core.leader_client.managers().len() < 2 {
-            return Ok(lines);
-        }
-        let stopped = self.stopped.clone();
-        Ok(across_leaders(
-            lines,
-            options,
-            now,
-            subscribe,
-            &self.tasks,
-            stopped,
-        ))
+            let stopped = self.stopped.clone();
+            Ok(across_leaders(
+                lines,
+                options,
+                now,
+                subscribe,
+                &self.tasks,
+                stopped,
+            ))
+        })
     }
 
     /// Problems with the logs and disks of the managers, each with a remedy.
@@ -174,8 +179,8 @@ impl Manager {
 
     /// Returns true if a host with a copy of this manager's disk is waiting for its membership,
     /// which it gets soon after this manager stops.
-    pub async fn has_waiting_copy(&self) -> bool {
-        self.raft.has_waiting_copy(&self.core).await
+    pub fn has_waiting_copy(&self) -> BoxFuture<'_, bool> {
+        Box::pin(self.raft.has_waiting_copy(&self.core))
     }
 
     /// Problem with this manager's clock, if one is known.
@@ -222,35 +227,37 @@ impl Manager {
 
     /// Ends sessions, stops the services and syncs the log, which is not written to afterwards.
     /// Exceeds `deadline` only if the disk is slow. A second call does nothing.
-    pub async fn shutdown(&self, deadline: Duration) {
-        let until = Instant::now() + deadline;
-        // 0. Transfer the leadership, if possible, so that the cluster need not wait for an
-        //    election.
-        if matches!(&*self.raft.leader.borrow(), Leader::Me { .. }) && !self.raft.is_alone() {
-            let transfer = self.raft.transfer_leadership(None);
-            match timeout(deadline / TRANSFER_SHARE, transfer).await {
-                Ok(Ok(())) => {}
-                other => tracing::debug!(?other, "no other manager took over"),
+    pub fn shutdown(&self, deadline: Duration) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let until = Instant::now() + deadline;
+            // 0. Transfer the leadership, if possible, so that the cluster need not wait for an
+            //    election.
+            if matches!(&*self.raft.leader.borrow(), Leader::Me { .. }) && !self.raft.is_alone() {
+                let transfer = self.raft.transfer_leadership(None);
+                match timeout(deadline / TRANSFER_SHARE, transfer).await {
+                    Ok(Ok(())) => {}
+                    other => tracing::debug!(?other, "no other manager took over"),
+                }
             }
-        }
-        // 1. End what does not end by itself: sessions, log readers, long polls.
-        self.stopped.cancel();
-        // 2. Wait for open calls.
-        let listening = self.listening.lock().take();
-        if let Some(listening) = listening {
-            listening.shutdown(deadline.min(DRAIN_TIMEOUT)).await;
-        }
-        // 3. Stop the engine and everything else. Tasks that write to the directory are always
-        //    awaited: the caller may replace its keys or remove it.
-        let mut stopping = pin!(self.raft.stop());
-        if timeout_at(until, &mut stopping).await.is_err() {
-            tracing::warn!("closing the log takes longer than expected");
-            stopping.await;
-        }
-        self.ended.cancel();
-        self.tasks.close();
-        if timeout_at(until, self.tasks.wait()).await.is_err() {
-            tracing::warn!("tasks of the manager did not end in time");
-        }
+            // 1. End what does not end by itself: sessions, log readers, long polls.
+            self.stopped.cancel();
+            // 2. Wait for open calls.
+            let listening = self.listening.lock().take();
+            if let Some(listening) = listening {
+                listening.shutdown(deadline.min(DRAIN_TIMEOUT)).await;
+            }
+            // 3. Stop the engine and everything else. Tasks that write to the directory are always
+            //    awaited: the caller may replace its keys or remove it.
+            let mut stopping = pin!(self.raft.stop());
+            if timeout_at(until, &mut stopping).await.is_err() {
+                tracing::warn!("closing the log takes longer than expected");
+                stopping.await;
+            }
+            self.ended.cancel();
+            self.tasks.close();
+            if timeout_at(until, self.tasks.wait()).await.is_err() {
+                tracing::warn!("tasks of the manager did not end in time");
+            }
+        })
     }
 }

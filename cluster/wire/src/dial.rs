@@ -15,6 +15,7 @@ use std::{
     task::{Context, Poll},
 };
 
+use futures::future::BoxFuture;
 use http::{
     Request, Response, Uri,
     uri::{Authority, PathAndQuery, Scheme},
@@ -89,27 +90,30 @@ impl ManagerChannel {
     ///
     /// # Errors
     /// [`DialError`] with the cause, after at most 5 s.
-    pub async fn dial(
-        address: &str,
-        credentials: Credentials<'_>,
-    ) -> Result<ManagerChannel, DialError> {
-        let (config, name) = match credentials {
-            Credentials::FetchRoot => (waxseal_ca::fetch_root_tls(), None),
-            Credentials::Join { trust, clock } => (
-                waxseal_ca::join_tls(Arc::clone(trust), Arc::clone(clock)),
-                Some(waxseal_ca::CA_SERVER_NAME),
-            ),
-            Credentials::Member(live) => (
-                waxseal_ca::client_tls(live, TlsOptions::default()),
-                Some(waxseal_ca::MANAGER_SERVER_NAME),
-            ),
-        };
-        let config = config.map_err(|error| DialError::new(address, Unreachable::Setup(error)))?;
-        let connecting = connect(address, config, name);
-        match time::timeout(limits::CONNECT_TIMEOUT, connecting).await {
-            Ok(connected) => connected,
-            Err(_) => Err(DialError::new(address, Unreachable::Timeout)),
-        }
+    pub fn dial<'a>(
+        address: &'a str,
+        credentials: Credentials<'a>,
+    ) -> BoxFuture<'a, Result<ManagerChannel, DialError>> {
+        Box::pin(async move {
+            let (config, name) = match credentials {
+                Credentials::FetchRoot => (waxseal_ca::fetch_root_tls(), None),
+                Credentials::Join { trust, clock } => (
+                    waxseal_ca::join_tls(Arc::clone(trust), Arc::clone(clock)),
+                    Some(waxseal_ca::CA_SERVER_NAME),
+                ),
+                Credentials::Member(live) => (
+                    waxseal_ca::client_tls(live, TlsOptions::default()),
+                    Some(waxseal_ca::MANAGER_SERVER_NAME),
+                ),
+            };
+            let config =
+                config.map_err(|error| DialError::new(address, Unreachable::Setup(error)))?;
+            let connecting = connect(address, config, name);
+            match time::timeout(limits::CONNECT_TIMEOUT, connecting).await {
+                Ok(connected) => connected,
+                Err(_) => Err(DialError::new(address, Unreachable::Timeout)),
+            }
+        })
     }
 
     /// The manager's address that answered.

@@ -6,6 +6,7 @@
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
+use futures::future::BoxFuture;
 use tokio::time as timer;
 use tonic::Code;
 use tracing::{debug, warn};
@@ -154,17 +155,22 @@ impl JoinError {
 ///
 /// # Errors
 /// [`JoinError`]. Nothing remains on this node, and on the manager only what the error names.
-pub async fn join(request: JoinRequest, clock: Arc<dyn Clock>) -> Result<Joined, JoinError> {
-    let token = JoinToken::parse(&request.token)?;
-    if request.remotes.is_empty() {
-        return Err(JoinError::NoRemotes);
-    }
-    let joiner = Joiner {
-        request,
-        token,
-        clock,
-    };
-    joiner.run().await
+pub fn join(
+    request: JoinRequest,
+    clock: Arc<dyn Clock>,
+) -> BoxFuture<'static, Result<Joined, JoinError>> {
+    Box::pin(async move {
+        let token = JoinToken::parse(&request.token)?;
+        if request.remotes.is_empty() {
+            return Err(JoinError::NoRemotes);
+        }
+        let joiner = Joiner {
+            request,
+            token,
+            clock,
+        };
+        joiner.run().await
+    })
 }
 
 struct Joiner {

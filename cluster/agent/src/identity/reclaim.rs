@@ -12,6 +12,7 @@
 
 use std::sync::Arc;
 
+use futures::future::BoxFuture;
 use tracing::{debug, info};
 use waxseal_ca::{
     Clock, IssuerRules, KeyError, LiveTls, NodeCredentials, TrustBundle,
@@ -151,17 +152,19 @@ pub struct ConnectError(ReclaimError);
 ///
 /// # Errors
 /// [`ConnectError`] says who answers instead, or why there is no answer.
-pub async fn connect_without_certificate(
-    tls: &LiveTls,
-    clock: &Arc<dyn Clock>,
-    cluster_id: &str,
-    manager: &str,
-) -> Result<ManagerChannel, ConnectError> {
-    let manager = ManagerAddress::from_address(manager.to_owned());
-    let connected = connect_verified(Verifier { tls, clock }, &manager).await;
-    let (channel, _) = connected.map_err(ConnectError)?;
-    check_cluster(Some(cluster_id), &channel).map_err(ConnectError)?;
-    Ok(channel)
+pub fn connect_without_certificate<'a>(
+    tls: &'a LiveTls,
+    clock: &'a Arc<dyn Clock>,
+    cluster_id: &'a str,
+    manager: &'a str,
+) -> BoxFuture<'a, Result<ManagerChannel, ConnectError>> {
+    Box::pin(async move {
+        let manager = ManagerAddress::from_address(manager.to_owned());
+        let connected = connect_verified(Verifier { tls, clock }, &manager).await;
+        let (channel, _) = connected.map_err(ConnectError)?;
+        check_cluster(Some(cluster_id), &channel).map_err(ConnectError)?;
+        Ok(channel)
+    })
 }
 
 /// Connects to a manager that the current trust bundle verifies, or the current root to which a

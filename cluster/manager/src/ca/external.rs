@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use rustls::ClientConfig;
 use time::OffsetDateTime;
 use waxseal_ca::{
@@ -156,15 +157,17 @@ impl ExternalSigner {
     ///
     /// # Errors
     /// See [`ExternalError`].
-    pub async fn cross_sign(
-        &self,
+    pub fn cross_sign<'a>(
+        &'a self,
         request: String,
-        root: &IssuerInfo,
+        root: &'a IssuerInfo,
         now: OffsetDateTime,
-    ) -> Result<String, ExternalError> {
-        let body = Bytes::from(request);
-        self.ask(&body, |pem| self.issuer.accept_cross_signed(pem, root, now))
-            .await
+    ) -> BoxFuture<'a, Result<String, ExternalError>> {
+        Box::pin(async move {
+            let body = Bytes::from(request);
+            self.ask(&body, |pem| self.issuer.accept_cross_signed(pem, root, now))
+                .await
+        })
     }
 
     /// Tries one address after the other until one gives an answer that `accept` takes. If all
@@ -192,16 +195,18 @@ impl ExternalSigner {
 
     /// Returns true if one of the addresses accepts a connection and its server's certificate is
     /// from the wanted root. No request is sent.
-    pub async fn is_reachable(&self) -> bool {
-        for url in &self.urls {
-            match reach(&self.tls, url).await {
-                Ok(()) => return true,
-                Err(problem) => {
-                    let (url, problem) = (url_without_credentials(url), peer_text(&problem));
-                    tracing::info!(%url, %problem, "the external CA is not reachable");
+    pub fn is_reachable(&self) -> BoxFuture<'_, bool> {
+        Box::pin(async move {
+            for url in &self.urls {
+                match reach(&self.tls, url).await {
+                    Ok(()) => return true,
+                    Err(problem) => {
+                        let (url, problem) = (url_without_credentials(url), peer_text(&problem));
+                        tracing::info!(%url, %problem, "the external CA is not reachable");
+                    }
                 }
             }
-        }
-        false
+            false
+        })
     }
 }

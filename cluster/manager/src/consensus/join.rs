@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use futures::future::BoxFuture;
 use openraft::ServerState;
 use tokio::time;
 use tokio_util::sync::CancellationToken;
@@ -218,31 +219,33 @@ impl RaftNode {
     ///
     /// # Errors
     /// [`MembershipError`] if no member answers there.
-    pub async fn add_peer(&self, addr: &str) -> Result<(), MembershipError> {
-        let unreachable = |reason: String| MembershipError::Unreachable {
-            addr: addr.to_owned(),
-            from: self.me.addr.clone(),
-            reason,
-        };
-        let channel = self.peers.dial(addr).await;
-        let channel = channel.map_err(|error| unreachable(connection_error_text(&error)))?;
-        let node_id = channel.server().map(|server| server.node_id.clone());
-        let member = self.members().into_iter().find(|member| {
-            Some(&member.node_id) == node_id.as_ref() && member.raft_id != self.me.raft_id
-        });
-        let Some(member) = member else {
-            return Err(MembershipError::Refused {
-                reason: format!("the node at {addr} is not another manager of this swarm"),
+    pub fn add_peer<'a>(&'a self, addr: &'a str) -> BoxFuture<'a, Result<(), MembershipError>> {
+        Box::pin(async move {
+            let unreachable = |reason: String| MembershipError::Unreachable {
+                addr: addr.to_owned(),
+                from: self.me.addr.clone(),
+                reason,
+            };
+            let channel = self.peers.dial(addr).await;
+            let channel = channel.map_err(|error| unreachable(connection_error_text(&error)))?;
+            let node_id = channel.server().map(|server| server.node_id.clone());
+            let member = self.members().into_iter().find(|member| {
+                Some(&member.node_id) == node_id.as_ref() && member.raft_id != self.me.raft_id
             });
-        };
-        let request = ProbeRequest {
-            header: Some(self.me.header(member.raft_id)),
-            addr: self.me.addr.clone(),
-        };
-        let answer = channel.raft().probe(request).await;
-        answer.map_err(|status| unreachable(status.message().to_owned()))?;
-        self.peers.moved(member.raft_id, addr);
-        Ok(())
+            let Some(member) = member else {
+                return Err(MembershipError::Refused {
+                    reason: format!("the node at {addr} is not another manager of this swarm"),
+                });
+            };
+            let request = ProbeRequest {
+                header: Some(self.me.header(member.raft_id)),
+                addr: self.me.addr.clone(),
+            };
+            let answer = channel.raft().probe(request).await;
+            answer.map_err(|status| unreachable(status.message().to_owned()))?;
+            self.peers.moved(member.raft_id, addr);
+            Ok(())
+        })
     }
 }
 

@@ -8,6 +8,7 @@ use std::{
     time::Duration,
 };
 
+use futures::future::BoxFuture;
 use openraft::{
     CommittedLeaderId, EntryPayload, LogId, Membership, StorageHelper, Vote,
     error::RaftError,
@@ -209,14 +210,16 @@ impl RaftNode {
     ///
     /// # Errors
     /// [`RotateError`] if a write fails; the caller should retry.
-    pub async fn rotate_dek(&self, new: Dek) -> Result<(), RotateError> {
-        // A log that cannot begin a segment fails.
-        let segment = LogLimits::default().segment_bytes;
-        self.reserve(segment.into()).await?;
-        // Releases the space that the snapshot does not need.
-        self.reserve(0).await?;
-        self.log.rotate_dek(new).await?;
-        self.retire_deks().await
+    pub fn rotate_dek(&self, new: Dek) -> BoxFuture<'_, Result<(), RotateError>> {
+        Box::pin(async move {
+            // A log that cannot begin a segment fails.
+            let segment = LogLimits::default().segment_bytes;
+            self.reserve(segment.into()).await?;
+            // Releases the space that the snapshot does not need.
+            self.reserve(0).await?;
+            self.log.rotate_dek(new).await?;
+            self.retire_deks().await
+        })
     }
 
     /// Rewrites files until none on disk needs an older key.

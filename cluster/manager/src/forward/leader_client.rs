@@ -2,6 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
+use futures::future::BoxFuture;
 use parking_lot::RwLock;
 use tokio::{
     sync::{Semaphore, watch},
@@ -176,7 +177,7 @@ impl LeaderClient {
             Ok(applied) => Ok(applied),
             Err(Rejected::Failed(error)) => Err(error),
             // Rarely needed, and large as a future.
-            other => Box::pin(self.propose_until_done(other)).await,
+            other => self.propose_until_done(other).await,
         }
     }
 
@@ -237,68 +238,70 @@ impl LeaderClient {
 
     /// Retries until the command took effect, was refused, or its outcome cannot be determined. It
     /// is proposed again only if the earlier attempt certainly has no effect.
-    async fn propose_until_done(&self, first: Attempt) -> Result<Applied, ProposeError> {
-        let mut attempt = first;
-        let mut until = Instant::now() + LEADER_TIMEOUT;
-        // True if an earlier attempt may have taken effect.
-        let mut repeated = false;
-        // The leader's reason for having no disk space, until another manager leads.
-        let mut no_room = None;
-        loop {
-            let command = match attempt {
-                Ok(applied) => return Ok(applied),
-                Err(Rejected::Failed(ProposeError::Refused(_))) if repeated => {
-                    return Err(ProposeError::Unknown);
-                }
-                Err(Rejected::Failed(ProposeError::NoSpace { reason })) if repeated => {
-                    return Err(ProposeError::Undecided { reason });
-                }
-                Err(Rejected::Failed(error)) => return Err(error),
-                Err(Rejected::NotProposed(command)) => command,
-                Err(Rejected::NoRoom { command, reason }) => {
-                    no_room = Some(reason);
-                    command
-                }
-                Err(Rejected::Unknown(command)) => {
-                    self.linearize().await.map_err(|_| ProposeError::Unknown)?;
-                    match write_outcome::resolve(&self.state(), &command) {
-                        WriteOutcome::Done { version } => {
-                            return Ok(Applied {
-                                version,
-                                ..Applied::default()
-                            });
-                        }
-                        WriteOutcome::Unclear => return Err(ProposeError::Unknown),
-                        WriteOutcome::NotYet if repeated => return Err(ProposeError::Unknown),
-                        WriteOutcome::NotYet => {
-                            repeated = true;
-                            until = Instant::now() + LEADER_TIMEOUT;
-                        }
+    fn propose_until_done(&self, first: Attempt) -> BoxFuture<'_, Result<Applied, ProposeError>> {
+        Box::pin(async move {
+            let mut attempt = first;
+            let mut until = Instant::now() + LEADER_TIMEOUT;
+            // True if an earlier attempt may have taken effect.
+            let mut repeated = false;
+            // The leader's reason for having no disk space, until another manager leads.
+            let mut no_room = None;
+            loop {
+                let command = match attempt {
+                    Ok(applied) => return Ok(applied),
+                    Err(Rejected::Failed(ProposeError::Refused(_))) if repeated => {
+                        return Err(ProposeError::Unknown);
                     }
-                    command
+                    Err(Rejected::Failed(ProposeError::NoSpace { reason })) if repeated => {
+                        return Err(ProposeError::Undecided { reason });
+                    }
+                    Err(Rejected::Failed(error)) => return Err(error),
+                    Err(Rejected::NotProposed(command)) => command,
+                    Err(Rejected::NoRoom { command, reason }) => {
+                        no_room = Some(reason);
+                        command
+                    }
+                    Err(Rejected::Unknown(command)) => {
+                        self.linearize().await.map_err(|_| ProposeError::Unknown)?;
+                        match write_outcome::resolve(&self.state(), &command) {
+                            WriteOutcome::Done { version } => {
+                                return Ok(Applied {
+                                    version,
+                                    ..Applied::default()
+                                });
+                            }
+                            WriteOutcome::Unclear => return Err(ProposeError::Unknown),
+                            WriteOutcome::NotYet if repeated => return Err(ProposeError::Unknown),
+                            WriteOutcome::NotYet => {
+                                repeated = true;
+                                until = Instant::now() + LEADER_TIMEOUT;
+                            }
+                        }
+                        command
+                    }
+                };
+                let route = self.route_until(until).await;
+                let Some(route) = route else {
+                    return Err(match no_room {
+                        Some(reason) if repeated => ProposeError::Undecided { reason },
+                        _ if repeated => ProposeError::Unknown,
+                        Some(reason) => ProposeError::NoSpace { reason },
+                        None => ProposeError::NoLeader,
+                    });
+                };
+                attempt = match route {
+                    LeaderRoute::Remote(leader) => self.propose_remotely(&leader, command).await,
+                    // The command may have waited, and its timestamp may come from a wrong clock.
+                    _ => match self.stamped(&command) {
+                        Ok(command) => self.propose_locally(command).await,
+                        Err(error) => return Err(error.into()),
+                    },
+                };
+                if let Err(Rejected::NotProposed(_) | Rejected::NoRoom { .. }) = attempt {
+                    time::sleep(RETRY_INTERVAL).await;
                 }
-            };
-            let route = self.route_until(until).await;
-            let Some(route) = route else {
-                return Err(match no_room {
-                    Some(reason) if repeated => ProposeError::Undecided { reason },
-                    _ if repeated => ProposeError::Unknown,
-                    Some(reason) => ProposeError::NoSpace { reason },
-                    None => ProposeError::NoLeader,
-                });
-            };
-            attempt = match route {
-                LeaderRoute::Remote(leader) => self.propose_remotely(&leader, command).await,
-                // The command may have waited, and its timestamp may come from a wrong clock.
-                _ => match self.stamped(&command) {
-                    Ok(command) => self.propose_locally(command).await,
-                    Err(error) => return Err(error.into()),
-                },
-            };
-            if let Err(Rejected::NotProposed(_) | Rejected::NoRoom { .. }) = attempt {
-                time::sleep(RETRY_INTERVAL).await;
             }
-        }
+        })
     }
 
     /// The route to the leader, if it is known in time.
@@ -355,29 +358,31 @@ impl LeaderClient {
         if self.holds_lease() {
             return Ok(());
         }
-        Box::pin(self.catch_up()).await
+        self.catch_up().await
     }
 
-    async fn catch_up(&self) -> Result<(), ReadError> {
-        let until = Instant::now() + LEADER_TIMEOUT;
-        loop {
-            let route = self.route_until(until).await;
-            match route.ok_or(ReadError::NoLeader)? {
-                LeaderRoute::Remote(_) => {
-                    let asking = self.read_index.ask(self.ask_version());
-                    let version = time::timeout_at(until, asking).await;
-                    if let Some(version) = version.map_err(|_| ReadError::NoLeader)? {
-                        return match self.wait_applied(version).await {
-                            true => Ok(()),
-                            false => Err(ReadError::Behind),
-                        };
+    fn catch_up(&self) -> BoxFuture<'_, Result<(), ReadError>> {
+        Box::pin(async move {
+            let until = Instant::now() + LEADER_TIMEOUT;
+            loop {
+                let route = self.route_until(until).await;
+                match route.ok_or(ReadError::NoLeader)? {
+                    LeaderRoute::Remote(_) => {
+                        let asking = self.read_index.ask(self.ask_version());
+                        let version = time::timeout_at(until, asking).await;
+                        if let Some(version) = version.map_err(|_| ReadError::NoLeader)? {
+                            return match self.wait_applied(version).await {
+                                true => Ok(()),
+                                false => Err(ReadError::Behind),
+                            };
+                        }
                     }
+                    _ if self.holds_lease() => return Ok(()),
+                    _ => {}
                 }
-                _ if self.holds_lease() => return Ok(()),
-                _ => {}
+                time::sleep(RETRY_INTERVAL).await;
             }
-            time::sleep(RETRY_INTERVAL).await;
-        }
+        })
     }
 
     /// The output of tasks, read through another manager that leads.

@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
+use futures::future::BoxFuture;
 use parking_lot::{Mutex, RwLock};
 use tokio::{net::TcpListener, sync::watch};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
@@ -50,31 +51,33 @@ impl Manager {
     ///
     /// # Errors
     /// [`StartError`]; nothing keeps running.
-    pub async fn start_on(
+    pub fn start_on(
         disk: Arc<dyn Disk>,
         config: ManagerConfig,
         start: Start,
-    ) -> Result<Manager, StartError> {
-        // 1. The port, without which the rest is useless.
-        let listener = listen(config.listen).map_err(|source| StartError::Listen {
-            address: config.listen,
-            source,
-        })?;
-        // 2. The log, the state of the newest snapshot, and the engine on both.
-        let (start, restored) = match start {
-            Start::Restore(state) => (Start::Resume, Some(state)),
-            start => (start, None),
-        };
-        let forced = matches!(start, Start::ForceNew) || restored.is_some();
-        let (raft_node, state) = open_raft_node(disk, &config, forced, restored).await?;
-        // 3. Services and loops.
-        match Manager::assemble(&config, raft_node.clone(), state, listener, start).await {
-            Ok(manager) => Ok(manager),
-            Err(error) => {
-                raft_node.stop().await;
-                Err(error)
+    ) -> BoxFuture<'static, Result<Manager, StartError>> {
+        Box::pin(async move {
+            // 1. The port, without which the rest is useless.
+            let listener = listen(config.listen).map_err(|source| StartError::Listen {
+                address: config.listen,
+                source,
+            })?;
+            // 2. The log, the state of the newest snapshot, and the engine on both.
+            let (start, restored) = match start {
+                Start::Restore(state) => (Start::Resume, Some(state)),
+                start => (start, None),
+            };
+            let forced = matches!(start, Start::ForceNew) || restored.is_some();
+            let (raft_node, state) = open_raft_node(disk, &config, forced, restored).await?;
+            // 3. Services and loops.
+            match Manager::assemble(&config, raft_node.clone(), state, listener, start).await {
+                Ok(manager) => Ok(manager),
+                Err(error) => {
+                    raft_node.stop().await;
+                    Err(error)
+                }
             }
-        }
+        })
     }
 
     async fn assemble(
