@@ -164,7 +164,7 @@ mod tests {
                 _ => panic!("expected a task"),
             })
         };
-        assert!(sent().eq(["new", "old"]));
+        assert!(sent().eq(["old", "new"]));
         statuses.end_started_attachments(&assigned);
         assert!(sent().eq(["new"]));
         let old = statuses.of(&assigned.tasks["old"]);
