@@ -1,13 +1,13 @@
-//! Checks that this machine can run the demonstration, before anything is started.
+//! Checks that this machine can run the demo, before anything is started.
 
 use std::path::Path;
 
 use crate::failure::Failure;
 
-/// Programs that the demonstration's task needs.
+/// Programs that the demo's task needs.
 const PROGRAMS: [&str; 4] = ["sh", "sha256sum", "cut", "sleep"];
-/// Kernel settings under which only root can create a user namespace.
-const FORBIDDING: [(&str, &str); 2] = [
+/// Kernel settings that prevent users other than root from creating user namespaces.
+const RESTRICTIONS: [(&str, &str); 2] = [
     ("/proc/sys/user/max_user_namespaces", "0"),
     ("/proc/sys/kernel/unprivileged_userns_clone", "0"),
 ];
@@ -24,11 +24,10 @@ pub(super) fn this_machine() -> Result<(), Failure> {
         .filter(|program| !is_there(program))
         .collect();
     if !missing.is_empty() {
-        return Err(Failure::refused(format!(
-            "the demonstration's task needs {}",
-            missing.join(", ")
-        ))
-        .hint("install the package coreutils"));
+        return Err(
+            Failure::refused(format!("the demo's task needs {}", missing.join(", ")))
+                .hint("install the coreutils package"),
+        );
     }
     if rustix::process::geteuid().is_root() {
         return Ok(());
@@ -36,26 +35,25 @@ pub(super) fn this_machine() -> Result<(), Failure> {
     let forbids = |(file, value): &(&str, &str)| {
         std::fs::read_to_string(file).is_ok_and(|text| text.trim() == *value)
     };
-    match FORBIDDING.iter().find(|setting| forbids(setting)) {
+    match RESTRICTIONS.iter().find(|setting| forbids(setting)) {
         None => Ok(()),
         Some((file, _)) => Err(Failure::refused(format!(
-            "tasks without root need user namespaces, which this kernel forbids ({file})"
+            "running tasks without root requires user namespaces, which are disabled in {file}"
         ))
-        .hint("run the demonstration as root, or allow user namespaces with sysctl")),
+        .hint("run the demo as root, or enable user namespaces with sysctl")),
     }
 }
 
-/// A further hint for a task that does not start without root.
+/// Returns the most likely fix for a native task that fails to start.
 pub(super) fn namespace_hint() -> &'static str {
     const APPARMOR: &str = "/proc/sys/kernel/apparmor_restrict_unprivileged_userns";
     let is_restricted = std::fs::read_to_string(APPARMOR).is_ok_and(|text| text.trim() == "1");
     match (rustix::process::geteuid().is_root(), is_restricted) {
         (false, true) => {
-            "AppArmor forbids user namespaces to this program: run as root, or set kernel.apparmor_restrict_unprivileged_userns to 0"
+            "AppArmor blocks user namespaces for this program; run it as root, or set \
+             kernel.apparmor_restrict_unprivileged_userns to 0"
         }
-        (false, false) => {
-            "tasks without root need user namespaces; run the demonstration as root if this machine forbids them"
-        }
-        (true, _) => "tasks need the right to mount (CAP_SYS_ADMIN), which containers often lack",
+        (false, false) => "if this machine doesn't allow user namespaces, run the demo as root",
+        (true, _) => "tasks need CAP_SYS_ADMIN to mount secrets, and containers often lack it",
     }
 }

@@ -1,158 +1,91 @@
-//! The steps of `waxseal demo --engine`: one node and one socket, with this host's Docker Engine.
+//! The steps of `waxseal demo --engine`, which runs a container on this host's Docker Engine.
 
 use serde_json::Value;
 use waxseal_client::{Client, filters, segment};
 
 use super::{
-    DemoCluster,
-    member::free_address,
-    step_log::{Outcome, StepLog},
-    steps::{self, Workload, poll_until},
+    cluster, keys,
+    node::{DemoCluster, free_address},
+    secret::{self, IMAGE_HINT, SERVICE_NAME, Workload},
+    step_log::{Outcome, StepLog, poll_until},
 };
-use crate::{
-    commands::{status, swarm},
-    failure::Failure,
-};
+use crate::failure::Failure;
 
-/// Label of the containers of a service.
-const SERVICE_LABEL: &str = "com.docker.swarm.service.name";
-
-pub(super) async fn all(
+pub(super) async fn run(
     demo: &mut DemoCluster,
     log: &mut StepLog,
     image: &str,
 ) -> Result<(), Failure> {
-    let manager = demo.manager.client();
-    let command = demo.manager.command();
-    log.step(
-        "start a daemon in front of the Docker Engine",
-        &command,
-        steps::start(&mut demo.manager),
-    )
-    .await?;
+    let client = &demo.manager.client();
+    let title = "Start a daemon in front of Docker Engine";
+    cluster::start(log, title, &mut demo.manager).await?;
     let command = format!("docker image inspect {image} || docker pull {image}");
-    log.step(
-        "use the engine through the daemon's socket",
-        &command,
-        has_image(&manager, image),
-    )
-    .await?;
-    let address = free_address()?;
-    let command = format!("docker swarm init --autolock --advertise-addr {address}");
-    let unlock_key = log
-        .step(
-            "create a cluster with autolock",
-            &command,
-            steps::init(&manager, &address),
-        )
+    let work = ensure_image(client, image);
+    log.step("Use the engine through the daemon's socket", &command, work)
         .await?;
-    log.step(
-        "wait for the engine, which joins by itself",
-        "docker node ls",
-        engine_connected(&manager),
-    )
-    .await?;
-    let workload = Workload {
-        image,
-        constraint: "node.role==manager",
-    };
-    let made = steps::secret_and_task(log, &manager, unlock_key, &workload).await?;
-    log.step(
-        "see its container on the same socket",
-        "docker ps",
-        container_runs(&manager),
-    )
-    .await?;
-    steps::lock(demo, log, &manager, &made).await?;
-    log.step(
-        "remove the service and the secret",
-        "docker service rm … && docker secret rm …",
-        steps::remove(&manager, &made),
-    )
-    .await?;
-    log.step(
-        "leave the cluster, the engine too",
-        "docker swarm leave --force",
-        leave(&manager),
-    )
-    .await?;
-    log.step("stop the daemon; the engine runs on", "kill %1", stop(demo))
-        .await
+    let unlock_key = cluster::init(log, client, &free_address()?).await?;
+    let work = wait_for_engine(client);
+    log.step("Wait for the engine to join", "docker node ls", work)
+        .await?;
+    let constraint = "node.role==manager";
+    let reader = secret::deliver(log, &demo.manager, &Workload { image, constraint }).await?;
+    let work = find_container(client);
+    log.step("Find the container on the same socket", "docker ps", work)
+        .await?;
+    keys::protect(log, &mut demo.manager, &reader, &unlock_key).await?;
+    reader.remove(log, client).await?;
+    let work = leave(client);
+    log.step("Leave the cluster", "docker swarm leave --force", work)
+        .await?;
+    let title = "Stop the daemon; the engine keeps running";
+    log.step(title, "kill %1", cluster::stop(demo)).await
 }
 
-async fn has_image(client: &Client, image: &str) -> Result<Outcome<()>, Failure> {
+async fn ensure_image(client: &Client, image: &str) -> Result<Outcome<()>, Failure> {
     let path = format!("/images/{}/json", segment(image));
     if client.get::<Value>(&path).await.is_ok() {
-        return Ok(Outcome::new((), ["the engine has it".to_owned()]));
+        return Ok(Outcome::line("the engine already has the image"));
     }
     let pull = format!("/images/create?fromImage={}&tag=latest", segment(image));
-    // The engine answers 200 even if the pull fails, so the image is looked for.
+    // The engine responds with 200 even if the pull fails, so check for the image afterward.
     let pulled = client.post_empty(&pull).await;
-    let found = client.get::<Value>(&path).await;
-    pulled.and(found).map_err(|error| {
-        Failure::from(error).hint("name an image with sh that the engine has: --image IMAGE")
-    })?;
-    Ok(Outcome::new((), ["the engine has pulled it".to_owned()]))
+    let found = pulled.and(client.get::<Value>(&path).await);
+    found.map_err(|error| Failure::from(error).hint(IMAGE_HINT))?;
+    Ok(Outcome::line("the engine pulled the image"))
 }
 
-async fn engine_connected(client: &Client) -> Result<Outcome<()>, Failure> {
+async fn wait_for_engine(client: &Client) -> Result<Outcome<()>, Failure> {
     poll_until("the engine to join", async || {
         let status: Value = client.get("/waxseal/v1/status").await?;
         let engine = &status["engine"];
-        Ok(match engine["connected"].as_bool() {
-            Some(true) => {
-                let version = engine["version"].as_str().unwrap_or_default();
-                let told = format!("one node, with Docker Engine {version}");
-                Ok(Outcome::new((), [told]))
-            }
-            _ => Err(engine["problem"]
-                .as_str()
-                .unwrap_or("no session yet")
-                .to_owned()),
-        })
+        if engine["connected"] != true {
+            let problem = engine["problem"].as_str().unwrap_or("it hasn't connected");
+            return Ok(Err(problem.to_owned()));
+        }
+        let version = engine["version"].as_str().unwrap_or_default();
+        Ok(Ok(Outcome::line(format!("Docker Engine {version} joined"))))
     })
     .await
 }
 
-async fn container_runs(client: &Client) -> Result<Outcome<()>, Failure> {
-    let label = format!("{SERVICE_LABEL}={}", steps::SERVICE_NAME);
+async fn find_container(client: &Client) -> Result<Outcome<()>, Failure> {
+    let label = format!("com.docker.swarm.service.name={SERVICE_NAME}");
     let path = format!("/containers/json?{}", filters(&[("label", &[&label])]));
-    let containers: Vec<Value> = client.get(&path).await?;
-    match containers.first().and_then(|one| one["Names"][0].as_str()) {
-        Some(name) => Ok(Outcome::new(
-            (),
-            [format!("container {}", name.trim_start_matches('/'))],
-        )),
-        None => Err(Failure::refused(
-            "the engine shows no container of the service",
-        )),
-    }
+    let containers: Value = client.get(&path).await?;
+    let name = containers[0]["Names"][0].as_str();
+    let name = name.ok_or_else(|| Failure::refused("the service has no container"))?;
+    Ok(Outcome::line(name.trim_start_matches('/')))
 }
 
 async fn leave(client: &Client) -> Result<Outcome<()>, Failure> {
-    swarm::leave(client, true).await?;
-    let state = status::state(client).await?;
-    if state != "inactive" {
-        return Err(Failure::refused(format!(
-            "after it left, the node is {state}"
-        )));
-    }
-    // Only the engine knows when it has left too.
+    cluster::leave(client).await?;
+    // The engine leaves shortly after the node does.
     poll_until("the engine to leave", async || {
         let status: Value = client.get("/waxseal/v1/status").await?;
-        Ok(match status["engine"]["version"].is_null() {
-            true => Ok(Outcome::new((), ["both are in no cluster".to_owned()])),
-            false => Err("it is still in the swarm".to_owned()),
-        })
+        if status["engine"]["version"].is_null() {
+            return Ok(Ok(Outcome::line("the node and its engine have left")));
+        }
+        Ok(Err("it is still in the swarm".to_owned()))
     })
     .await
-}
-
-async fn stop(demo: &mut DemoCluster) -> Result<Outcome<()>, Failure> {
-    demo.manager.stop().await?;
-    demo.leftovers.none()?;
-    Ok(Outcome::new(
-        (),
-        ["nothing is left; the directory is deleted now".to_owned()],
-    ))
 }

@@ -1,4 +1,4 @@
-//! Remains that the demonstration must remove: processes, mounts, files.
+//! Finds the processes and mounts that a demo has left behind, and stops the processes.
 
 use std::{
     collections::BTreeSet,
@@ -12,45 +12,45 @@ use tokio::time::{Instant, sleep};
 
 use crate::failure::Failure;
 
-/// Timeout for a killed process and its task, which end within milliseconds.
+/// A killed shim and its task normally exit within milliseconds.
 const KILL_TIMEOUT: Duration = Duration::from_secs(5);
-/// Timeout for a daemon that stops, as it first ends its calls and loops.
+/// A daemon finishes its open requests before it exits.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Marks of our own processes: our directory, and the ids of our tasks.
+/// Identifies the demo's processes by the directory or task ID in their command lines.
 pub(super) struct Leftovers {
     dir: PathBuf,
     tasks: BTreeSet<String>,
 }
 
 impl Leftovers {
-    pub(super) fn of(dir: &Path) -> Leftovers {
+    pub(super) fn new(dir: &Path) -> Leftovers {
         Leftovers {
             dir: dir.to_owned(),
             tasks: BTreeSet::new(),
         }
     }
 
-    /// Adds the tasks that members have records of.
+    /// Collects the task IDs from both nodes' directories.
     pub(super) fn find_tasks(&mut self) {
-        for member in ["manager", "worker"] {
-            let records = fs::read_dir(self.dir.join(member).join("exec/tasks"));
+        for node in ["manager", "worker"] {
+            let records = fs::read_dir(self.dir.join(node).join("exec/tasks"));
             let names = records.into_iter().flatten().flatten();
             self.tasks
                 .extend(names.filter_map(|entry| entry.file_name().into_string().ok()));
         }
     }
 
-    /// Ends shims that outlived their daemon; the kernel ends their tasks with them.
-    pub(super) async fn end_shims(&self) {
-        end(|| self.shims(), Signal::KILL, KILL_TIMEOUT).await;
+    /// Kills the shims that outlived their daemon. The kernel then kills their tasks.
+    pub(super) async fn kill_shims(&self) {
+        terminate(|| self.shims(), Signal::KILL, KILL_TIMEOUT).await;
     }
 
-    /// Stops the daemons of a kept demonstration.
-    pub(super) async fn end_daemons(&self) {
-        end(|| self.daemons(), Signal::TERM, STOP_TIMEOUT).await;
-        end(|| self.daemons(), Signal::KILL, KILL_TIMEOUT).await;
+    /// Stops the daemons that `--keep` left running.
+    pub(super) async fn stop_daemons(&self) {
+        terminate(|| self.daemons(), Signal::TERM, STOP_TIMEOUT).await;
+        terminate(|| self.daemons(), Signal::KILL, KILL_TIMEOUT).await;
     }
 
     fn daemons(&self) -> Vec<Pid> {
@@ -79,11 +79,10 @@ impl Leftovers {
             .collect()
     }
 
-    /// # Errors
-    /// Names the remains.
-    pub(super) fn none(&self) -> Result<(), Failure> {
+    /// Returns an error that names a remaining process or mount, if there is one.
+    pub(super) fn ensure_none(&self) -> Result<(), Failure> {
         let dir = self.dir.to_string_lossy();
-        // `sudo waxseal demo --remove DIR` names the directory as well.
+        // `sudo waxseal demo --remove DIR` also has the directory in its command line.
         let is_demo = |words: &[String]| words.iter().any(|word| word == "demo");
         let ours = |words: &[String]| {
             !is_demo(words)
@@ -96,45 +95,46 @@ impl Leftovers {
             .into_iter()
             .find(|(pid, words)| *pid != own && ours(words));
         if let Some((pid, words)) = left {
-            return Err(
-                Failure::refused(format!("process {pid} is left: {}", words.join(" ")))
-                    .hint(format!("end it with `kill {pid}`")),
-            );
+            return Err(Failure::refused(format!(
+                "process {pid} is still running: {}",
+                words.join(" ")
+            ))
+            .hint(format!("stop it with `kill {pid}`")));
         }
         let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
         match mounts.lines().find(|mount| mount.contains(&*dir)) {
-            Some(mount) => Err(Failure::refused(format!("a mount is left: {mount}"))
-                .hint("unmount it with umount")),
+            Some(mount) => Err(Failure::refused(format!("a mount remains: {mount}"))
+                .hint("remove it with `umount`")),
             None => Ok(()),
         }
     }
 }
 
-/// Signals each process once and waits until none is left, or for `timeout`.
-async fn end(left: impl Fn() -> Vec<Pid>, signal: Signal, timeout: Duration) {
+/// Signals each process once and waits up to `timeout` for all of them to exit.
+async fn terminate(left: impl Fn() -> Vec<Pid>, signal: Signal, timeout: Duration) {
     let deadline = Instant::now() + timeout;
-    let mut signalled = Vec::new();
+    let mut signaled = Vec::new();
     loop {
         let left = left();
         if left.is_empty() || Instant::now() > deadline {
             return;
         }
         for pid in left {
-            if !signalled.contains(&pid) {
+            if !signaled.contains(&pid) {
                 let _ = kill_process(pid, signal);
-                signalled.push(pid);
+                signaled.push(pid);
             }
         }
         sleep(POLL_INTERVAL).await;
     }
 }
 
-/// Returns true if a process with this id exists.
+/// Returns true if a process with this ID exists.
 pub(super) fn is_alive(pid: i64) -> bool {
     Path::new("/proc").join(pid.to_string()).exists()
 }
 
-/// Every process with its command line, except for those that end meanwhile.
+/// Lists all processes with their command lines.
 fn processes() -> Vec<(Pid, Vec<String>)> {
     let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
     let process = |entry: fs::DirEntry| {

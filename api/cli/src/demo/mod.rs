@@ -1,23 +1,20 @@
-//! `waxseal demo`: the main features on this machine, with the same daemons and calls as on real
-//! hosts.
+//! `waxseal demo`: a tour of the main features, using real daemons on this machine.
 //!
-//! Everything is in one temporary directory: state, sockets, logs. It is always removed at the end,
-//! in this order: members leave (their tasks end), daemons stop, the directory is deleted. Every
-//! wait has a timeout.
+//! State, sockets, and logs are all in one temporary directory. To clean up, the nodes leave the
+//! cluster (which stops their tasks), the daemons stop, and the directory is deleted.
 
 mod check;
+mod cluster;
 mod engine;
 mod kept;
+mod keys;
 mod leftovers;
-mod member;
+mod node;
+mod secret;
 mod step_log;
-mod steps;
 
 use std::path::{Path, PathBuf};
 
-use leftovers::Leftovers;
-use member::Member;
-use step_log::StepLog;
 use tempfile::TempDir;
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -25,34 +22,36 @@ use crate::{
     failure::{Exit, Failure, no_runtime},
     output,
 };
+use leftovers::Leftovers;
+use node::{DemoCluster, DemoNode};
+use step_log::StepLog;
 
-/// Prefix of the directories.
 const DIR_PREFIX: &str = "waxseal-demo-";
-/// Limit for the directory's name that leaves enough for a socket's name in it.
+/// Longest parent directory that leaves room for a socket path, which is limited to 108 bytes.
 const MAX_DIR_BYTES: usize = 80;
 
-/// Try Waxseal on this machine: a cluster, a secret, a task, lock and unlock; nothing is left behind
+/// Run a tour of Waxseal on this machine, then clean up
 ///
-/// Starts a manager and a worker on 127.0.0.1 with directories of their own, creates a sealed
-/// cluster, and runs a service that reads a secret from /run/secrets. Needs no set-up and no
-/// root; without root, the kernel must allow user namespaces. Prints each step with its time and
-/// the docker command that does the same.
+/// Starts a manager and a worker on 127.0.0.1 in a temporary directory. It delivers a secret to a
+/// task, changes the secret while the task runs, rotates the root certificate, verifies a backup,
+/// and restarts and unlocks the manager. Each step prints the command that does the same on a real
+/// host. You don't need root if the kernel allows user namespaces.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Keep the daemons' logs also after success
+    /// Keep the daemons' logs even if the demo succeeds
     #[arg(long)]
     keep_logs: bool,
 
-    /// Leave the cluster running to try commands on, and print how to reach and remove it
+    /// Leave the cluster running so that you can try commands on it
     #[arg(long, conflicts_with = "keep_logs")]
     keep: bool,
 
-    /// Show one node and one socket with this host's Docker Engine, which runs a container; the engine
-    /// must be in no swarm. Needs root
+    /// Run the task as a container on this host's Docker Engine. Requires root and an engine that
+    /// isn't in a swarm
     #[arg(long, value_name = "SOCKET", num_args = 0..=1, default_missing_value = "auto", conflicts_with_all = ["keep", "remove"])]
     engine: Option<String>,
 
-    /// Image of that container, with sh and sha256sum
+    /// Image to use with --engine; it must contain sh and sha256sum
     #[arg(
         long,
         value_name = "IMAGE",
@@ -61,24 +60,16 @@ pub(crate) struct Args {
     )]
     image: String,
 
-    /// Remove a cluster that `--keep` left: its nodes, tasks and files
+    /// Stop and delete a cluster that --keep left running
     #[arg(long, value_name = "DIR", conflicts_with_all = ["keep", "keep_logs"])]
     remove: Option<PathBuf>,
-}
-
-/// The cluster of the demonstration: its two nodes, and what has to be removed after it.
-struct DemoCluster {
-    dir: TempDir,
-    manager: Member,
-    worker: Member,
-    leftovers: Leftovers,
 }
 
 pub(crate) fn run(args: Args, hosts: &[String]) -> Result<(), Failure> {
     if !hosts.is_empty() {
         return Err(
-            Failure::usage("the demonstration brings its own daemons and takes no -H")
-                .hint("run `waxseal demo` alone"),
+            Failure::usage("the demo starts its own daemons, so it doesn't accept -H")
+                .hint("run `waxseal demo` without -H"),
         );
     }
     if args.remove.is_none() {
@@ -99,38 +90,35 @@ pub(crate) fn run(args: Args, hosts: &[String]) -> Result<(), Failure> {
 async fn show(args: Args) -> Result<(), Failure> {
     let mut stop = Stop::catch()?;
     let dir = directory()?;
-    let manager = Member::new("manager", dir.path());
+    let mut manager = DemoNode::new("manager", dir.path());
+    manager.engine = args.engine.clone();
     let mut demo = DemoCluster {
-        manager: match &args.engine {
-            Some(engine) => manager.with_engine(engine.clone()),
-            None => manager,
-        },
-        worker: Member::new("worker", dir.path()),
-        leftovers: Leftovers::of(dir.path()),
+        manager,
+        worker: DemoNode::new("worker", dir.path()),
+        leftovers: Leftovers::new(dir.path()),
         dir,
     };
     let mut log = StepLog::begin();
-    let shown = tokio::select! {
-        shown = steps_of(&mut demo, &mut log, &args) => shown,
-        () = stop.asked() => Err(Failure::refused("stopped before its end")),
+    let result = tokio::select! {
+        result = run_steps(&mut demo, &mut log, &args) => result,
+        () = stop.received() => Err(Failure::refused("the demo was interrupted")),
     };
-    // The end of a daemon explains more than the timeout that follows from it.
-    let shown = shown.map_err(|failure| {
-        let mut members = [&mut demo.manager, &mut demo.worker].into_iter();
-        members.find_map(Member::has_ended).unwrap_or(failure)
+    // If a daemon exited, its error is more useful than the timeout that it caused.
+    let result = result.map_err(|failure| {
+        let mut nodes = [&mut demo.manager, &mut demo.worker].into_iter();
+        nodes.find_map(DemoNode::unexpected_exit).unwrap_or(failure)
     });
-    if args.keep && shown.is_ok() {
+    if args.keep && result.is_ok() {
         log.end()?;
         return kept::leave_running(demo);
     }
-    // A reader that closes the output has seen enough, like one that stops the demonstration.
-    let is_unread = matches!(&shown, Err(failure) if failure.exit == Exit::ClosedOutput);
-    let is_stopped = stop.was_asked || is_unread;
-    // 1. Remove everything, whatever happened. Signals are ignored, as they would leave more
-    // behind.
+    // Treat a closed pipe, as in `waxseal demo | head`, like Ctrl-C.
+    let is_unread = matches!(&result, Err(failure) if failure.exit == Exit::ClosedOutput);
+    let is_stopped = stop.was_received || is_unread;
+    // 1. Always clean up. Ignore signals meanwhile, so that nothing is left half removed.
     let torn_down = tear_down(&mut demo).await;
     // 2. Delete the directory, except for the logs if they are useful.
-    let keep = (shown.is_err() && !is_stopped) || torn_down.is_err() || args.keep_logs;
+    let keep = (result.is_err() && !is_stopped) || torn_down.is_err() || args.keep_logs;
     let logs = remove(demo.dir, keep)?;
     let logs_hint = |failure: Failure| match (&logs, &failure.hint) {
         (Some(logs), None) => {
@@ -142,8 +130,8 @@ async fn show(args: Args) -> Result<(), Failure> {
         }
         (None, _) => failure,
     };
-    match (shown, torn_down) {
-        (Err(failure), _) if is_stopped => Err(failure.hint("nothing is left behind")),
+    match (result, torn_down) {
+        (Err(failure), _) if is_stopped => Err(failure.hint("everything has been cleaned up")),
         (Err(failure), _) => Err(logs_hint(log.failed(failure))),
         (Ok(()), Err(failure)) => Err(logs_hint(failure)),
         (Ok(()), Ok(())) => {
@@ -155,23 +143,30 @@ async fn show(args: Args) -> Result<(), Failure> {
     }
 }
 
-async fn steps_of(demo: &mut DemoCluster, log: &mut StepLog, args: &Args) -> Result<(), Failure> {
-    match args.engine {
-        Some(_) => engine::all(demo, log, &args.image).await,
-        None => steps::all(demo, log, args.keep).await,
+async fn run_steps(demo: &mut DemoCluster, log: &mut StepLog, args: &Args) -> Result<(), Failure> {
+    if args.engine.is_some() {
+        return engine::run(demo, log, &args.image).await;
     }
+    let unlock_key = cluster::create(demo, log).await?;
+    let reader = secret::deliver(log, &demo.manager, &secret::NATIVE).await?;
+    keys::protect(log, &mut demo.manager, &reader, &unlock_key).await?;
+    if args.keep {
+        return Ok(());
+    }
+    reader.remove(log, &demo.manager.client()).await?;
+    cluster::remove(demo, log).await
 }
 
-/// Members leave, daemons stop; then remaining tasks are ended.
+/// Stops both nodes, and then kills any remaining tasks.
 async fn tear_down(demo: &mut DemoCluster) -> Result<(), Failure> {
     demo.leftovers.find_tasks();
     demo.worker.tear_down().await;
     demo.manager.tear_down().await;
-    demo.leftovers.end_shims().await;
-    demo.leftovers.none()
+    demo.leftovers.kill_shims().await;
+    demo.leftovers.ensure_none()
 }
 
-/// Creates a directory, in another place if its name leaves too little for a socket's.
+/// Creates the temporary directory, in `/tmp` if `TMPDIR` is too long for socket paths.
 fn directory() -> Result<TempDir, Failure> {
     let usual = std::env::temp_dir();
     let parent = if usual.as_os_str().len() <= MAX_DIR_BYTES {
@@ -184,10 +179,10 @@ fn directory() -> Result<TempDir, Failure> {
         .tempdir_in(parent)
         .map_err(|error| {
             Failure::refused(format!(
-                "no directory could be made in {}: {error}",
+                "cannot create a directory in {}: {error}",
                 parent.display()
             ))
-            .hint("set TMPDIR to a directory that you may write")
+            .hint("set TMPDIR to a writable directory")
         })
 }
 
@@ -195,7 +190,7 @@ fn directory() -> Result<TempDir, Failure> {
 fn remove(dir: TempDir, keep_logs: bool) -> Result<Option<PathBuf>, Failure> {
     let path = dir.path().to_owned();
     let failed = |error: std::io::Error| {
-        Failure::refused(format!("{} could not be removed: {error}", path.display()))
+        Failure::refused(format!("cannot remove {}: {error}", path.display()))
             .hint(format!("remove it with `rm -r {}`", path.display()))
     };
     if !keep_logs {
@@ -208,44 +203,47 @@ fn remove(dir: TempDir, keep_logs: bool) -> Result<Option<PathBuf>, Failure> {
         let is_log = entry
             .extension()
             .is_some_and(|extension| extension == "log");
-        match entry.is_dir() {
-            true => std::fs::remove_dir_all(&entry).map_err(failed)?,
-            false if !is_log => std::fs::remove_file(&entry).map_err(failed)?,
-            false => {}
+        if entry.is_dir() {
+            std::fs::remove_dir_all(&entry).map_err(failed)?;
+        } else if !is_log {
+            std::fs::remove_file(&entry).map_err(failed)?;
         }
     }
     Ok(Some(kept))
 }
 
-/// Requests to end early: Ctrl-C, SIGTERM or a closed terminal.
+/// Catches the signals that interrupt the demo: Ctrl-C, SIGTERM, and a closed terminal.
 struct Stop {
     interrupt: tokio::signal::unix::Signal,
     terminate: tokio::signal::unix::Signal,
     hangup: tokio::signal::unix::Signal,
-    was_asked: bool,
+    was_received: bool,
 }
 
 impl Stop {
     fn catch() -> Result<Stop, Failure> {
         let catch = |kind| {
             signal(kind).map_err(|error| {
-                Failure::new(Exit::Refused, format!("signals cannot be caught: {error}"))
+                Failure::new(
+                    Exit::Refused,
+                    format!("cannot install signal handlers: {error}"),
+                )
             })
         };
         Ok(Stop {
             interrupt: catch(SignalKind::interrupt())?,
             terminate: catch(SignalKind::terminate())?,
             hangup: catch(SignalKind::hangup())?,
-            was_asked: false,
+            was_received: false,
         })
     }
 
-    async fn asked(&mut self) {
+    async fn received(&mut self) {
         tokio::select! {
             _ = self.interrupt.recv() => {}
             _ = self.terminate.recv() => {}
             _ = self.hangup.recv() => {}
         }
-        self.was_asked = true;
+        self.was_received = true;
     }
 }

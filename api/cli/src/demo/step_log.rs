@@ -1,18 +1,19 @@
-//! The output of the demonstration: each step as it begins, its time and result when it is done.
+//! Runs the demo's steps, and prints each one with its result and duration.
 
 use std::{future::Future, time::Duration};
 
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::{
     failure::Failure,
     output::{self, shown},
 };
 
-/// Timeout for each step.
 const STEP_TIMEOUT: Duration = Duration::from_secs(30);
+/// Shorter than a step's timeout, so that the error can name what didn't happen.
+const POLL_TIMEOUT: Duration = Duration::from_secs(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Prints the steps and counts them.
 pub(super) struct StepLog {
     began: Instant,
     number: u32,
@@ -28,7 +29,7 @@ impl StepLog {
         }
     }
 
-    /// Prints a step, runs it and prints its result. `command` does the same on real hosts.
+    /// Runs a step and prints its result. `command` is what you would type on a real host.
     pub(super) async fn step<T>(
         &mut self,
         title: &'static str,
@@ -41,16 +42,16 @@ impl StepLog {
         output::line(format!("      $ {command}"))?;
         let began = Instant::now();
         let outcome = timeout(STEP_TIMEOUT, work).await.map_err(|_| {
-            Failure::refused(format!("not done within {} s", STEP_TIMEOUT.as_secs()))
+            Failure::refused(format!("timed out after {} s", STEP_TIMEOUT.as_secs()))
         })??;
-        for line in &outcome.lines {
+        for line in outcome.lines.iter().filter(|line| !line.is_empty()) {
             output::line(format!("      {}", shown(line)))?;
         }
         output::line(format!("      done in {}", seconds(began.elapsed())))?;
         Ok(outcome.value)
     }
 
-    /// Adds the step to a failure.
+    /// Adds the current step's number and title to a failure.
     pub(super) fn failed(&self, failure: Failure) -> Failure {
         let message = format!("step {} ({}): {}", self.number, self.title, failure.message);
         Failure { message, ..failure }
@@ -58,7 +59,7 @@ impl StepLog {
 
     pub(super) fn end(&self) -> Result<(), Failure> {
         output::line(format!(
-            "all {} steps in {}",
+            "Finished all {} steps in {}",
             self.number,
             seconds(self.began.elapsed())
         ))
@@ -69,7 +70,7 @@ fn seconds(span: Duration) -> String {
     format!("{:.2} s", span.as_secs_f64())
 }
 
-/// The value of a step, and the lines to print about it.
+/// A step's return value and the lines to print for it.
 pub(super) struct Outcome<T> {
     value: T,
     lines: Vec<String>,
@@ -80,6 +81,30 @@ impl<T> Outcome<T> {
         Outcome {
             value,
             lines: lines.into_iter().collect(),
+        }
+    }
+}
+
+impl Outcome<()> {
+    pub(super) fn line(line: impl Into<String>) -> Outcome<()> {
+        Outcome::new((), [line.into()])
+    }
+}
+
+/// Calls `check` until it succeeds. `Ok(Err(_))` means "not yet" and describes the current state.
+pub(super) async fn poll_until<T>(
+    goal: &str,
+    mut check: impl AsyncFnMut() -> Result<Result<T, String>, Failure>,
+) -> Result<T, Failure> {
+    let deadline = Instant::now() + POLL_TIMEOUT;
+    loop {
+        match check().await? {
+            Ok(found) => return Ok(found),
+            Err(state) if Instant::now() > deadline => {
+                let message = format!("timed out waiting for {goal}: {state}");
+                return Err(Failure::refused(message));
+            }
+            Err(_) => sleep(POLL_INTERVAL).await,
         }
     }
 }

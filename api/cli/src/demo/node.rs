@@ -1,4 +1,4 @@
-//! A member of the demonstration: a daemon in a separate process.
+//! The demo's nodes, each a daemon in its own process.
 
 use std::{
     fs::OpenOptions,
@@ -10,37 +10,48 @@ use std::{
 };
 
 use rustix::process::{Pid, Signal, kill_process};
+use tempfile::TempDir;
 use tokio::{
+    io::AsyncWriteExt,
     process::{Child, Command},
     time::{sleep, timeout},
 };
 use waxseal_client::{Client, Socket};
 
+use super::leftovers::Leftovers;
 use crate::{commands::swarm, failure::Failure};
 
-/// Timeout for the first response, which takes milliseconds unless the machine is under load.
+/// The first response takes milliseconds, unless the machine is under load.
 const START_TIMEOUT: Duration = Duration::from_secs(10);
-/// Timeout for leaving: tasks end within their grace period, 10 s by default.
+/// Leaving stops the tasks, which can take their whole grace period (10 s by default).
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(15);
-/// Timeout for a daemon that stops, which ends its calls and loops within its shutdown timeout.
+/// Longer than the daemon's own shutdown timeout.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 const SHUTDOWN_TIMEOUT_SECS: &str = "5";
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// A daemon with its directories.
-pub(super) struct Member {
+/// The demo's two nodes and everything that must be cleaned up afterward.
+pub(super) struct DemoCluster {
+    pub(super) dir: TempDir,
+    pub(super) manager: DemoNode,
+    pub(super) worker: DemoNode,
+    pub(super) leftovers: Leftovers,
+}
+
+/// A daemon and its directories.
+pub(super) struct DemoNode {
     name: &'static str,
     dir: PathBuf,
     log: PathBuf,
     socket: Socket,
-    /// The setting `--engine`.
-    engine: Option<String>,
+    /// The value of the daemon's `--engine` flag.
+    pub(super) engine: Option<String>,
     child: Option<Child>,
 }
 
-impl Member {
-    pub(super) fn new(name: &'static str, dir: &Path) -> Member {
-        Member {
+impl DemoNode {
+    pub(super) fn new(name: &'static str, dir: &Path) -> DemoNode {
+        DemoNode {
             name,
             dir: dir.join(name),
             log: dir.join(format!("{name}.log")),
@@ -50,23 +61,44 @@ impl Member {
         }
     }
 
-    /// The same with the Docker Engine of this host behind it.
-    pub(super) fn with_engine(self, engine: String) -> Member {
-        Member {
-            engine: Some(engine),
-            ..self
-        }
-    }
-
     pub(super) fn client(&self) -> Client {
         Client::new(self.socket.clone())
+    }
+
+    /// Runs a `waxseal` command against this daemon. Returns its output if it succeeds.
+    pub(super) async fn run(&self, args: &[&str], input: &[u8]) -> Result<Vec<String>, Failure> {
+        let failed = |cause: &dyn std::fmt::Display| {
+            Failure::refused(format!("`waxseal {}` failed: {cause}", args.join(" ")))
+        };
+        let mut command = Command::new("/proc/self/exe");
+        command.arg0("waxseal").args(args).kill_on_drop(true);
+        command.env("WAXSEAL_HOST", self.socket.to_string());
+        command.stdout(Stdio::piped()).stderr(Stdio::piped());
+        let child = command.stdin(Stdio::piped()).spawn();
+        let mut child = child.map_err(|error| failed(&error))?;
+        if let Some(mut stdin) = child.stdin.take() {
+            // If the command exits without reading its input, its own error is more useful.
+            let _ = stdin.write_all(input).await;
+        }
+        let output = child.wait_with_output().await;
+        let output = output.map_err(|error| failed(&error))?;
+        let stdout = String::from_utf8_lossy(&output.stdout);
+        if !output.status.success() {
+            let stderr = String::from_utf8_lossy(&output.stderr);
+            return Err(failed(&(stdout + stderr).trim()));
+        }
+        Ok(stdout.lines().map(str::to_owned).collect())
+    }
+
+    pub(super) fn dir(&self) -> &Path {
+        &self.dir
     }
 
     pub(super) fn socket(&self) -> &Socket {
         &self.socket
     }
 
-    /// The command that starts such a daemon by hand.
+    /// Returns the command that you would type to start this daemon.
     pub(super) fn command(&self) -> String {
         let engine = self.engine.as_ref();
         format!(
@@ -77,13 +109,10 @@ impl Member {
         )
     }
 
-    /// Starts the daemon and waits until it answers.
+    /// Starts the daemon and waits until it responds. Returns its process ID.
     pub(super) async fn start(&mut self) -> Result<u32, Failure> {
         let failed = |error: std::io::Error| {
-            Failure::refused(format!(
-                "the {}'s daemon could not be started: {error}",
-                self.name
-            ))
+            Failure::refused(format!("cannot start the {}: {error}", self.name))
         };
         let log = OpenOptions::new()
             .create(true)
@@ -101,7 +130,7 @@ impl Member {
             .arg(self.dir.join("data"))
             .arg("--exec-root")
             .arg(self.dir.join("exec"))
-            // The machine's own configuration does not apply to the demonstration.
+            // Ignore this machine's own configuration file.
             .arg("--config-file=/dev/null")
             .arg(format!("--shutdown-timeout={SHUTDOWN_TIMEOUT_SECS}"))
             .args(self.engine.iter().flat_map(|engine| ["--engine", engine]))
@@ -109,13 +138,13 @@ impl Member {
             .stdout(output)
             .stderr(log)
             .env_remove("NOTIFY_SOCKET")
-            // Ctrl-C only reaches the demonstration, which stops its daemons in order.
+            // Ctrl-C must reach only the demo, which then stops its daemons in order.
             .process_group(0);
         let mut command = Command::from(command);
         command.kill_on_drop(true);
         let mut child = command.spawn().map_err(failed)?;
         let pid = child.id().unwrap_or_default();
-        let answered = timeout(START_TIMEOUT, async {
+        let responded = timeout(START_TIMEOUT, async {
             while self
                 .client()
                 .get::<serde_json::Value>("/version")
@@ -129,20 +158,20 @@ impl Member {
             }
             Ok(())
         });
-        let answered = answered.await;
+        let responded = responded.await;
         self.child = Some(child);
-        match answered {
+        match responded {
             Ok(Ok(())) => Ok(pid),
-            Ok(Err(status)) => Err(self.ended(status)),
+            Ok(Err(status)) => Err(self.exit_error(status)),
             Err(_) => Err(Failure::refused(format!(
-                "the {}'s daemon does not answer after {} s",
+                "the {} didn't respond within {} s",
                 self.name,
                 START_TIMEOUT.as_secs()
             ))),
         }
     }
 
-    fn ended(&self, status: ExitStatus) -> Failure {
+    fn exit_error(&self, status: ExitStatus) -> Failure {
         let log = std::fs::read_to_string(&self.log).unwrap_or_default();
         let last = log
             .lines()
@@ -152,36 +181,35 @@ impl Member {
             .strip_prefix("error: ")
             .map(|why| format!(": {why}"))
             .unwrap_or_default();
-        Failure::refused(format!("the {}'s daemon ended ({status}){why}", self.name))
+        Failure::refused(format!("the {} exited ({status}){why}", self.name))
     }
 
-    /// The daemon's failure, if it ended by itself.
-    pub(super) fn has_ended(&mut self) -> Option<Failure> {
+    /// Returns the daemon's error if it has exited unexpectedly.
+    pub(super) fn unexpected_exit(&mut self) -> Option<Failure> {
         let status = self.child.as_mut()?.try_wait().ok()??;
-        Some(self.ended(status))
+        Some(self.exit_error(status))
     }
 
-    /// Stops the daemon; its tasks continue.
+    /// Stops the daemon; its tasks keep running.
     pub(super) async fn stop(&mut self) -> Result<(), Failure> {
         let Some(mut child) = self.child.take() else {
             return Ok(());
         };
         if let Some(pid) = pid(&child) {
-            // It may have ended by itself.
+            // This fails if the daemon has already exited.
             let _ = kill_process(pid, Signal::TERM);
         }
         match timeout(STOP_TIMEOUT, child.wait()).await {
             Ok(Ok(status)) if status.success() => Ok(()),
-            Ok(Ok(status)) => Err(self.ended(status)),
+            Ok(Ok(status)) => Err(self.exit_error(status)),
             Ok(Err(error)) => Err(Failure::refused(format!(
-                "the {}'s daemon could not be awaited: {error}",
+                "cannot wait for the {} to exit: {error}",
                 self.name
             ))),
             Err(_) => {
-                // The kill ends it, and the wait makes sure that it has ended.
                 let _ = child.kill().await;
                 Err(Failure::refused(format!(
-                    "the {}'s daemon did not stop within {} s and was killed",
+                    "the {} didn't stop within {} s and was killed",
                     self.name,
                     STOP_TIMEOUT.as_secs()
                 )))
@@ -189,7 +217,7 @@ impl Member {
         }
     }
 
-    /// Leaves and stops, as far as necessary.
+    /// Leaves the cluster and stops the daemon, if it is running.
     pub(super) async fn tear_down(&mut self) {
         if self.child.is_none() {
             return;
@@ -198,15 +226,14 @@ impl Member {
         let _ = self.stop().await;
     }
 
-    /// Leaves the cluster. Errors are ignored: without a cluster or an answer, the daemon just
-    /// ends.
+    /// Leaves the cluster. Ignores errors, because the daemon is stopped next in any case.
     pub(super) async fn leave(&self) {
         let _ = timeout(LEAVE_TIMEOUT, swarm::leave(&self.client(), true)).await;
     }
 
-    /// Lets the daemon continue when this process ends.
+    /// Lets the daemon keep running after this process exits.
     pub(super) fn leave_running(&mut self) {
-        // A drop would kill it.
+        // Dropping the handle would kill the daemon.
         std::mem::forget(self.child.take());
     }
 }
@@ -218,10 +245,10 @@ fn pid(child: &Child) -> Option<Pid> {
         .and_then(Pid::from_raw)
 }
 
-/// A free address of this machine.
+/// Returns a loopback address with a free port.
 pub(super) fn free_address() -> Result<String, Failure> {
     TcpListener::bind((Ipv4Addr::LOCALHOST, 0))
         .and_then(|listener| listener.local_addr())
         .map(|address| address.to_string())
-        .map_err(|error| Failure::refused(format!("no port is free on 127.0.0.1: {error}")))
+        .map_err(|error| Failure::refused(format!("cannot find a free port on 127.0.0.1: {error}")))
 }

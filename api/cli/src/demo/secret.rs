@@ -1,0 +1,310 @@
+//! The steps that deliver a secret to a task, change it while the task runs, and remove both.
+
+use http_body_util::BodyExt;
+use serde_json::{Map, json};
+use sha2::{Digest, Sha256};
+use waxseal_client::{Client, filters};
+use zeroize::Zeroizing;
+
+use super::{
+    check::namespace_hint,
+    leftovers::is_alive,
+    node::DemoNode,
+    step_log::{Outcome, StepLog, poll_until},
+};
+use crate::{
+    commands::{
+        secret::{self, SECRET},
+        service::{self, reference::Reference, tasks::Task},
+    },
+    failure::Failure,
+    objects::Named,
+};
+
+pub(super) const SECRET_NAME: &str = "demo_password";
+pub(super) const SERVICE_NAME: &str = "reader";
+const SIGNAL_LABEL: &str = "waxseal.secrets.signal";
+/// The last line of each report that the task prints.
+const END_OF_REPORT: &str = "end of report";
+
+/// The image that the demo service runs, and where it runs.
+pub(super) struct Workload<'a> {
+    /// `host` for a native task.
+    pub(super) image: &'a str,
+    pub(super) constraint: &'a str,
+}
+
+pub(super) const NATIVE: Workload<'static> = Workload {
+    image: service::HOST_IMAGE,
+    constraint: "node.role==worker",
+};
+
+impl Workload<'_> {
+    fn is_native(&self) -> bool {
+        self.image == service::HOST_IMAGE
+    }
+
+    /// Returns a script that reports on the secret, without printing it, at startup and on `HUP`.
+    fn script(&self) -> String {
+        // In a container, the directory itself belongs to the image and is writable.
+        let new_file = " || (echo x >/run/secrets/new) 2>/dev/null";
+        let new_file = if self.is_native() { new_file } else { "" };
+        format!(
+            "f=/run/secrets/{SECRET_NAME}; \
+             report() {{ echo \"sha256 $(sha256sum <$f | cut -c1-64)\"; \
+             while read -r _ point kind options _; do \
+             case $point in /run/secrets*) echo \"mount $point $kind $options\";; esac; \
+             done </proc/self/mounts; \
+             if (echo x >$f) 2>/dev/null{new_file}; \
+             then echo 'write allowed'; else echo 'write denied'; fi; \
+             echo '{END_OF_REPORT}'; }}; \
+             trap report HUP; trap exit TERM; report; \
+             while :; do sleep 86400 & wait; done"
+        )
+    }
+}
+
+/// The demo's secret and the task that reads it.
+pub(super) struct Reader {
+    pub(super) secret_id: String,
+    service_id: String,
+    task_id: String,
+    pid: i64,
+}
+
+/// Creates a secret and a service that reads it, and then changes the secret.
+pub(super) async fn deliver(
+    log: &mut StepLog,
+    manager: &DemoNode,
+    workload: &Workload<'_>,
+) -> Result<Reader, Failure> {
+    let client = &manager.client();
+    let data = random_data()?;
+    let command = format!("head -c 32 /dev/urandom | docker secret create {SECRET_NAME} -");
+    let work = async {
+        let created = secret::send(client, SECRET, SECRET_NAME, Map::new(), None, &*data).await?;
+        let line = format!("created {}; the API never returns its data", created.id);
+        Ok(Outcome::new(created.id, [line]))
+    };
+    let secret_id = log.step("Create a secret", &command, work).await?;
+
+    let Workload { image, constraint } = workload;
+    let command = format!(
+        "docker service create --name {SERVICE_NAME} --secret {SECRET_NAME} --label \
+         {SIGNAL_LABEL}=HUP --constraint {constraint} --network host {image} sh -c '…'"
+    );
+    let work = create_service(client, secret_id, workload);
+    let reader = log
+        .step("Run a service that reads it", &command, work)
+        .await?;
+    let command = format!("docker service logs {SERVICE_NAME}");
+    let work = async { Ok(Outcome::new((), reader.report(client, 1, &*data).await?)) };
+    log.step("Check what the task sees", &command, work).await?;
+
+    let data = random_data()?;
+    let args = ["secret", "update", "--wait", SECRET_NAME, "-"];
+    let command = format!("head -c 32 /dev/urandom | waxseal {}", args.join(" "));
+    let work = async {
+        let mut lines = manager.run(&args, &*data).await?;
+        let report = reader.report(client, 2, &*data).await?;
+        lines.extend(
+            report
+                .first()
+                .map(|new| format!("the task now reads {new}")),
+        );
+        lines.push(reader.ensure_running(client).await?);
+        Ok(Outcome::new((), lines))
+    };
+    log.step("Change the secret in the running task", &command, work)
+        .await?;
+    Ok(reader)
+}
+
+fn random_data() -> Result<Zeroizing<[u8; 32]>, Failure> {
+    let mut data = Zeroizing::new([0u8; 32]);
+    getrandom::fill(&mut *data)
+        .map_err(|error| Failure::refused(format!("cannot generate random bytes: {error}")))?;
+    Ok(data)
+}
+
+async fn create_service(
+    client: &Client,
+    secret_id: String,
+    workload: &Workload<'_>,
+) -> Result<Outcome<Reader>, Failure> {
+    let spec = json!({
+        "Name": SERVICE_NAME,
+        "Labels": { SIGNAL_LABEL: "HUP" },
+        "TaskTemplate": {
+            "ContainerSpec": {
+                "Image": workload.image,
+                "Args": ["sh", "-c", workload.script()],
+                "StopGracePeriod": 1_000_000_000,
+                "Secrets": [Reference::parse(SECRET_NAME, SECRET)?.object(SECRET, &secret_id)],
+            },
+            "Placement": { "Constraints": [workload.constraint] },
+            "Networks": [{ "Target": "host" }],
+            "RestartPolicy": { "Condition": "none" },
+        },
+        "Mode": { "Replicated": { "Replicas": 1 } },
+    });
+    let service_id = service::create(client, &spec, None).await?.id;
+    let task = poll_until("the task to start", async || {
+        let Some(task) = service_tasks(client, &service_id).await?.pop() else {
+            return Ok(Err("there is no task yet".to_owned()));
+        };
+        let status = &task.status;
+        let problem = format!(
+            "the task is {}: {} {}",
+            status.state, status.err, status.message
+        );
+        match status.state.as_str() {
+            "running" => Ok(Ok(task)),
+            "failed" | "rejected" | "complete" | "shutdown" | "orphaned" => {
+                let hint = workload.is_native().then(namespace_hint);
+                Err(Failure::refused(problem).hint(hint.unwrap_or(IMAGE_HINT)))
+            }
+            _ => Ok(Err(problem)),
+        }
+    })
+    .await?;
+    let pid = task.status.container_status.map(|container| container.pid);
+    let line = format!("task {} is running on node {}", task.id, task.node_id);
+    let reader = Reader {
+        secret_id,
+        service_id,
+        task_id: task.id,
+        pid: pid
+            .filter(|pid| *pid > 0)
+            .ok_or_else(|| Failure::refused("the task didn't report its process ID"))?,
+    };
+    Ok(Outcome::new(reader, [line]))
+}
+
+pub(super) const IMAGE_HINT: &str = "use --image to choose a local image that contains sh";
+
+async fn service_tasks(client: &Client, service_id: &str) -> Result<Vec<Task>, Failure> {
+    let query = filters(&[("service", &[service_id])]);
+    Ok(client.get(&format!("/tasks?{query}")).await?)
+}
+
+impl Reader {
+    /// Waits for the task's report with this number, and checks that the task sees `data`.
+    async fn report(
+        &self,
+        client: &Client,
+        number: usize,
+        data: &[u8],
+    ) -> Result<Vec<String>, Failure> {
+        let mut body = service::logs::open(client, &self.service_id, "&follow=1").await?;
+        let mut frames = service::logs::Frames::default();
+        let (mut lines, mut reports) = (Vec::new(), 0);
+        while let Some(Ok(frame)) = body.frame().await {
+            frames.add(&frame.into_data().unwrap_or_default());
+            while let Some(line) = frames.next()? {
+                let line = String::from_utf8_lossy(&line.data).trim_end().to_owned();
+                if line != END_OF_REPORT {
+                    lines.push(line);
+                    continue;
+                }
+                reports += 1;
+                if reports == number {
+                    return check_report(&lines, data).map(|()| lines);
+                }
+                lines.clear();
+            }
+        }
+        let message = format!("the task's log ended early: {}", lines.join(" | "));
+        Err(Failure::refused(message))
+    }
+
+    /// Checks that the original task and its process are still running. Returns a line to print.
+    pub(super) async fn ensure_running(&self, client: &Client) -> Result<String, Failure> {
+        let tasks = service_tasks(client, &self.service_id).await?;
+        let is_running = matches!(&tasks[..], [task] if task.id == self.task_id
+            && task.status.state == "running" && task.desired_state == "running");
+        if !is_running || !is_alive(self.pid) {
+            return Err(Failure::refused("the task stopped unexpectedly"));
+        }
+        Ok(format!("the task kept running as process {}", self.pid))
+    }
+
+    /// Removes the service and the secret.
+    pub(super) async fn remove(self, log: &mut StepLog, client: &Client) -> Result<(), Failure> {
+        let work = async {
+            client.delete(&format!("/services/{SERVICE_NAME}")).await?;
+            poll_until("the task to exit", async || {
+                let has_exited = (!is_alive(self.pid)).then_some(());
+                Ok(has_exited.ok_or_else(|| "it is still running".to_owned()))
+            })
+            .await?;
+            client.delete(&format!("/secrets/{SECRET_NAME}")).await?;
+            if !client.get::<Vec<Named>>(SECRET.route).await?.is_empty() {
+                return Err(Failure::refused("the secret still exists"));
+            }
+            Ok(Outcome::line("the task and its tmpfs are gone"))
+        };
+        let command = format!("docker service rm {SERVICE_NAME} && docker secret rm {SECRET_NAME}");
+        log.step("Remove the service and the secret", &command, work)
+            .await
+    }
+}
+
+/// Checks that a report shows `data` in a read-only tmpfs.
+fn check_report(lines: &[String], data: &[u8]) -> Result<(), Failure> {
+    let digest = Sha256::digest(data);
+    let digest: String = digest.iter().map(|byte| format!("{byte:02x}")).collect();
+    let is_read_only_tmpfs = |mount: &str| {
+        let words: Vec<_> = mount.split_whitespace().collect();
+        matches!(words[..], [_, "tmpfs", options] if options.split(',').any(|option| option == "ro"))
+    };
+    let mounts = || lines.iter().filter_map(|line| line.strip_prefix("mount "));
+    let problem = if !lines.contains(&format!("sha256 {digest}")) {
+        "the task read the wrong data"
+    } else if !lines.iter().any(|line| line == "write denied") {
+        "the task could write to /run/secrets"
+    } else if mounts().next().is_none() || !mounts().all(is_read_only_tmpfs) {
+        "the task's /run/secrets is not a read-only tmpfs"
+    } else {
+        return Ok(());
+    };
+    Err(Failure::refused(format!(
+        "{problem}: {}",
+        lines.join(" | ")
+    )))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_report_must_show_the_data_in_a_read_only_tmpfs() {
+        let good = [
+            // The output of `printf abc | sha256sum`.
+            "sha256 ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad",
+            "mount /run/secrets tmpfs ro,nosuid",
+            "write denied",
+        ]
+        .map(str::to_owned);
+        assert!(check_report(&good, b"abc").is_ok());
+        assert!(check_report(&good, b"abd").is_err());
+        for (index, bad) in [
+            (1, "mount /run/secrets tmpfs rw,nosuid"),
+            (1, "mount /run/secrets ext4 ro"),
+            (1, ""),
+            (2, "write allowed"),
+        ] {
+            let mut report = good.clone();
+            report[index] = bad.to_owned();
+            assert!(check_report(&report, b"abc").is_err(), "{report:?}");
+        }
+    }
+
+    #[test]
+    fn the_script_never_prints_the_secret_itself() {
+        let script = NATIVE.script();
+        assert!(!script.contains("cat "));
+        assert!(script.contains(SECRET_NAME));
+    }
+}
