@@ -1,11 +1,11 @@
-//! Notes the compiler, for `docker version`.
+//! Records the compiler version for `docker version`.
 
 use std::{env, error::Error, process::Command};
 
 fn main() -> Result<(), Box<dyn Error>> {
-    // Another compiler has Cargo run this again by itself.
+    // Cargo reruns this script automatically when the compiler changes.
     println!("cargo:rerun-if-changed=build.rs");
-    let rustc = env::var_os("RUSTC").ok_or("Cargo names the compiler")?;
+    let rustc = env::var_os("RUSTC").ok_or("Cargo did not set RUSTC")?;
     let said = Command::new(rustc).arg("--version").output()?;
     println!(
         "cargo:rustc-env=WAXSEAL_COMPILER={}",

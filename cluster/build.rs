@@ -1,9 +1,9 @@
-//! Compiles the objects' schema; protox needs no protoc on the build machine.
+//! Compiles the object schema with protox, so the build machine doesn't need protoc.
 
 use std::{env, error::Error, fs, path::Path};
 
 const PACKAGE: &str = ".waxseal.objects.v1";
-/// Fields whose content many objects have in common, or that are large and seldom change: message, field, type.
+/// Fields that many objects share or that are large and rarely change, as (message, field, type).
 const SHARED: [(&str, &str, &str); 5] = [
     ("Node", "description", "NodeDescription"),
     ("NodeObservation", "description", "NodeDescription"),
@@ -20,7 +20,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     let fields = commands.flat_map(|command| &command.field);
     let ops = fields.filter(|field| field.oneof_index.is_some());
     write_op_kind(ops.map(|field| field.name()))?;
-    // 1. Shared fields refer to a type of another name, which is the same on the wire.
+    // 1. Point shared fields at a renamed type with the same wire format.
     let mut config = prost_build::Config::new();
     for file in &mut files.file {
         let shares = |name: &str| SHARED.iter().any(|(_, _, shared)| *shared == name);
@@ -47,7 +47,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         }
         file.message_type.extend(renamed);
     }
-    // 2. Their Debug is written by hand in `redact.rs`: they hold keys or payloads.
+    // 2. These types hold keys or payloads, so `redact.rs` implements Debug for them by hand.
     let secretive = [
         "SecretSpec",
         "ConfigSpec",
@@ -76,7 +76,7 @@ fn main() -> Result<(), Box<dyn Error>> {
             ".waxseal.objects.v1.PortStatus",
             "crate::objects::port_status::PortStatus",
         )
-        // Most tasks have none.
+        // Box these fields because most tasks don't have them.
         .boxed(".waxseal.objects.v1.Task.contents")
         .boxed(".waxseal.objects.v1.TaskStatus.contents")
         .skip_debug(secretive.map(|name| format!("waxseal.objects.v1.{name}")))

@@ -7,21 +7,21 @@ use aes_gcm::{Aes256Gcm, KeyInit};
 
 use crate::scrub_stack;
 
-/// Bytes of an authentication tag.
+/// Length of an authentication tag in bytes.
 pub const TAG_LEN: usize = 16;
 
-/// The authentication tag of sealed bytes. In a chain of records, each also covers the tag before.
+/// An authentication tag. In a chain of records, each tag also covers the previous tag.
 pub type Tag = [u8; TAG_LEN];
 
-/// Bytes of a nonce.
+/// Length of a nonce in bytes.
 pub const NONCE_LEN: usize = 12;
 
-/// One AES-256-GCM key, expanded.
+/// An expanded AES-256-GCM key.
 pub struct Sealer(Aes256Gcm);
 
-/// The tag does not match: another key, another position, or changed bytes.
+/// Authentication failed because of a wrong key, a wrong position, or modified data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("it was sealed under another key or changed since")]
+#[error("the data was encrypted with a different key or has been modified")]
 pub struct Unauthentic;
 
 impl fmt::Debug for Sealer {
@@ -36,21 +36,21 @@ impl Sealer {
         Self(Aes256Gcm::new(key.into()))
     }
 
-    /// Encrypts `buffer` in place. A nonce must be used only once with a key.
+    /// Encrypts `buffer` in place. Never reuse a nonce with the same key.
     pub fn seal(&self, nonce: [u8; NONCE_LEN], aad: &[u8], buffer: &mut [u8]) -> Tag {
         let tag = self
             .0
             .encrypt_inout_detached(&nonce.into(), aad, buffer.into())
-            .expect("buffers are bounded far below the 64 GiB that one nonce may seal")
+            .expect("buffers are far smaller than the 64 GiB limit per nonce")
             .into();
         scrub_stack();
         tag
     }
 
-    /// Decrypts `buffer` in place. After a failure its contents are undefined.
+    /// Decrypts `buffer` in place. On failure, its contents are unspecified.
     ///
     /// # Errors
-    /// [`Unauthentic`].
+    /// Returns [`Unauthentic`] if the tag doesn't match.
     pub fn open(
         &self,
         nonce: [u8; NONCE_LEN],
@@ -67,18 +67,18 @@ impl Sealer {
     }
 }
 
-/// A nonce from a counter: 4 zero bytes, then 8 bytes big-endian.
+/// Builds a nonce from 4 zero bytes followed by the big-endian counter.
 pub(crate) fn counter_nonce(counter: u64) -> [u8; NONCE_LEN] {
     let mut nonce = [0; NONCE_LEN];
     nonce[4..].copy_from_slice(&counter.to_be_bytes());
     nonce
 }
 
-/// The nonce for headers, which is never a counter.
+/// The nonce used for headers. It can't collide with a counter nonce.
 pub(crate) const HEADER_NONCE: [u8; NONCE_LEN] = [0xff; NONCE_LEN];
 
-/// Additional authenticated data (AAD) of length-prefixed parts, so that different lists of parts
-/// never have the same bytes.
+/// Additional authenticated data (AAD). Each part is length-prefixed so that different lists of
+/// parts never encode to the same bytes.
 pub(crate) struct Aad {
     bytes: [u8; Self::CAPACITY],
     len: usize,
@@ -97,7 +97,7 @@ impl Aad {
 
     /// Adds a part of at most 255 bytes.
     pub(crate) fn part(mut self, part: &[u8]) -> Self {
-        let len = u8::try_from(part.len()).expect("parts of a record's place are short");
+        let len = u8::try_from(part.len()).expect("AAD parts are at most 255 bytes");
         self.bytes[self.len] = len;
         self.bytes[self.len + 1..self.len + 1 + part.len()].copy_from_slice(part);
         self.len += 1 + part.len();

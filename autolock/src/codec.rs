@@ -1,48 +1,51 @@
-//! Reading and writing of binary fields; input may be any bytes.
+//! Reads and writes binary fields. The readers accept arbitrary input.
 
-/// Why sealed data cannot be opened.
+/// An error from opening sealed data.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum FormatError {
     /// The bytes are malformed.
-    #[error("{what} is damaged")]
+    #[error("{what} is corrupt")]
     Damaged {
-        /// Which part.
+        /// The part that is corrupt.
         what: &'static str,
     },
-    /// A newer program wrote it.
-    #[error("{what} has format {version}, this program reads up to {supported}")]
+    /// The data was written by a newer version of Waxseal.
+    #[error(
+        "{what} uses format version {version}, but this binary only supports up to version \
+         {supported}"
+    )]
     TooNew {
-        /// What was read.
+        /// The part that was being read.
         what: &'static str,
-        /// The format that it names.
+        /// The data's format version.
         version: u16,
-        /// The newest format that this program reads.
+        /// The latest format version that this binary supports.
         supported: u16,
     },
-    /// It belongs to another cluster, node or Raft member.
-    #[error("{what} was written by another cluster or node")]
+    /// The data belongs to a different cluster, node, or Raft member.
+    #[error("{what} was written by a different cluster or node")]
     Foreign {
-        /// What was read.
+        /// The part that was being read.
         what: &'static str,
     },
-    /// It is sealed under a key that the key file does not hold.
-    #[error("{what} is sealed under key {dek_id}, which the key file does not hold")]
+    /// The data is sealed with a key that isn't in the key file.
+    #[error("{what} is encrypted with key {dek_id}, which is not in the key file")]
     UnknownKey {
-        /// What was read.
+        /// The part that was being read.
         what: &'static str,
-        /// The id of the missing key.
+        /// ID of the missing key.
         dek_id: crate::DekId,
     },
-    /// The tag does not match the bytes, their position and the key.
-    #[error("{what} fails its authentication tag")]
+    /// The tag doesn't match the data, its position, or the key.
+    #[error("{what} failed authentication")]
     Unauthentic {
-        /// Which part.
+        /// The part that failed authentication.
         what: &'static str,
     },
 }
 
-/// Reads fields from the front of a slice; `None` at its end.
+/// Reads fields from the front of a slice. Methods return `None` if the input runs out.
 pub(crate) struct Reader<'a>(pub(crate) &'a [u8]);
 
 impl<'a> Reader<'a> {
@@ -88,18 +91,17 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// Adds a 16-bit length and the bytes.
+/// Appends a 16-bit length followed by the bytes.
 pub(crate) fn put_short_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
-    let len = u16::try_from(bytes.len()).expect("names and keys are far below 64 KiB");
+    let len = u16::try_from(bytes.len()).expect("names and keys are far smaller than 64 KiB");
     out.extend_from_slice(&len.to_be_bytes());
     out.extend_from_slice(bytes);
 }
 
-/// Length of the preamble of every sealed file, which is the same in all formats: 8 bytes magic,
-/// 2 format, 2 zero, 4 CRC-32 of those 12.
+/// Length of the preamble shared by all sealed formats: an 8-byte magic number, a 2-byte format
+/// version, 2 zero bytes, and a CRC-32 of those 12 bytes.
 pub(crate) const PREAMBLE_LEN: usize = 16;
 
-/// Writes the preamble.
 pub(crate) fn preamble(magic: &[u8; 8], version: u16) -> [u8; PREAMBLE_LEN] {
     let mut out = [0; PREAMBLE_LEN];
     out[..8].copy_from_slice(magic);
@@ -109,20 +111,20 @@ pub(crate) fn preamble(magic: &[u8; 8], version: u16) -> [u8; PREAMBLE_LEN] {
     out
 }
 
-/// Writes the CRC-32 of the bytes before `at` there. It detects damage before keys and owner are
-/// checked.
+/// Writes the CRC-32 of `head[..at]` at offset `at`, so that corruption is detected before the key
+/// and owner are checked.
 pub(crate) fn put_crc(head: &mut [u8], at: usize) {
     let crc = crc32fast::hash(&head[..at]);
     head[at..at + 4].copy_from_slice(&crc.to_be_bytes());
 }
 
-/// Whether the four bytes at `at` are the CRC-32 of the bytes before.
+/// Returns whether the four bytes at `at` are the CRC-32 of the preceding bytes.
 pub(crate) fn crc_fits(head: &[u8], at: usize) -> bool {
     head.get(at..at + 4)
         .is_some_and(|crc| crc == crc32fast::hash(&head[..at]).to_be_bytes())
 }
 
-/// Checks the preamble, and that this program supports the format.
+/// Validates the preamble and checks that this binary supports its format version.
 pub(crate) fn check_preamble(
     bytes: &[u8],
     magic: &[u8; 8],

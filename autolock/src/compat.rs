@@ -5,15 +5,15 @@ use crate::{LocalNodeEvent, LocalNodeState, UnlockKey, UnlockState};
 /// The name of [`LocalNodeState`] in 0.1.
 #[deprecated(
     since = "0.2.0",
-    note = "renamed to `LocalNodeState`, as in Docker's API"
+    note = "renamed to `LocalNodeState` to match Docker's API"
 )]
 pub type LockState = LocalNodeState;
 /// The name of [`LocalNodeEvent`] in 0.1.
 #[deprecated(since = "0.2.0", note = "renamed to `LocalNodeEvent`")]
 pub type LockEvent = LocalNodeEvent;
-/// The name in 0.1 of an [`UnlockState`] that the cluster has.
+/// The 0.1 name for the cluster's [`UnlockState`].
 #[deprecated(since = "0.2.0", note = "renamed to `UnlockState`")]
 pub type ClusterKey<'a> = UnlockState<&'a UnlockKey>;
-/// The name in 0.1 of an [`UnlockState`] that seals a key file.
+/// The 0.1 name for the [`UnlockState`] that seals a key file.
 #[deprecated(since = "0.2.0", note = "renamed to `UnlockState`")]
 pub type HeldKey<'a> = UnlockState<&'a UnlockKey>;

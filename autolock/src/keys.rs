@@ -1,4 +1,4 @@
-//! The keys below the unlock key, and their derivation.
+//! The keys that the unlock key protects, and how they are derived.
 
 use std::fmt;
 use std::sync::Arc;
@@ -11,10 +11,10 @@ use subtle::ConstantTimeEq;
 use crate::aead::Sealer;
 use crate::{Owner, UnlockKey};
 
-/// Bytes of the salt in a key file or vote slot.
+/// Length in bytes of the salt in a key file or vote slot.
 pub const SALT_LEN: usize = 32;
 
-/// A public value derived from the unlock key. It distinguishes a wrong key from a damaged file.
+/// A public value derived from the unlock key, used to tell a wrong key from a corrupt file.
 #[derive(Debug, Clone, Copy)]
 pub struct KeyCheck(pub [u8; 16]);
 
@@ -26,15 +26,15 @@ impl PartialEq for KeyCheck {
 
 impl Eq for KeyCheck {}
 
-/// The key that seals a key file. It is derived from the unlock key for a single write of the file,
-/// so its nonce never repeats.
+/// The key that seals a key file. A new KEK is derived from the unlock key for every write, so a
+/// nonce is never reused with the same key.
 pub struct Kek {
     key: SecretBox<[u8; 32]>,
     check: KeyCheck,
 }
 
 impl Kek {
-    /// Derives the key for a salt and the file's owner.
+    /// Derives the key from the unlock key, a salt, and the file's owner.
     pub fn derive(unlock_key: &UnlockKey, salt: &[u8; SALT_LEN], context: &[&[u8]]) -> Self {
         let hkdf = Hkdf::<Sha256>::new(Some(salt), unlock_key.expose_bytes());
         let mut check = KeyCheck([0; 16]);
@@ -45,7 +45,7 @@ impl Kek {
         Self { key, check }
     }
 
-    /// The value in the file by which the right key is recognised.
+    /// Returns the check value, which is stored in the file to recognize the correct key.
     pub fn check(&self) -> KeyCheck {
         self.check
     }
@@ -61,7 +61,7 @@ impl fmt::Debug for Kek {
     }
 }
 
-/// The public id of a DEK. Files name their key by it; it reveals nothing about the key.
+/// A DEK's public ID, which files use to refer to their key. It reveals nothing about the key.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct DekId(pub [u8; 8]);
 
@@ -77,18 +77,18 @@ impl fmt::Debug for DekId {
     }
 }
 
-/// The key of one manager's log, vote and snapshots. `Debug` shows only its id, and there is no
-/// `Clone`.
+/// The key for one manager's log, vote, and snapshots. `Debug` prints only the ID, and `Clone`
+/// isn't implemented.
 pub struct Dek {
     key: SecretBox<[u8; 32]>,
     id: DekId,
 }
 
 impl Dek {
-    /// A new key, filled in place by the caller's random source.
+    /// Generates a key by calling `fill` to write random bytes in place.
     ///
     /// # Errors
-    /// The error of `fill`; no key exists then.
+    /// Returns any error from `fill`.
     pub fn generate<E>(fill: impl FnOnce(&mut [u8; 32]) -> Result<(), E>) -> Result<Self, E> {
         let mut filled = Ok(());
         let key = SecretBox::init_with_mut(|bytes: &mut [u8; 32]| filled = fill(bytes));
@@ -108,13 +108,13 @@ impl Dek {
         Self { key, id }
     }
 
-    /// Its public id.
+    /// Returns the key's public ID.
     pub fn id(&self) -> DekId {
         self.id
     }
 
-    /// A copy of the key: the key file and the store each need one. Not `Clone`, so that every copy
-    /// stands out in review.
+    /// Returns a copy of the key, since the key file and the store each need one. This isn't
+    /// `Clone` so that every copy stands out in code review.
     pub fn duplicate(&self) -> Self {
         Self::from_bytes(self.key.expose_secret())
     }
@@ -123,7 +123,8 @@ impl Dek {
         self.key.expose_secret()
     }
 
-    /// The key of one segment, snapshot or slot: HKDF over purpose, owner and a unique id.
+    /// Derives the key for a segment, snapshot, or slot from a purpose, owner, and unique ID
+    /// (HKDF).
     pub(crate) fn sealer(&self, purpose: &str, owner: &Owner, id: &[u8]) -> Sealer {
         let hkdf = Hkdf::<Sha256>::new(None, self.key.expose_secret());
         let raft_id = owner.raft_id.to_be_bytes();
@@ -146,8 +147,8 @@ impl fmt::Debug for Dek {
     }
 }
 
-/// The DEKs of a store. The current one seals and all of them open, so a rotation needs no
-/// restart.
+/// A store's DEKs. The current key seals new data and any key can open existing data, so rotation
+/// doesn't require a restart.
 #[derive(Debug, Clone)]
 pub struct DekRing {
     current: Arc<Dek>,
@@ -155,7 +156,7 @@ pub struct DekRing {
 }
 
 impl DekRing {
-    /// A ring that seals under `current`, and opens data under any of the keys.
+    /// Creates a ring that seals with `current` and opens data with any of the keys.
     pub fn new(current: Dek, retired: impl IntoIterator<Item = Dek>) -> Self {
         Self {
             current: Arc::new(current),
@@ -163,25 +164,25 @@ impl DekRing {
         }
     }
 
-    /// The key that seals.
+    /// Returns the key used to seal new data.
     pub fn current(&self) -> &Arc<Dek> {
         &self.current
     }
 
-    /// The key with this id, if it is held.
+    /// Returns the key with this ID, if the ring has it.
     pub fn find(&self, id: DekId) -> Option<&Arc<Dek>> {
         std::iter::once(&self.current)
             .chain(&self.retired)
             .find(|dek| dek.id() == id)
     }
 
-    /// Ids of the keys that only open.
+    /// Returns the IDs of the retired keys, which are used only to open existing data.
     pub fn retired(&self) -> impl Iterator<Item = DekId> + '_ {
         self.retired.iter().map(|dek| dek.id())
     }
 
-    /// Makes `new` the key that seals; the former key only opens from now on. Does nothing if `new`
-    /// is the current key.
+    /// Makes `new` the current key and retires the previous key. Does nothing if `new` is already
+    /// the current key.
     pub fn rotate(&mut self, new: Dek) {
         if new.id() != self.current.id() {
             let former = std::mem::replace(&mut self.current, Arc::new(new));
@@ -189,13 +190,13 @@ impl DekRing {
         }
     }
 
-    /// Forgets the retired keys that `in_use` does not name.
+    /// Drops the retired keys that aren't listed in `in_use`.
     pub fn forget_retired_except(&mut self, in_use: &[DekId]) {
         self.retired.retain(|dek| in_use.contains(&dek.id()));
     }
 }
 
-/// HKDF-Expand with a purpose and length-prefixed context.
+/// Runs HKDF-Expand with a purpose and a length-prefixed context.
 fn expand(hkdf: &Hkdf<Sha256>, purpose: &str, context: &[&[u8]], out: &mut [u8]) {
     let mut info = Vec::with_capacity(160);
     for part in std::iter::once(purpose.as_bytes()).chain(context.iter().copied()) {
@@ -203,7 +204,7 @@ fn expand(hkdf: &Hkdf<Sha256>, purpose: &str, context: &[&[u8]], out: &mut [u8])
         info.extend_from_slice(part);
     }
     hkdf.expand(&info, out)
-        .expect("no output here is longer than 255 hashes");
+        .expect("the output is within HKDF's limit of 255 blocks");
 }
 
 #[cfg(test)]

@@ -1,11 +1,11 @@
-//! Autolock: unlock key, key file, sealed formats of log, vote and snapshots, node states.
+//! Autolock: the unlock key, the key file, node states, and the sealed storage formats.
 //!
-//! This crate is pure: it reads no file, no clock and no random source, and takes salts and ids as
-//! arguments. `waxseal-raft-store` has the files, threads and openraft's traits.
+//! This crate is pure. It doesn't access files, clocks, or random sources, and it takes salts and
+//! IDs as arguments. File I/O, threads, and openraft's traits are in `waxseal-raft-store`.
 //!
-//! The chain of keys: a [`Kek`] is derived from the operator's [`UnlockKey`] and the salt of a key
-//! file. It seals the node's TLS key and the manager's [`Dek`]. One key for each segment, snapshot
-//! and vote is derived from the DEK.
+//! Keys form a chain. A [`Kek`] is derived from the operator's [`UnlockKey`] and the key file's
+//! salt. The KEK seals the node's TLS key and the manager's [`Dek`]. A separate key for each
+//! segment, snapshot, and vote is then derived from the DEK.
 
 mod aead;
 pub mod backup;

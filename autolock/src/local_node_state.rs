@@ -1,34 +1,34 @@
-//! The states of the local node that users see, and the events that change them.
+//! The user-visible states of the local node and the events that change them.
 
 use std::fmt;
 
-/// The state of the local node: `LocalNodeState` in Docker's API.
+/// The state of the local node, matching `LocalNodeState` in Docker's API.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum LocalNodeState {
     /// Not part of a cluster.
     Inactive,
-    /// Starting or joining: not ready yet.
+    /// Starting or joining, and not ready yet.
     Pending,
     /// Ready.
     Active,
     /// The key file is sealed and no usable unlock key was given.
     Locked,
-    /// Stopped with another error.
+    /// Stopped because of any other error.
     Error,
 }
 
 /// An event that changes the state of the local node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum LocalNodeEvent {
-    /// An init, a join, a start of the daemon with cluster state, or a retry after an error.
+    /// An init, a join, a daemon start with existing cluster state, or a retry after an error.
     Begin,
     /// The node is ready.
     Ready,
-    /// The key file is sealed, and there is no unlock key or a wrong one.
+    /// The key file is sealed, and the unlock key is missing or wrong.
     KeyNeeded,
-    /// Start or operation failed for another reason.
+    /// The node failed for any other reason, during or after startup.
     Fail,
-    /// The operator gave a well-formed unlock key, and the node tries to start with it.
+    /// The operator provided a well-formed unlock key, and the node is trying to start with it.
     Unlock,
     /// An init or join was aborted before anything was recorded.
     Abort,
@@ -36,18 +36,18 @@ pub enum LocalNodeEvent {
     Leave,
 }
 
-/// An event that is not possible in a state.
+/// An event that isn't valid in the current state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("a node in state {state} cannot {event}")]
 pub struct ImpossibleEvent {
-    /// The state.
+    /// The current state.
     pub state: LocalNodeState,
-    /// The event.
+    /// The rejected event.
     pub event: LocalNodeEvent,
 }
 
 impl LocalNodeState {
-    /// Every state.
+    /// All states.
     pub const ALL: [Self; 5] = [
         Self::Inactive,
         Self::Pending,
@@ -56,10 +56,10 @@ impl LocalNodeState {
         Self::Error,
     ];
 
-    /// The state after an event.
+    /// Returns the state that results from an event.
     ///
     /// # Errors
-    /// [`ImpossibleEvent`]; the state does not change.
+    /// Returns [`ImpossibleEvent`] if the event isn't valid in this state.
     pub fn after(self, event: LocalNodeEvent) -> Result<Self, ImpossibleEvent> {
         use LocalNodeEvent as E;
         use LocalNodeState as S;
@@ -67,7 +67,7 @@ impl LocalNodeState {
             (S::Inactive | S::Error, E::Begin) => Ok(S::Pending),
             (S::Pending, E::Ready) => Ok(S::Active),
             (S::Pending, E::Abort) => Ok(S::Inactive),
-            // A node that crashes restarts by itself, and is locked if its key file is sealed.
+            // A crashed node restarts automatically and is locked if its key file is sealed.
             (S::Pending | S::Active | S::Error, E::KeyNeeded) => Ok(S::Locked),
             (S::Pending | S::Active | S::Locked | S::Error, E::Fail) => Ok(S::Error),
             (S::Locked, E::Unlock) => Ok(S::Pending),
@@ -76,7 +76,7 @@ impl LocalNodeState {
         }
     }
 
-    /// The name in Docker's API.
+    /// Returns the name used in Docker's API.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Inactive => "inactive",
@@ -95,7 +95,7 @@ impl fmt::Display for LocalNodeState {
 }
 
 impl LocalNodeEvent {
-    /// Every event.
+    /// All events.
     pub const ALL: [Self; 7] = [
         Self::Begin,
         Self::Ready,
@@ -112,10 +112,10 @@ impl fmt::Display for LocalNodeEvent {
         f.write_str(match self {
             Self::Begin => "begin",
             Self::Ready => "become ready",
-            Self::KeyNeeded => "need a key",
+            Self::KeyNeeded => "become locked",
             Self::Fail => "fail",
             Self::Unlock => "be unlocked",
-            Self::Abort => "be given up",
+            Self::Abort => "be aborted",
             Self::Leave => "leave",
         })
     }

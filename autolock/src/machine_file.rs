@@ -1,14 +1,14 @@
-//! What a manager's disk has for being unlocked by the others: the machine's own key, and the unlock
-//! key sealed under a secret that only the others have.
+//! The machine file, which lets other managers unlock this one. It holds the machine's own key,
+//! plus the unlock key sealed with a secret that only the other managers have.
 //!
-//! | Offset | Length | Content, numbers big-endian |
+//! | Offset | Length | Contents (big-endian) |
 //! |---|---|---|
-//! | 0 | 16 | preamble of all sealed files, magic `WXSMACHN` |
-//! | 16 | 2, n | machine's key, PKCS#8 in PEM, after its length |
+//! | 0 | 16 | standard preamble with magic `WXSMACHN` |
+//! | 16 | 2, n | length-prefixed machine key in PKCS#8 PEM format |
 //! | | 1 | number of sealed copies |
-//! | | 32, 16 | of each: salt, key-check value |
-//! | | 2, n | sealed unlock keys of 32 bytes each, with their tag, after their length |
-//! | | 4 | CRC-32 of all before |
+//! | | 32, 16 | per copy: salt and key check value |
+//! | | 2, n | per copy: length-prefixed sealed unlock keys (32 bytes each) and their tag |
+//! | | 4 | CRC-32 of all preceding bytes |
 
 use std::fmt;
 
@@ -19,29 +19,29 @@ use crate::codec::{self, FormatError, Reader};
 use crate::keys::{Kek, KeyCheck, SALT_LEN};
 use crate::{UNLOCK_KEY_LEN, UnlockKey};
 
-/// The format of the file that this program writes.
+/// The format version that this binary writes.
 pub const MACHINE_FILE_FORMAT: u16 = 1;
-/// Largest file: a key and two copies of a few unlock keys are far smaller.
+/// Maximum file size. A machine key and two copies of a few unlock keys take far less.
 pub const MAX_MACHINE_FILE_BYTES: usize = 4096;
 
 const MAGIC: &[u8; 8] = b"WXSMACHN";
-const WHAT: &str = "the machine's key file";
-/// Copies under the present secret and the one before, while it is replaced.
+const WHAT: &str = "the machine key file";
+/// While the secret is being replaced, there is one copy for the new secret and one for the old.
 const MAX_COPIES: usize = 2;
 
-/// The manager that a machine belongs to. A copy opens for this one only.
+/// The manager that a machine belongs to. A sealed copy can be opened only for this manager.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct MachineOwner<'a> {
-    /// The cluster's id.
+    /// The cluster ID.
     pub cluster_id: &'a str,
-    /// The node's id.
+    /// The node ID.
     pub node_id: &'a str,
 }
 
-/// The machine's key, and the unlock key sealed for it.
+/// The machine's key and its sealed copies of the unlock key.
 pub struct MachineFile {
     key: Zeroizing<Vec<u8>>,
-    /// The newest first.
+    /// Newest first.
     copies: Vec<SealedCopy>,
 }
 
@@ -52,19 +52,19 @@ struct SealedCopy {
 }
 
 impl MachineFile {
-    /// The file of a machine with this key, PKCS#8 in PEM.
+    /// Creates a file for a machine key in PKCS#8 PEM format.
     pub fn new(key: Zeroizing<Vec<u8>>) -> Self {
         let copies = Vec::new();
         Self { key, copies }
     }
 
-    /// The machine's key, PKCS#8 in PEM.
+    /// Returns the machine's key in PKCS#8 PEM format.
     pub fn key(&self) -> &[u8] {
         &self.key
     }
 
-    /// Seals unlock keys under a secret. The copy before stays until [`Self::keep_only`]. `salt`
-    /// must be random and used only once.
+    /// Seals unlock keys with a secret. The previous copy is kept until [`Self::keep_only`] is
+    /// called. `salt` must be random and never reused.
     pub fn seal(
         &mut self,
         secret: &UnlockKey,
@@ -89,13 +89,13 @@ impl MachineFile {
         self.copies.truncate(MAX_COPIES);
     }
 
-    /// Forgets all copies that this secret does not open.
+    /// Drops all copies that this secret can't open.
     pub fn keep_only(&mut self, secret: &UnlockKey, owner: MachineOwner<'_>) {
         let opens = |copy: &SealedCopy| derive(secret, owner, &copy.salt).check() == copy.check;
         self.copies.retain(opens);
     }
 
-    /// The unlock keys of the copy that this secret opens; `None` if it opens none.
+    /// Returns the unlock keys sealed with this secret, or `None` if no copy matches.
     pub fn open(&self, secret: &UnlockKey, owner: MachineOwner<'_>) -> Option<Vec<UnlockKey>> {
         self.copies.iter().find_map(|copy| {
             let kek = derive(secret, owner, &copy.salt);
@@ -111,7 +111,7 @@ impl MachineFile {
         })
     }
 
-    /// The bytes of the file.
+    /// Encodes the file.
     pub fn encode(&self) -> Zeroizing<Vec<u8>> {
         let mut bytes = Zeroizing::new(Vec::with_capacity(MAX_MACHINE_FILE_BYTES));
         bytes.extend_from_slice(&codec::preamble(MAGIC, MACHINE_FILE_FORMAT));
@@ -127,10 +127,10 @@ impl MachineFile {
         bytes
     }
 
-    /// Reads a file.
+    /// Decodes a file.
     ///
     /// # Errors
-    /// [`FormatError::Damaged`] or [`FormatError::TooNew`].
+    /// Returns [`FormatError::Damaged`] or [`FormatError::TooNew`].
     pub fn decode(bytes: &[u8]) -> Result<Self, FormatError> {
         codec::check_preamble(bytes, MAGIC, MACHINE_FILE_FORMAT, WHAT)?;
         let content = bytes.split_last_chunk::<4>();

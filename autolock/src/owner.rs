@@ -2,21 +2,21 @@
 
 use sha2::{Digest, Sha256};
 
-/// The manager that a log, vote or snapshot belongs to. Every key and tag depends on it, so that no
-/// file can be moved between managers or clusters.
+/// The manager that owns a log, vote, or snapshot. Every key and tag depends on the owner, so files
+/// can't be moved between managers or clusters.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Owner {
-    /// The cluster's id.
+    /// The cluster ID.
     pub cluster_id: String,
-    /// The node's id.
+    /// The node ID.
     pub node_id: String,
-    /// The random Raft id of this membership.
+    /// The random Raft ID for this membership.
     pub raft_id: u64,
 }
 
 impl Owner {
-    /// SHA-256 over the length-prefixed ids. It distinguishes another manager's file from a damaged
-    /// one.
+    /// Returns the SHA-256 of the length-prefixed IDs, which is used to distinguish another
+    /// manager's file from a corrupt file.
     pub fn digest(&self) -> [u8; 32] {
         let mut hash = Sha256::new();
         hash.update(b"waxseal owner v1");

@@ -2,15 +2,15 @@
 
 use std::hint::black_box;
 
-/// More than a copy moves through registers at once.
+/// An upper bound on the bytes that a copy holds in registers at one time.
 const MAX_COPY_BYTES: usize = 4096;
 
-/// Overwrites this thread's vector registers, by copying zeros of several lengths.
+/// Overwrites this thread's vector registers by copying zeros in several lengths.
 ///
-/// Call it before a thread that has handled plaintext waits: a waiting thread keeps its registers,
-/// and a core file contains them, with up to 256 bytes of the last copy. This is not a guarantee,
-/// as the compiler chooses the registers; the lengths are those of copies that were found to leave
-/// plaintext.
+/// Call this before a thread that has handled plaintext goes idle. An idle thread keeps its
+/// registers, so a core file could contain up to 256 bytes of the last copy. This is best effort
+/// because the compiler chooses the registers. The lengths match the copies that were observed to
+/// leave plaintext behind.
 pub fn scrub_registers() {
     let zeros = black_box([0u8; MAX_COPY_BYTES]);
     let mut copy = [0u8; MAX_COPY_BYTES];
@@ -20,13 +20,13 @@ pub fn scrub_registers() {
     }
 }
 
-/// More stack than a cipher uses, even in builds without optimisation.
+/// An upper bound on a cipher's stack usage, even in unoptimized builds.
 const CIPHER_STACK_BYTES: usize = 16 * 1024;
 
-/// Zeroes the stack below the caller, where the functions that it called have left their locals.
+/// Zeroes the stack below the caller, where the functions it called left their local variables.
 ///
-/// A cipher copies blocks into its own frames, and the last ones remain there until other calls
-/// overwrite them. Call it right after sealing or opening, from the same function.
+/// Ciphers copy blocks into their stack frames, and the last blocks stay there until other calls
+/// overwrite them. Call this right after sealing or opening, from the same function.
 #[inline(never)]
 pub fn scrub_stack() {
     let mut frames = [0u8; CIPHER_STACK_BYTES];

@@ -1,15 +1,16 @@
-//! Wall time behind a trait, so that tests can move it.
+//! The wall clock, behind a trait so that tests can control it.
 
 use std::fmt::Debug;
 use std::time::SystemTime;
 
 use time::OffsetDateTime;
 
-/// A source of wall time, in UTC.
+/// A source of wall-clock time in UTC.
 ///
-/// Wall time decides validity and expiry, and may jump. Timeouts need a monotonic clock instead.
+/// Wall time determines validity and expiration, and it can jump. Use a monotonic clock for
+/// timeouts.
 pub trait Clock: Send + Sync + Debug {
-    /// The current wall time.
+    /// Returns the current wall-clock time.
     fn now(&self) -> OffsetDateTime;
 }
 
@@ -20,7 +21,7 @@ pub struct SystemClock;
 impl Clock for SystemClock {
     #[expect(
         clippy::disallowed_methods,
-        reason = "the one place where wall time is read"
+        reason = "this is the only place that reads the wall clock"
     )]
     fn now(&self) -> OffsetDateTime {
         OffsetDateTime::from(SystemTime::now())

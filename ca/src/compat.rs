@@ -12,7 +12,7 @@ pub use crate::x509::{csr, digest, root, serial};
 use crate::{
     CredentialsError, IssuerRules, LiveTls, NodeCredentials, NodeKey, RootAuthority, TrustBundle,
 };
-#[expect(deprecated, reason = "names of 0.1")]
+#[expect(deprecated, reason = "re-exports the names from 0.1")]
 pub use {cfssl::ForeignCertificateError, issuance::IDEMPOTENT_JOIN};
 
 /// [`crate::authority::cfssl`], with its deprecated names.

@@ -1,28 +1,28 @@
-//! The cluster's PKI: roots, node certificates, join tokens, renewal, TLS configuration.
+//! The cluster's PKI: roots, node certificates, join tokens, renewal, and TLS configuration.
 //!
-//! The crate touches no disk and no socket, and the time is an argument or comes from the caller's
-//! [`Clock`]. The one exception is key material, which is generated from the operating system's
-//! random source, as `ring` accepts no other.
+//! This crate performs no disk or network I/O, and it takes the time from an argument or from the
+//! caller's [`Clock`]. The one exception to this purity is key generation, which uses the operating
+//! system's random source because `ring` doesn't accept any other.
 //!
-//! | Module | Owns |
+//! | Module | Purpose |
 //! |---|---|
-//! | [`clock`], [`skew`] | wall time, and messages about clocks that disagree |
-//! | [`role`], [`identity`], [`serial`] | cluster, role, node id and serial in a certificate |
-//! | [`root`], [`digest`] | trust bundles, and the digests that name them |
+//! | [`clock`], [`skew`] | wall-clock time and clock skew messages |
+//! | [`role`], [`identity`], [`serial`] | a certificate's cluster ID, role, node ID, and serial |
+//! | [`root`], [`digest`] | trust bundles and their digests |
 //! | [`authority`] | the signing CA, which issues node certificates |
-//! | [`profile`] | what a node certificate must look like |
+//! | [`profile`] | the required contents of a node certificate |
 //! | [`csr`], [`key`] | certificate requests and node keys |
-//! | [`authority::cfssl`] | signing by an external CA: requests, and checks of its responses |
-//! | [`chain`] | verification of a chain outside TLS, a node's credentials |
-//! | [`token`], [`limited`] | join tokens, and the digests stored of limited ones |
-//! | [`node::issuance`] | the decision whether a caller gets a certificate, and its role |
-//! | [`renewal`] | when a certificate is renewed |
-//! | [`import`] | keys and certificates in operators' files |
-//! | [`x509::foreign_certificate`] | certificates of CAs other than the cluster's |
-//! | [`cross`], [`authority::rotation`] | cross-signed roots, and the rotation of the root |
-//! | [`root_path`], [`node::reclaim`] | how a node reclaims its identity when its root or certificate is out of date |
-//! | [`machine`] | how a locked manager proves its machine to the others |
-//! | [`tls`] | rustls configurations whose certificate and trust can change |
+//! | [`authority::cfssl`] | requests and response validation for external CAs |
+//! | [`chain`] | chain verification outside of TLS, and node credentials |
+//! | [`token`], [`limited`] | join tokens and the stored digests of limited tokens |
+//! | [`node::issuance`] | deciding whether a caller gets a certificate, and with which role |
+//! | [`renewal`] | scheduling certificate renewal |
+//! | [`import`] | importing operator-provided keys and certificates |
+//! | [`x509::foreign_certificate`] | certificates from CAs other than the cluster's |
+//! | [`cross`], [`authority::rotation`] | cross-signing and root rotation |
+//! | [`root_path`], [`node::reclaim`] | rejoining with an outdated root or certificate |
+//! | [`machine`] | proving a locked manager's machine identity to other managers |
+//! | [`tls`] | rustls configurations with replaceable certificates and trust roots |
 
 pub mod authority;
 pub mod clock;
@@ -70,14 +70,14 @@ pub use x509::pem::PemError;
 pub use x509::root::{TrustBundle, TrustError};
 pub use x509::serial::{SERIAL_BYTES, Serial, SerialError};
 
-/// How far a leaf's and a root's `not_before` lies before the time of signing, and so how far the
-/// clock of a peer may lag. The same as swarmkit's `CertBackdate`.
+/// How far `not_before` is backdated in leaves and roots, which is also how far a peer's clock may
+/// lag. Matches swarmkit's `CertBackdate`.
 pub const BACKDATE: std::time::Duration = std::time::Duration::from_secs(60 * 60);
 
-/// Server name under which a manager is verified for sessions and renewals.
+/// Server name used to verify a manager for sessions and renewals.
 pub const MANAGER_SERVER_NAME: &str = "swarm-manager";
 
-/// Server name under which a manager is verified when a node requests its first certificate.
+/// Server name used to verify a manager when a node requests its first certificate.
 pub const CA_SERVER_NAME: &str = "swarm-ca";
 
 /// Common name of a generated root.

@@ -1,19 +1,19 @@
-//! Messages for operators about clocks that disagree.
+//! Operator-facing messages about clock skew.
 
 use time::{Duration, OffsetDateTime};
 
 use crate::BACKDATE;
 
-/// A message for the operator when this host's clock and a peer's differ by more than the
-/// backdate, with direction and amount. `None` if they differ by less.
+/// Describes the direction and amount of skew between this host's clock and a peer's. Returns
+/// `None` if the skew is within the backdate.
 pub fn describe_skew(local_now: OffsetDateTime, remote_now: OffsetDateTime) -> Option<String> {
     let ahead = local_now - remote_now;
     if ahead.unsigned_abs() <= BACKDATE {
         return None;
     }
     Some(format!(
-        "this host's clock is {} {} the manager's ({} here, {} there), and at most {} is \
-         tolerated; set the clock of the host that is wrong, then try again",
+        "this host's clock is {} {} the manager's ({} here, {} on the manager), but the maximum \
+         difference is {}; correct whichever clock is wrong, then try again",
         duration_text(ahead),
         if ahead.is_positive() {
             "ahead of"
@@ -26,11 +26,11 @@ pub fn describe_skew(local_now: OffsetDateTime, remote_now: OffsetDateTime) -> O
     ))
 }
 
-/// A message for the operator when a manager's certificate is not valid by this host's clock.
-/// `None` if it is valid.
+/// Describes the skew if a manager's certificate isn't valid according to this host's clock.
+/// Returns `None` if it is valid.
 ///
-/// A certificate does not tell the manager's time exactly: it is at least `not_before` plus the
-/// backdate, and before `not_after` unless the certificate really has expired.
+/// A certificate only bounds the manager's time, which is at least `not_before` plus the backdate,
+/// and before `not_after` unless the certificate really has expired.
 pub fn describe_validity_skew(
     local_now: OffsetDateTime,
     not_before: OffsetDateTime,
@@ -39,8 +39,8 @@ pub fn describe_validity_skew(
     if local_now < not_before {
         let signed = not_before.checked_add(Duration::HOUR).unwrap_or(not_before);
         return Some(format!(
-            "this host's clock is at least {} behind the manager's: it says {}, and the manager \
-             signed its certificate at {}; set this host's clock, then try again",
+            "this host's clock is at least {} behind the manager's: it reads {}, but the manager \
+             signed its certificate at {}; correct this host's clock, then try again",
             duration_text(signed - local_now),
             time_text(local_now),
             time_text(signed),
@@ -48,9 +48,9 @@ pub fn describe_validity_skew(
     }
     if local_now > not_after {
         return Some(format!(
-            "the manager's certificate ended at {}, {} ago by this host's clock ({}): either this \
-             host's clock is ahead by that much or the certificate has expired; set this host's \
-             clock, or restart the manager so that it renews",
+            "the manager's certificate expired at {}, which was {} ago according to this host's \
+             clock ({}); if this host's clock is ahead, correct it; otherwise, restart the \
+             manager so that it renews its certificate",
             time_text(not_after),
             duration_text(local_now - not_after),
             time_text(local_now),
@@ -59,14 +59,15 @@ pub fn describe_validity_skew(
     None
 }
 
-/// A message for the operator when a cluster's root is not valid yet by this host's clock. `None`
-/// if it is valid. It is unknown how far a root was backdated: Waxseal uses an hour, swarmkit five
-/// minutes.
+/// Describes the skew if the cluster's root isn't valid yet according to this host's clock. Returns
+/// `None` otherwise. The root's backdate is unknown because Waxseal uses an hour and swarmkit uses
+/// five minutes.
 pub fn describe_root_skew(local_now: OffsetDateTime, not_before: OffsetDateTime) -> Option<String> {
     (local_now < not_before).then(|| {
         format!(
-            "this host's clock is at least {} behind the cluster's: it says {}, and the cluster's \
-             root certificate is valid from {}; set this host's clock, then try again",
+            "this host's clock is at least {} behind the cluster's: it reads {}, but the \
+             cluster's root certificate is not valid until {}; correct this host's clock, then \
+             try again",
             duration_text(not_before - local_now),
             time_text(local_now),
             time_text(not_before),
@@ -74,14 +75,15 @@ pub fn describe_root_skew(local_now: OffsetDateTime, not_before: OffsetDateTime)
     })
 }
 
-/// A message for the operator when a manager's clock is behind `newest`, the newest time on the
-/// cluster's record, by more than the backdate. `None` otherwise.
+/// Describes the skew if a manager's clock is more than the backdate behind `newest`, the latest
+/// time recorded in the cluster. Returns `None` otherwise.
 pub fn describe_set_back(local_now: OffsetDateTime, newest: OffsetDateTime) -> Option<String> {
     let behind = newest - local_now;
     (behind > BACKDATE).then(|| {
         format!(
-            "this manager's clock is {} behind what the swarm has on record ({} here, {} there), \
-             in which time it signs no certificates; set the clock, or wait for 2 min if it is right",
+            "this manager is not signing certificates because its clock is {} behind the latest \
+             time recorded in the swarm ({} here, {} recorded); correct the clock, or wait 2 min \
+             if the clock is right",
             duration_text(behind),
             time_text(local_now),
             time_text(newest),
@@ -89,7 +91,7 @@ pub fn describe_set_back(local_now: OffsetDateTime, newest: OffsetDateTime) -> O
     })
 }
 
-/// A duration in hours and minutes below two days, in days and hours above.
+/// Formats a duration in hours and minutes, or in days and hours if it is at least two days.
 pub(crate) fn duration_text(span: Duration) -> String {
     let minutes = span.unsigned_abs().as_secs() / 60;
     let (days, hours, minutes) = (minutes / 1440, minutes / 60, minutes % 60);
@@ -102,7 +104,7 @@ pub(crate) fn duration_text(span: Duration) -> String {
     }
 }
 
-/// A time as `2026-11-20T07:00:00Z`.
+/// Formats a time like `2026-11-20T07:00:00Z`.
 pub(crate) fn time_text(at: OffsetDateTime) -> String {
     let at = at.to_offset(time::UtcOffset::UTC);
     format!(

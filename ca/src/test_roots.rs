@@ -1,4 +1,4 @@
-//! Roots, chains and credentials for this crate's own tests.
+//! Roots, chains, and credentials for this crate's own tests.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,7 +31,7 @@ pub(crate) fn serial(number: u8) -> Serial {
     Serial::from_bytes(&[7, number]).unwrap()
 }
 
-/// A leaf with its key.
+/// Issues a leaf certificate and returns it with its key.
 pub(crate) fn leaf(
     root: &RootAuthority,
     profile: &NodeProfile,
@@ -55,7 +55,7 @@ pub(crate) fn bundle(root: &RootAuthority) -> Arc<TrustBundle> {
     Arc::new(root.trust().clone())
 }
 
-/// Parameters of a root that looks like another program's.
+/// Returns parameters for a root that looks as if another program created it.
 pub(crate) fn foreign_params(life: Duration) -> CertificateParams {
     let mut params = CertificateParams::default();
     params.not_before = NOW - time::Duration::HOUR;
@@ -65,14 +65,14 @@ pub(crate) fn foreign_params(life: Duration) -> CertificateParams {
     params
 }
 
-/// A root that looks like another program's, ready to sign.
+/// Returns a signing root that looks as if another program created it.
 pub(crate) fn foreign_root(life: Duration) -> RootAuthority {
     let key = KeyPair::generate().unwrap();
     let cert = foreign_params(life).self_signed(&key).unwrap();
     RootAuthority::from_pem(cert.pem().as_bytes(), key.serialize_pem().as_bytes(), NOW).unwrap()
 }
 
-/// The certificate of `new` signed by `old`, as in a root rotation.
+/// Returns the certificate of `new` signed by `old`, as in a root rotation.
 pub(crate) fn cross_sign(new: &RootAuthority, old: &RootAuthority) -> String {
     old.cross_sign(new.trust(), NOW).unwrap()
 }

@@ -1,4 +1,4 @@
-//! Helpers for tests of this and other crates. Production code must not use them.
+//! Test helpers for this crate and others. Production code must not use them.
 
 use parking_lot::Mutex;
 
@@ -11,17 +11,17 @@ use crate::clock::Clock;
 pub struct ManualClock(Mutex<OffsetDateTime>);
 
 impl ManualClock {
-    /// A clock that stands at `now`.
+    /// Creates a clock that is stopped at `now`.
     pub fn at(now: OffsetDateTime) -> Self {
         Self(Mutex::new(now))
     }
 
-    /// Moves the clock by `by`, backwards if negative.
+    /// Moves the clock by `by`, backward if it is negative.
     pub fn advance(&self, by: Duration) {
         *self.0.lock() += by;
     }
 
-    /// Puts the clock to `now`.
+    /// Sets the clock to `now`.
     pub fn set(&self, now: OffsetDateTime) {
         *self.0.lock() = now;
     }

@@ -1,15 +1,17 @@
-//! rustls configurations whose certificate and trust can change at run time.
+//! rustls configurations whose certificate and trust bundle can change at run time.
 //!
-//! A configuration is built once and used for every connection: its resolvers and verifiers read
-//! the [`LiveTls`] at each handshake, so a renewal or a new root takes effect at the next handshake
-//! and does not affect open connections. To cut off a peer at once, the owner of its connections
-//! must close them.
+//! A configuration is built once and used for every connection. Its resolvers and verifiers read
+//! the [`LiveTls`] on each handshake, so a renewal or a new root applies to the next handshake and
+//! doesn't affect open connections. To cut off a peer immediately, the code that owns its
+//! connections must close them.
 //!
-//! - The crypto provider is ring, passed explicitly; there is no process-wide default.
-//! - TLS 1.3; 1.2 by option.
-//! - No resumption on either side: a resumed session skips the certificate check.
-//! - The [`crate::Clock`] decides the validity of certificates, including roots.
-//! - ALPN is offered but not required: Docker Engines stop sending it after their first renewal.
+//! - The crypto provider is ring. It is passed explicitly rather than set as a process-wide
+//!   default.
+//! - TLS 1.3 is the default, and TLS 1.2 is opt-in.
+//! - Resumption is disabled on both sides because a resumed session skips the certificate check.
+//! - Certificate validity, including for roots, is checked against the [`crate::Clock`].
+//! - ALPN is offered but not required because Docker Engine stops sending it after its first
+//!   renewal.
 
 mod config;
 mod live;

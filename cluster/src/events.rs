@@ -1,7 +1,7 @@
-//! Changes of the state in the form that `docker events` shows.
+//! Converts state changes into the events that `docker events` shows.
 //!
-//! Events follow the replicated state, so every manager emits the same ones,
-//! with the time of the command that made the change.
+//! Events are derived from the replicated state, so every manager emits the same events, each with
+//! the time of the command that made the change.
 
 use std::collections::BTreeMap;
 
@@ -18,22 +18,22 @@ use crate::{
 
 type Attributes = BTreeMap<String, String>;
 
-/// One event of the cluster.
+/// A cluster event.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Event {
-    /// `secret`, `config`, `service`, `node` or `network`.
+    /// `secret`, `config`, `service`, `node`, or `network`.
     pub kind: &'static str,
     /// The kind of change.
     pub action: Action,
-    /// The object's id.
+    /// The object's ID.
     pub id: String,
-    /// The name, and for updates what changed: `replicas.old`, `replicas.new`, …
+    /// The object's name and, for updates, the changed values: `replicas.old`, `replicas.new`, …
     pub attributes: BTreeMap<String, String>,
     /// The time of the command.
     pub time: OffsetDateTime,
 }
 
-/// The kind of change of an object.
+/// The kind of change to an object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Action {
     /// The object was created.
@@ -45,7 +45,7 @@ pub enum Action {
 }
 
 impl Action {
-    /// The action as it is written in the event.
+    /// Returns the action's name as it appears in the event.
     pub fn as_str(self) -> &'static str {
         match self {
             Action::Create => "create",
@@ -56,7 +56,7 @@ impl Action {
 }
 
 impl Event {
-    /// The events of all changes of one command, in order.
+    /// Returns the events for all of a command's changes, in order.
     pub fn of_record(record: &ChangeRecord) -> impl Iterator<Item = Event> {
         record
             .changes
@@ -64,13 +64,13 @@ impl Event {
             .filter_map(|change| Event::of_change(change, record.time))
     }
 
-    /// The event for a change that a command of this time made. There are none
-    /// for tasks and for the cluster object, as with the Docker Engine.
+    /// Returns the event for a change made at `time`. As with Docker Engine, there are no events
+    /// for tasks or for the cluster object.
     pub fn of_change(change: &Change, time: OffsetDateTime) -> Option<Event> {
         let (old_version, new_version) = change.versions();
         let action = match (old_version, new_version) {
             (None, Some(_)) => Action::Create,
-            // Only what the managers keep for themselves has changed.
+            // Only the managers' internal fields changed.
             (Some(old), Some(new)) if old == new && old != 0 => return None,
             (Some(_), Some(_)) => Action::Update,
             (Some(_), None) => Action::Remove,
@@ -118,7 +118,7 @@ impl Event {
     }
 }
 
-/// The versions of a secret or config before and after a change of its data.
+/// Adds the old and new versions of a secret or config if its data changed.
 fn compare_versions(
     attributes: &mut Attributes,
     old: &Option<VersionHistory>,
@@ -214,7 +214,7 @@ fn availability(node: &Node) -> &'static str {
     }
 }
 
-/// The role that the node's certificate names, not the desired one.
+/// Returns the role in the node's certificate, not the desired role.
 fn role(node: &Node) -> &'static str {
     match node.role() {
         NodeRole::Manager => "manager",

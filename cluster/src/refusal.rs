@@ -1,87 +1,87 @@
 //! The error for a command that is rejected.
 
-/// Why a command was refused; the state is as it was.
+/// The reason why a command was rejected. The state is unchanged.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Refusal {
-    /// No object of that kind has this id.
+    /// No object of this kind has the given ID.
     #[error("{kind} {id} not found")]
     NotFound {
-        /// `node`, `secret`, …
+        /// The kind of object, such as `node` or `secret`.
         kind: &'static str,
-        /// The id that was looked for.
+        /// The requested ID.
         id: String,
     },
-    /// The name is taken (names are compared without regard to case).
+    /// The name is already in use. Names are compared case-insensitively.
     #[error("{}{name} already exists", name_taken_prefix(kind))]
     NameTaken {
-        /// `secret`, `config`, `service`; also `node` and `task` for an id that is taken.
+        /// `secret`, `config`, or `service`, or `node` or `task` if an ID is already in use.
         kind: &'static str,
-        /// The name asked for.
+        /// The requested name.
         name: String,
     },
     /// The object changed since it was read.
     #[error("update out of sequence")]
     Stale,
-    /// A secret or config that services use.
+    /// The secret or config is in use by services.
     #[error("{kind} '{name}' is in use by the following {}: {}", if services.len() == 1 { "service" } else { "services" }, services.join(", "))]
     InUse {
-        /// `secret`, `config`.
+        /// `secret` or `config`.
         kind: &'static str,
-        /// Its name.
+        /// Name of the secret or config.
         name: String,
         /// Names of the services, sorted.
         services: Vec<String>,
     },
-    /// Only labels of a secret or config may change.
+    /// Only the labels of a secret or config can be updated.
     #[error(
-        "only updates to Labels are allowed; for new data there are `waxseal secret update` and `waxseal \
-         config update`"
+        "only updates to Labels are allowed; to change the data, use `waxseal secret update` or \
+         `waxseal config update`"
     )]
     OnlyLabels,
-    /// The object breaks a rule of its kind.
+    /// The object failed validation.
     #[error("{reason}")]
     Invalid {
-        /// The rule, in the words that a client sees.
+        /// The message shown to the client.
         reason: String,
     },
     /// The current state does not allow the command.
     #[error("{reason}")]
     Precondition {
-        /// The reason, in the words that a client sees.
+        /// The message shown to the client.
         reason: String,
     },
-    /// A limit is reached; a later attempt may succeed.
+    /// A limit has been reached. A later attempt may succeed.
     #[error("{reason}")]
     Exhausted {
-        /// The limit and how long to wait, in the words that a client sees.
+        /// The message shown to the client, including the limit and how long to wait.
         reason: String,
     },
-    /// The feature is not supported, nor does the Docker Engine support it.
+    /// Neither Waxseal nor Docker Engine supports the feature.
     #[error("{reason}")]
     Unimplemented {
-        /// The missing feature, in the words that a client sees.
+        /// The message shown to the client.
         reason: String,
     },
-    /// The command's format is newer than this binary.
-    #[error("command format {found} is newer than this binary, which reads up to {supported}")]
+    /// The command's format is newer than this binary supports.
+    #[error("command format {found} is newer than this binary supports (up to format {supported})")]
     TooNew {
-        /// The format found.
+        /// The command's format.
         found: u32,
-        /// The newest format that this binary reads.
+        /// The newest format that this binary can read.
         supported: u32,
     },
 }
 
 impl Refusal {
-    /// An object breaks a rule of its kind.
+    /// Creates an error for an object that failed validation.
     pub fn invalid(reason: impl Into<String>) -> Refusal {
         Refusal::Invalid {
             reason: reason.into(),
         }
     }
 
-    /// The current state does not allow the command.
+    /// Creates an error for a command that the current state doesn't allow.
     pub fn precondition(reason: impl Into<String>) -> Refusal {
         Refusal::Precondition {
             reason: reason.into(),
@@ -95,7 +95,7 @@ impl Refusal {
         }
     }
 
-    /// A command without a part that its kind must have.
+    /// Creates an error for a command that lacks a required field.
     pub(crate) fn missing(part: impl std::fmt::Display) -> Refusal {
         Refusal::Invalid {
             reason: format!("malformed command: {part} is missing"),
@@ -103,7 +103,7 @@ impl Refusal {
     }
 }
 
-/// The Docker Engine has different texts for services and networks.
+/// Docker Engine words this error differently for services and networks.
 fn name_taken_prefix(kind: &str) -> String {
     match kind {
         "service" => "name conflicts with an existing object: service ".to_owned(),

@@ -25,7 +25,7 @@ use crate::{
 /// The first manager of every test cluster.
 pub(crate) const MANAGER: &str = "manager1";
 
-/// Inverts every byte, so that tests notice a payload that was not sealed.
+/// A vault that inverts every byte, so that tests can detect a payload that wasn't sealed.
 pub(crate) struct FlippingVault;
 
 impl Vault for FlippingVault {
@@ -47,14 +47,14 @@ pub(crate) fn command(seconds: i64, op: Op) -> Command {
     Command::new(Actor { who: Some(who) }, at(seconds), op)
 }
 
-/// A state with a cluster and its first manager, at version 1.
+/// Returns a state with a cluster and its first manager, at version 1.
 pub(crate) fn bootstrapped() -> State {
     let mut state = State::new(Arc::new(FlippingVault));
     run(&mut state, bootstrap()).unwrap();
     state
 }
 
-/// Applies an operation at second 1000.
+/// Applies an operation with the timestamp 1000.
 pub(crate) fn run(state: &mut State, op: Op) -> Result<Applied, Refusal> {
     state.apply(command(1000, op))
 }
@@ -90,7 +90,7 @@ pub(crate) fn node(id: &str, role: NodeRole) -> Node {
     }
 }
 
-/// Sets the plugins in a node's description, as (type, name).
+/// Sets the plugins in a node's description, given as (type, name) pairs.
 pub(crate) fn describe(node: &mut Node, plugins: &[(&str, &str)]) {
     let plugins = plugins.iter().map(|(kind, name)| PluginDescription {
         r#type: (*kind).into(),
@@ -100,7 +100,7 @@ pub(crate) fn describe(node: &mut Node, plugins: &[(&str, &str)]) {
     description.engine.get_or_insert_default().plugins = plugins.collect();
 }
 
-/// A certificate in this issuance state, as a node's record holds it.
+/// Returns a certificate in this issuance state, as it is stored in a node's record.
 pub(crate) fn certificate(state: IssuanceState, serial: u8) -> Certificate {
     Certificate {
         csr: vec![serial, 1],
@@ -158,7 +158,7 @@ fn file(name: &str) -> FileTarget {
     }
 }
 
-/// A replicated service of image `host`; references are (id, name).
+/// Returns the spec of a replicated service with the image `host`. References are (ID, name) pairs.
 pub(crate) fn service_spec(
     name: &str,
     secrets: &[(&str, &str)],
@@ -203,7 +203,7 @@ pub(crate) fn create_service(id: &str, spec: ServiceSpec) -> Op {
     })
 }
 
-/// A task of a service in the state, as the orchestrator would make it.
+/// Returns a task for an existing service, as the orchestrator would create it.
 pub(crate) fn task_of(state: &State, service_id: &str, id: &str, node_id: &str) -> Task {
     let service = state.service(service_id).unwrap();
     let spec = service.spec.as_ref().unwrap();
@@ -249,8 +249,8 @@ pub(crate) fn report(node_id: &str, task_id: &str, state: TaskState) -> Op {
     })
 }
 
-/// A worker `w1`, a secret `s1` named `db`, a config `c1` named `app`, a service
-/// `svc1` named `web` that uses both, its task `t1` on the worker.
+/// Returns a state with a worker `w1`, a secret `s1` named `db`, a config `c1` named `app`, a
+/// service `svc1` named `web` that uses both, and its task `t1` on the worker.
 pub(crate) fn with_running_service() -> State {
     let mut state = bootstrapped();
     run(&mut state, create_worker("w1")).unwrap();
@@ -265,13 +265,13 @@ pub(crate) fn with_running_service() -> State {
 }
 
 impl State {
-    /// All bans, by node id.
+    /// Returns all bans, ordered by node ID.
     pub(crate) fn bans(&self) -> impl Iterator<Item = &crate::objects::Ban> {
         self.bans.iter()
     }
 
-    /// The end of a node's ban. `None` if the node is not banned and if the ban has no end;
-    /// [`State::is_banned`] tells them apart.
+    /// Returns when a node's ban expires. Returns `None` both if the node isn't banned and if the
+    /// ban is permanent. Use [`State::is_banned`] to distinguish the two.
     pub(crate) fn banned_until(&self, node_id: &str) -> Option<&Timestamp> {
         self.bans.get(node_id)?.expires_at.as_ref()
     }

@@ -1,5 +1,6 @@
-//! What it costs that 10,000 tasks are in three networks: memory for each address, with everything else
-//! that such tasks have, and processor time to plan and apply them and to encode them for their nodes.
+//! Measures the cost of attaching 10,000 tasks to three networks: the memory per address, including
+//! all related task data, and the CPU time to plan the tasks, apply them, and encode them for their
+//! nodes.
 
 #![expect(clippy::unwrap_used, reason = "a test that fails says where")]
 
@@ -33,7 +34,7 @@ const SERVICES: usize = 200;
 const TASKS_EACH: u64 = 50;
 const NETWORKS: usize = 3;
 const ENGINES: usize = 50;
-/// The bound for an address, in bytes.
+/// Memory limit per address, in bytes.
 const LIMIT_BYTES: usize = 100;
 
 fn now() -> OffsetDateTime {
@@ -65,7 +66,7 @@ fn node(id: String, role: NodeRole) -> Option<Node> {
     })
 }
 
-/// A cluster of engines with networks of 65,533 addresses.
+/// Creates a cluster of engines with networks that have 65,533 addresses each.
 fn cluster(networks: usize) -> State {
     let mut state = State::new(Arc::new(PlainVault));
     let cluster = new_cluster(NewCluster {
@@ -147,14 +148,14 @@ fn cluster(networks: usize) -> State {
     state
 }
 
-/// Processor time of this thread.
+/// Returns the CPU time that this thread has used.
 fn processor_time() -> Duration {
     let stat = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap();
     Duration::from_nanos(stat.split(' ').next().unwrap().parse().unwrap())
 }
 
-/// Creates and places all tasks, which gives them their addresses, and encodes them for their nodes, as the
-/// leader does; returns the processor time of both.
+/// Creates and schedules all tasks, which assigns their addresses, and then encodes them for their
+/// nodes as the leader does. Returns the CPU time of each phase.
 fn fan_out(state: &mut State) -> [Duration; 2] {
     let begun = processor_time();
     let mut next = 0_u64;
@@ -183,7 +184,7 @@ fn fan_out(state: &mut State) -> [Duration; 2] {
     [placed - begun, processor_time() - placed]
 }
 
-/// Bytes of heap in use.
+/// Heap bytes currently in use.
 static IN_USE: AtomicUsize = AtomicUsize::new(0);
 
 struct Meter;
@@ -195,22 +196,22 @@ static METER: Meter = Meter;
     unsafe_code,
     reason = "an allocator is unsafe to be; it hands everything on"
 )]
-// SAFETY: every call goes to the system's allocator with the arguments that it came with.
+// SAFETY: every call is forwarded to the system allocator with its arguments unchanged.
 unsafe impl GlobalAlloc for Meter {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         IN_USE.fetch_add(layout.size(), Ordering::Relaxed);
-        // SAFETY: the caller keeps the contract of `alloc`.
+        // SAFETY: the caller upholds the contract of `alloc`.
         unsafe { System.alloc(layout) }
     }
 
     unsafe fn dealloc(&self, pointer: *mut u8, layout: Layout) {
         IN_USE.fetch_sub(layout.size(), Ordering::Relaxed);
-        // SAFETY: the caller keeps the contract of `dealloc`.
+        // SAFETY: the caller upholds the contract of `dealloc`.
         unsafe { System.dealloc(pointer, layout) }
     }
 }
 
-/// Heap that a state takes as it is restored from a snapshot.
+/// Returns the heap size of a state that is restored from `snapshot`.
 fn size_of(snapshot: &StateSnapshot) -> usize {
     let bytes = snapshot.encode_to_vec();
     let before = IN_USE.load(Ordering::Relaxed);

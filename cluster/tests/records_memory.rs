@@ -1,4 +1,4 @@
-//! What 100,000 certificates on record cost in memory.
+//! Measures the memory used by 100,000 certificate records.
 
 #![expect(clippy::unwrap_used, reason = "a test that fails says where")]
 
@@ -11,10 +11,10 @@ use waxseal_cluster::{
 };
 
 const RECORDS: u32 = 100_000;
-/// The bound for all of them.
+/// Memory limit for all records together.
 const LIMIT_BYTES: usize = 50_000_000;
 
-/// Bytes of this process in memory.
+/// Returns this process's resident memory in bytes.
 fn resident() -> usize {
     let statm = std::fs::read_to_string("/proc/self/statm").unwrap();
     let pages: usize = statm.split(' ').nth(1).unwrap().parse().unwrap();
@@ -28,10 +28,11 @@ fn at(seconds: u32) -> Option<Timestamp> {
     })
 }
 
-/// Each is of a node of its own, which costs most: it brings the node's id.
+/// Builds a record. Each one belongs to a different node, which is the worst case because it adds a
+/// node ID.
 fn record(number: u32) -> CertificateRecord {
     let mut serial = vec![1; 20];
-    // Spread over all serials, as random ones are.
+    // Spread the serial numbers over the full range, as random ones would be.
     serial[..4].copy_from_slice(&number.reverse_bits().to_be_bytes());
     serial[0] &= 0x7f;
     serial[16..].copy_from_slice(&number.to_be_bytes());
@@ -75,7 +76,7 @@ fn a_hundred_thousand_records_are_small() {
     let each = taken / RECORDS as usize;
     println!("{RECORDS} records take {taken} bytes, {each} each");
     assert!(taken < LIMIT_BYTES, "{taken}");
-    // A snapshot is taken of them without a copy of each.
+    // Taking a snapshot doesn't copy the individual records.
     let before = resident();
     let frozen = state.freeze();
     let frozen_bytes = resident().saturating_sub(before);

@@ -1,4 +1,4 @@
-//! Compiles the gRPC services with protox, which needs no protoc on the build machine.
+//! Compiles the gRPC services with protox, so that the build machine doesn't need protoc.
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("cargo:rerun-if-changed=proto");
@@ -19,7 +19,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         ],
         ["proto", "../proto"],
     )?;
-    // These messages hold tokens, keys or task output; `redact.rs` implements Debug for them.
+    // These messages hold tokens, keys, or task output, so `redact.rs` implements Debug for them.
     let redacted = ["IssueNodeCertificateRequest", "EncryptionKey", "LogMessage"];
     let ours = [
         "RaftEntry",

@@ -2,27 +2,26 @@
 
 use std::collections::BTreeSet;
 
-/// Secrets and configs that one task needs on its node.
+/// The secrets and configs that one task needs on its node.
 #[derive(Clone, Copy, Debug)]
 pub struct TaskNeeds<S, C> {
-    /// True if the task has reported a final state. Its desired state does not matter: a task that
-    /// still runs still needs its secrets.
+    /// True if the task has reported a terminal state. The desired state is irrelevant, because a
+    /// task needs its secrets for as long as it runs.
     pub is_final: bool,
-    /// Ids of the secrets that it refers to.
+    /// IDs of the secrets that the task refers to.
     pub secrets: S,
-    /// Ids of the configs that it refers to.
+    /// IDs of the configs that the task refers to.
     pub configs: C,
 }
 
-/// The ids of all secrets and configs that a node needs: exactly those that
-/// its non-final tasks refer to.
+/// The IDs of exactly those secrets and configs that a node's live tasks refer to.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AssignmentSet {
     secrets: BTreeSet<String>,
     configs: BTreeSet<String>,
 }
 
-/// Changes from one set to another, in id order.
+/// The changes from one set to another, sorted by ID.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AssignmentDiff {
     /// Secrets to send.
@@ -36,7 +35,7 @@ pub struct AssignmentDiff {
 }
 
 impl AssignmentSet {
-    /// The set for a node with these tasks.
+    /// Builds the set for a node with these tasks.
     pub fn of_tasks<S, C>(tasks: impl IntoIterator<Item = TaskNeeds<S, C>>) -> AssignmentSet
     where
         S: IntoIterator<Item: Into<String>>,
@@ -50,12 +49,12 @@ impl AssignmentSet {
         set
     }
 
-    /// Ids of the secrets, in order.
+    /// Returns the secret IDs in sorted order.
     pub fn secrets(&self) -> impl ExactSizeIterator<Item = &str> {
         self.secrets.iter().map(String::as_str)
     }
 
-    /// Ids of the configs, in order.
+    /// Returns the config IDs in sorted order.
     pub fn configs(&self) -> impl ExactSizeIterator<Item = &str> {
         self.configs.iter().map(String::as_str)
     }
@@ -75,7 +74,7 @@ impl AssignmentSet {
         self.secrets.is_empty() && self.configs.is_empty()
     }
 
-    /// Returns the changes from this set, which the node has, to `wanted`.
+    /// Returns the changes needed to get from this set, which the node has, to `wanted`.
     pub fn diff(&self, wanted: &AssignmentSet) -> AssignmentDiff {
         let missing = |from: &BTreeSet<String>, to: &BTreeSet<String>| {
             to.difference(from).cloned().collect::<Vec<_>>()

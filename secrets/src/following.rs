@@ -1,55 +1,54 @@
-//! How the tasks of a service get new versions of its secrets and configs. Labels of the service say it,
-//! so that every client can set it.
+//! Rules for how a service's tasks get new versions of its secrets and configs. The rules are set
+//! through service labels, so that they work with any client.
 
 use std::time::Duration;
 
-/// Prefix of the labels.
 const PREFIX: &str = "waxseal.secrets";
-/// Signals that ask a program to read its files again. Others would end it or mean something else.
+/// Signals that are used to request a reload. Other signals would kill the program or be misread.
 const SIGNALS: [&str; 4] = ["HUP", "USR1", "USR2", "WINCH"];
-/// Default time for which a task is watched after a change, as in updates of services.
+/// How long a task is monitored after a change by default, the same as in service updates.
 const DEFAULT_MONITOR: Duration = Duration::from_secs(5);
 
-/// What happens to running tasks when a secret or config of their service has a new version.
+/// What happens to running tasks when one of their service's secrets or configs gets a new version.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Mode {
-    /// The files of running tasks change where their node can do that; other tasks are replaced.
+    /// Files change in place if the node supports it. Otherwise, tasks are replaced.
     #[default]
     Automatic,
-    /// A task keeps the versions that it began with.
+    /// Tasks keep the versions that they started with.
     Pin,
-    /// The files of running tasks change; a task whose node cannot do that keeps its versions.
+    /// Files change in place if the node supports it. Otherwise, tasks keep their versions.
     InPlace,
-    /// Tasks are replaced, by the service's rules for updates.
+    /// Tasks are replaced according to the service's update configuration.
     Rolling,
 }
 
-/// What happens if a task fails soon after its files changed.
+/// What happens if a task fails soon after its files change.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum OnFailure {
     /// The other tasks keep their versions until the next change.
     #[default]
     Pause,
-    /// The change goes on.
+    /// The rollout continues.
     Continue,
-    /// The secrets and configs go back to the version before.
+    /// The secrets and configs are rolled back to their previous versions.
     Rollback,
 }
 
-/// The rules of one service.
+/// A service's rules for rolling out new versions.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Following {
     /// How tasks get new versions.
     pub mode: Mode,
-    /// Signal to a task after its files changed, such as `HUP`.
+    /// The signal to send to a task after its files change, such as `HUP`.
     pub signal: Option<&'static str>,
-    /// Limit on the tasks that change at once; `None` means all.
+    /// Maximum number of tasks to change concurrently, or `None` for no limit.
     pub parallelism: Option<usize>,
-    /// Pause after each task.
+    /// How long to wait after each task.
     pub delay: Duration,
-    /// Time for which a task is watched after its files changed.
+    /// How long a task is monitored after its files change.
     pub monitor: Duration,
-    /// What happens if it fails in that time.
+    /// What happens if a task fails while it is being monitored.
     pub on_failure: OnFailure,
 }
 
@@ -66,9 +65,9 @@ impl Default for Following {
     }
 }
 
-/// A label of a service that cannot be used.
+/// An invalid service label.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("label {label}={value}: use {expected}")]
+#[error("invalid label {label}={value}: use {expected}")]
 pub struct FollowingError {
     label: String,
     value: String,
@@ -76,10 +75,10 @@ pub struct FollowingError {
 }
 
 impl Following {
-    /// The rules in the labels of a service.
+    /// Parses the rules from a service's labels.
     ///
     /// # Errors
-    /// [`FollowingError`] for the first label that begins with `waxseal.secrets` and is not understood.
+    /// Returns a [`FollowingError`] for the first invalid label that starts with `waxseal.secrets`.
     pub fn of_labels<'a>(
         labels: impl IntoIterator<Item = (&'a str, &'a str)>,
     ) -> Result<Following, FollowingError> {
@@ -99,7 +98,7 @@ impl Following {
         Ok(following)
     }
 
-    /// Sets one rule, or returns what is expected instead.
+    /// Sets one rule. On failure, returns a description of what was expected.
     fn set(&mut self, rule: &str, value: &str) -> Result<(), &'static str> {
         match rule {
             "" => {
@@ -107,16 +106,16 @@ impl Following {
                     "pin" => Mode::Pin,
                     "inplace" => Mode::InPlace,
                     "rolling" => Mode::Rolling,
-                    _ => return Err("pin, inplace or rolling"),
+                    _ => return Err("pin, inplace, or rolling"),
                 }
             }
             ".signal" => {
                 let name = value.strip_prefix("SIG").unwrap_or(value);
                 let known = SIGNALS.into_iter().find(|known| *known == name);
-                self.signal = Some(known.ok_or("HUP, USR1, USR2 or WINCH")?);
+                self.signal = Some(known.ok_or("HUP, USR1, USR2, or WINCH")?);
             }
             ".parallelism" => {
-                let number: usize = value.parse().map_err(|_| "a number, 0 for all at once")?;
+                let number: usize = value.parse().map_err(|_| "a number, or 0 for no limit")?;
                 self.parallelism = (number > 0).then_some(number);
             }
             ".delay" => self.delay = duration(value)?,
@@ -126,13 +125,13 @@ impl Following {
                     "pause" => OnFailure::Pause,
                     "continue" => OnFailure::Continue,
                     "rollback" => OnFailure::Rollback,
-                    _ => return Err("pause, continue or rollback"),
+                    _ => return Err("pause, continue, or rollback"),
                 }
             }
             _ => {
                 return Err(
-                    "waxseal.secrets, or that with .signal, .parallelism, .delay, .monitor or \
-                     .failure-action",
+                    "waxseal.secrets, optionally followed by .signal, .parallelism, .delay, \
+                     .monitor, or .failure-action",
                 );
             }
         }
@@ -140,9 +139,9 @@ impl Following {
     }
 }
 
-/// A duration such as `500ms`, `10s` or `5m`.
+/// Parses a duration such as `500ms`, `10s`, or `5m`.
 fn duration(text: &str) -> Result<Duration, &'static str> {
-    const EXPECTED: &str = "a duration such as 500ms, 10s or 5m";
+    const EXPECTED: &str = "a duration such as 500ms, 10s, or 5m";
     let digits = text.find(|letter: char| !letter.is_ascii_digit());
     let (number, unit) = text.split_at(digits.unwrap_or(text.len()));
     let number: u32 = number.parse().map_err(|_| EXPECTED)?;

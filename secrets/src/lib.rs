@@ -1,8 +1,8 @@
 //! Rules for secrets and configs: what they may contain, how a service refers to them, and which
 //! ones a node needs.
 //!
-//! The crate is pure and knows nothing about clusters: it checks names, sizes, file targets and
-//! sets of ids. Other crates seal payloads, send them and mount them.
+//! This crate is pure and independent of the cluster. It validates names, sizes, file targets, and
+//! sets of IDs. Other crates encrypt, send, and mount the payloads.
 
 mod assignment;
 mod following;

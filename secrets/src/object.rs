@@ -1,4 +1,4 @@
-//! Rules for a secret or config: its name, size and labels, and what an update may change.
+//! Rules for the name, size, and labels of a secret or config, and for what an update may change.
 
 use std::fmt;
 
@@ -6,17 +6,17 @@ use subtle::ConstantTimeEq;
 
 use crate::template::TEMPLATE_DRIVER;
 
-/// Longest name, in bytes (swarmkit's rule).
+/// Maximum name length in bytes (swarmkit's limit).
 pub const MAX_NAME_BYTES: usize = 64;
-/// Largest payload of a secret, in bytes: swarmkit's limit of 500 KiB is exclusive.
+/// Maximum size of a secret's payload in bytes. swarmkit's limit of 500 KiB is exclusive.
 pub const MAX_SECRET_BYTES: usize = 500 * 1024 - 1;
-/// Largest payload of a config, in bytes: swarmkit's limit of 1000 KiB is exclusive.
+/// Maximum size of a config's payload in bytes. swarmkit's limit of 1000 KiB is exclusive.
 pub const MAX_CONFIG_BYTES: usize = 1000 * 1024 - 1;
-/// Largest sum of all label keys and values, in bytes: with a config of full size they still fit
-/// into one command of 1.5 MiB.
+/// Maximum total size of all label keys and values in bytes. Together with the largest config, they
+/// still fit in one 1.5 MiB command.
 pub const MAX_LABELS_BYTES: usize = 128 * 1024;
 
-/// Secret or config.
+/// Whether an object is a secret or a config.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Kind {
     /// A payload that only tasks can read.
@@ -26,7 +26,7 @@ pub enum Kind {
 }
 
 impl Kind {
-    /// The word used in messages.
+    /// Returns the word used in messages.
     pub fn as_str(self) -> &'static str {
         match self {
             Kind::Secret => "secret",
@@ -34,7 +34,7 @@ impl Kind {
         }
     }
 
-    /// Largest payload, in bytes.
+    /// Returns the maximum payload size in bytes.
     pub fn max_bytes(self) -> usize {
         match self {
             Kind::Secret => MAX_SECRET_BYTES,
@@ -49,16 +49,17 @@ impl fmt::Display for Kind {
     }
 }
 
-/// Why a secret or config is refused; the texts are the Docker Engine's where it has one.
+/// The reason why a secret or config is rejected. Messages match Docker Engine's where possible.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ObjectError {
     /// The name is empty.
     #[error("name must be provided")]
     NoName,
-    /// The name is too long or has a character that is not allowed.
+    /// The name is too long or contains an invalid character.
     #[error(
-        "invalid name, only 64 [a-zA-Z0-9-_.] characters allowed, and the start and end character must be [a-zA-Z0-9]"
+        "invalid name, only 64 [a-zA-Z0-9-_.] characters allowed, and the start and end character \
+         must be [a-zA-Z0-9]"
     )]
     BadName,
     /// The payload is empty or too large.
@@ -67,33 +68,36 @@ pub enum ObjectError {
         /// The kind of object.
         kind: Kind,
     },
-    /// The labels together are too large.
+    /// The total size of the labels is too large.
     #[error(
-        "labels have {bytes} bytes, at most {MAX_LABELS_BYTES} are allowed; use fewer or shorter labels"
+        "labels total {bytes} bytes, which exceeds the limit of {MAX_LABELS_BYTES} bytes; use \
+         fewer or shorter labels"
     )]
     LabelsTooLarge {
-        /// Bytes of all keys and values.
+        /// Total size of all keys and values.
         bytes: usize,
     },
-    /// A driver without a name.
+    /// The driver has no name.
     #[error("secret driver must have a name")]
     UnnamedDriver,
-    /// The payload is to come from a plugin.
+    /// The payload would come from a plugin, which is not supported.
     #[error(
-        "secret driver {name} is not available, drivers are not offered; create the secret with its data"
+        "secret driver {name} is not available, because secret drivers are not supported; provide \
+         the data when you create the secret"
     )]
     DriverNotOffered {
-        /// The driver asked for.
+        /// The requested driver.
         name: String,
     },
-    /// The payload is a template of a kind that no node expands.
+    /// The template driver is not supported.
     #[error(
-        "{kind} template driver {name} is not available; use {TEMPLATE_DRIVER}, or store the {kind} expanded"
+        "{kind} template driver {name} is not available; use {TEMPLATE_DRIVER}, or expand the \
+         template before you create the {kind}"
     )]
     TemplatingNotOffered {
         /// The kind of object.
         kind: Kind,
-        /// The template driver asked for.
+        /// The requested template driver.
         name: String,
     },
     /// An update changes something other than labels.
@@ -101,10 +105,11 @@ pub enum ObjectError {
     OnlyLabels,
 }
 
-/// Checks a name: 1 to 64 bytes of `[a-zA-Z0-9-_.]`, the first and last alphanumeric.
+/// Checks that a name is 1 to 64 bytes of `[a-zA-Z0-9-_.]` and starts and ends with an
+/// alphanumeric.
 ///
 /// # Errors
-/// [`ObjectError::NoName`] and [`ObjectError::BadName`].
+/// Returns [`ObjectError::NoName`] or [`ObjectError::BadName`].
 pub fn check_name(name: &str) -> Result<(), ObjectError> {
     let bytes = name.as_bytes();
     let (Some(first), Some(last)) = (bytes.first(), bytes.last()) else {
@@ -122,10 +127,10 @@ pub fn check_name(name: &str) -> Result<(), ObjectError> {
     }
 }
 
-/// Checks the size of a payload: 1 to 511,999 bytes for a secret, to 1,023,999 for a config.
+/// Checks that a payload is 1 to 511,999 bytes for a secret, or 1 to 1,023,999 bytes for a config.
 ///
 /// # Errors
-/// [`ObjectError::BadSize`].
+/// Returns [`ObjectError::BadSize`] otherwise.
 pub fn check_payload(kind: Kind, bytes: usize) -> Result<(), ObjectError> {
     if (1..=kind.max_bytes()).contains(&bytes) {
         Ok(())
@@ -134,11 +139,11 @@ pub fn check_payload(kind: Kind, bytes: usize) -> Result<(), ObjectError> {
     }
 }
 
-/// Checks labels: [`MAX_LABELS_BYTES`] in all. Everything else is allowed, as
-/// with the Docker Engine.
+/// Checks that labels total at most [`MAX_LABELS_BYTES`]. As in Docker Engine, there are no other
+/// restrictions.
 ///
 /// # Errors
-/// [`ObjectError::LabelsTooLarge`].
+/// Returns [`ObjectError::LabelsTooLarge`] if they exceed the limit.
 pub fn check_labels<'a>(
     labels: impl IntoIterator<Item = (&'a str, &'a str)>,
 ) -> Result<(), ObjectError> {
@@ -152,12 +157,12 @@ pub fn check_labels<'a>(
     Ok(())
 }
 
-/// Checks that the payload comes with the object, not from a plugin, and that nodes
-/// expand it if it is a template. Each argument is the driver's name, if one is asked
-/// for. The template itself is for [`Template::parse`](crate::Template::parse) to judge.
+/// Checks that the payload doesn't come from a plugin, and that any template driver is supported.
+/// `driver` and `templating` are the names of the requested drivers, if any. The template itself is
+/// validated by [`Template::parse`](crate::Template::parse).
 ///
 /// # Errors
-/// [`ObjectError::UnnamedDriver`], [`ObjectError::DriverNotOffered`],
+/// Returns [`ObjectError::UnnamedDriver`], [`ObjectError::DriverNotOffered`], or
 /// [`ObjectError::TemplatingNotOffered`].
 pub fn check_driver(
     kind: Kind,
@@ -179,12 +184,12 @@ pub fn check_driver(
     }
 }
 
-/// Checks an update: the name must be the same, letter case included, and the
-/// data absent (empty) or equal. Payloads are compared in constant time, and
-/// the stored one is opened only if there is something to compare.
+/// Checks that an update keeps the name, including its case, and that its data is empty or
+/// unchanged. Payloads are compared in constant time, and the stored payload is opened only if
+/// there is data to compare.
 ///
 /// # Errors
-/// [`ObjectError::OnlyLabels`].
+/// Returns [`ObjectError::OnlyLabels`] if the name or data differs.
 pub fn check_update<P: AsRef<[u8]>>(
     stored_name: &str,
     name: &str,

@@ -7,40 +7,40 @@ use crate::{
     target::{FileTarget, TargetError},
 };
 
-/// A reference of a service, with borrowed fields.
+/// A service's reference to a secret or config, with borrowed fields.
 #[derive(Clone, Copy, Debug)]
 pub struct Reference<'a> {
-    /// The object's id.
+    /// The object's ID.
     pub id: &'a str,
-    /// The object's name, which must belong to the id.
+    /// The object's name, which must match the ID.
     pub name: &'a str,
-    /// The target; absent in a malformed reference.
+    /// The target, or `None` in a malformed reference.
     pub target: Option<Target<'a>>,
 }
 
-/// The use of the object in the task.
+/// How the task uses the object.
 #[derive(Clone, Copy, Debug)]
 pub enum Target<'a> {
     /// A file.
     File {
-        /// Absolute path, or relative to the directory of its kind.
+        /// An absolute path, or a path relative to the default directory for this kind of object.
         name: &'a str,
-        /// Decimal user id.
+        /// Decimal user ID.
         uid: &'a str,
-        /// Decimal group id.
+        /// Decimal group ID.
         gid: &'a str,
         /// Permission bits.
         mode: u32,
     },
-    /// Input of the container runtime (credential specs); configs only.
+    /// Input for the container runtime, such as a credential spec. Only valid for configs.
     Runtime,
 }
 
-/// Why references are refused; the texts are the Docker Engine's where it has one.
+/// The reason why a reference is rejected. Messages match Docker Engine's where possible.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ReferenceError {
-    /// Id or name is missing.
+    /// The ID or name is missing.
     #[error("malformed {kind} reference")]
     Malformed {
         /// The kind of object.
@@ -55,7 +55,7 @@ pub enum ReferenceError {
     /// The file target is invalid.
     #[error(transparent)]
     Target(#[from] TargetError),
-    /// Two references of one kind have conflicting targets.
+    /// Two references of the same kind have conflicting targets.
     #[error("{kind} references '{first}' and '{second}' have a conflicting target: '{target}'")]
     Conflict {
         /// The kind of object.
@@ -69,7 +69,8 @@ pub enum ReferenceError {
     },
     /// A secret and a config have conflicting targets.
     #[error(
-        "{first_kind} reference '{first}' and {kind} reference '{second}' have a conflicting target: '{target}'"
+        "{first_kind} reference '{first}' and {kind} reference '{second}' have a conflicting \
+         target: '{target}'"
     )]
     ConflictOfKinds {
         /// Kind of the first object.
@@ -85,21 +86,21 @@ pub enum ReferenceError {
     },
 }
 
-/// The target files of all references of one service, secrets and configs together.
+/// The target files of all of a service's secret and config references.
 ///
-/// Targets are compared as absolute paths (`x` and `/run/secrets/x` are the same secret file), and
-/// a file may not be below another file.
+/// Targets are compared as absolute paths, so `x` and `/run/secrets/x` are the same secret file.
+/// One file's path can't be inside another's.
 #[derive(Clone, Debug, Default)]
 pub struct TargetFiles {
     by_path: BTreeMap<String, (Kind, String)>,
 }
 
 impl TargetFiles {
-    /// Checks references of one kind against each other and those added earlier, and returns their
-    /// file targets in the same order; `None` for a runtime target.
+    /// Checks references of one kind against each other and against those added earlier. Returns
+    /// their file targets in the same order, with `None` for runtime targets.
     ///
     /// # Errors
-    /// [`ReferenceError`] of the first invalid reference.
+    /// Returns a [`ReferenceError`] for the first invalid reference.
     pub fn add<'a>(
         &mut self,
         kind: Kind,
@@ -163,7 +164,7 @@ impl TargetFiles {
     }
 }
 
-/// Returns the owner of this path, of a path above it or of one below it.
+/// Returns the owner of this path, or of one of its ancestors or descendants.
 fn conflicting<'m, T>(taken: &'m BTreeMap<String, T>, path: &str) -> Option<&'m T> {
     let above = path
         .char_indices()

@@ -1,17 +1,16 @@
-//! The path, owner and mode of a secret or config in a task's file system.
+//! The path, owner, and mode of a secret or config in a task's file system.
 
 use crate::object::Kind;
 
-/// Longest target path, in bytes (Linux `PATH_MAX` without the closing zero).
+/// Maximum length of a target path (Linux `PATH_MAX` without the terminating NUL).
 const MAX_PATH_BYTES: usize = 4095;
-/// Longest path component, in bytes (Linux `NAME_MAX`).
+/// Maximum length of a path component (Linux `NAME_MAX`).
 const MAX_COMPONENT_BYTES: usize = 255;
-/// The directory of secrets with a relative target.
+/// The base directory for secrets with a relative target.
 const SECRETS_DIRECTORY: &str = "/run/secrets";
-/// Permission bits: reading, writing, executing for user, group and others.
 const PERMISSION_BITS: u32 = 0o777;
 
-/// A file in a task: its absolute path, owner and permissions.
+/// The absolute path, owner, and permissions of a file in a task.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FileTarget {
     path: String,
@@ -20,11 +19,11 @@ pub struct FileTarget {
     mode: u32,
 }
 
-/// Why a file target is refused.
+/// The reason why a file target is rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum TargetError {
-    /// The name is empty, too long, has `..`, an empty last part or a zero byte.
+    /// The name is empty, is too long, contains a NUL byte, or doesn't end in a file name.
     #[error("malformed file {kind} reference, invalid target file name provided")]
     BadName {
         /// The kind of object.
@@ -32,25 +31,27 @@ pub enum TargetError {
     },
     /// The owner is not a decimal number.
     #[error(
-        "malformed file {kind} reference, {field} '{value}' is not a decimal number; names of users and groups are not resolved"
+        "malformed file {kind} reference, {field} '{value}' is not a decimal number; user and \
+         group names are not supported"
     )]
     BadOwner {
         /// The kind of object.
         kind: Kind,
         /// `uid` or `gid`.
         field: &'static str,
-        /// The given value, cut at 64 characters.
+        /// The invalid value, truncated to 64 characters.
         value: String,
     },
-    /// The mode has more than permission bits. Kept for compatibility; [`FileTarget::parse`] ignores
-    /// such bits.
+    /// The mode has bits other than permission bits. This variant is kept only for compatibility,
+    /// because [`FileTarget::parse`] ignores such bits.
     #[error(
-        "malformed file {kind} reference, mode {mode:#o} has more than permission bits; use a mode from 0 to 0777"
+        "malformed file {kind} reference, mode {mode:#o} has bits other than permission bits; use \
+         a mode from 0 to 0777"
     )]
     BadMode {
         /// The kind of object.
         kind: Kind,
-        /// The given mode.
+        /// The invalid mode.
         mode: u32,
     },
 }
@@ -58,12 +59,12 @@ pub enum TargetError {
 impl FileTarget {
     /// Parses the target of a reference.
     ///
-    /// A relative `name` is resolved under `/run/secrets` (secrets) or `/` (configs). `uid` and
-    /// `gid` are decimal. There are no defaults; clients set `0` and mode 0444. Like a Docker Engine,
-    /// this uses only the permission bits of `mode`.
+    /// A relative `name` is resolved under `/run/secrets` for secrets and `/` for configs. `uid`
+    /// and `gid` are decimal. There are no defaults, because clients fill in `0` and mode 0444. As
+    /// in Docker Engine, only the permission bits of `mode` are used.
     ///
     /// # Errors
-    /// [`TargetError`], by the invalid part.
+    /// Returns a [`TargetError`] that identifies the invalid part.
     pub fn parse(
         kind: Kind,
         name: &str,
@@ -82,31 +83,31 @@ impl FileTarget {
         })
     }
 
-    /// The absolute path in the task, without `.`, `..` and empty parts.
+    /// Returns the absolute path in the task, without `.`, `..`, or empty components.
     pub fn path(&self) -> &str {
         &self.path
     }
 
-    /// The owning user's id.
+    /// Returns the owner's user ID.
     pub fn uid(&self) -> u32 {
         self.uid
     }
 
-    /// The owning group's id.
+    /// Returns the owner's group ID.
     pub fn gid(&self) -> u32 {
         self.gid
     }
 
-    /// Permission bits, at most 0777.
+    /// Returns the permission bits, at most 0777.
     pub fn mode(&self) -> u32 {
         self.mode
     }
 }
 
-/// Returns the absolute path in the task of a target name; see [`FileTarget::parse`].
+/// Resolves a target name to an absolute path in the task. See [`FileTarget::parse`].
 ///
 /// # Errors
-/// [`TargetError::BadName`] if it does not name a file.
+/// Returns [`TargetError::BadName`] if the name doesn't denote a file.
 pub fn target_path(kind: Kind, name: &str) -> Result<String, TargetError> {
     resolve(kind, name).ok_or(TargetError::BadName { kind })
 }
@@ -125,7 +126,7 @@ fn resolve(kind: Kind, name: &str) -> Option<String> {
         last = part;
         match part {
             "" | "." => continue,
-            // As in engines, `..` is resolved lexically and stops at the root.
+            // As in Docker Engine, `..` is resolved lexically and stops at the root.
             ".." => path.truncate(path.rfind('/').unwrap_or(0)),
             _ if part.len() > MAX_COMPONENT_BYTES => return None,
             _ => {
@@ -139,7 +140,7 @@ fn resolve(kind: Kind, name: &str) -> Option<String> {
 
 fn parse_owner(kind: Kind, field: &'static str, value: &str) -> Result<u32, TargetError> {
     let decimal = !value.is_empty() && value.bytes().all(|byte| byte.is_ascii_digit());
-    // chown(2) ignores the highest id.
+    // chown(2) treats the highest ID as "leave unchanged".
     let parsed = value.parse::<u32>().ok().filter(|id| *id != u32::MAX);
     match parsed {
         Some(id) if decimal => Ok(id),

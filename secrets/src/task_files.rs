@@ -1,26 +1,26 @@
-//! Size limit for the files of one native task.
+//! The size limit for a native task's files.
 
-/// Limit on the secrets and configs of one native task together, in bytes. Its node keeps them in
+/// Maximum total size in bytes of a native task's secrets and configs. The node keeps them in
 /// memory that is never swapped out.
 pub const MAX_TASK_BYTES: u64 = 64 << 20;
 
-/// The files of one native task are too large.
+/// A native task's files are too large.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "the secrets and configs of one native task may have {MAX_TASK_BYTES} bytes together, and \
-     these {files} have {bytes}; split the service, or give it fewer or smaller ones"
+    "the native task's {files} secrets and configs total {bytes} bytes, which exceeds the limit \
+     of {MAX_TASK_BYTES} bytes; split the service, or use fewer or smaller secrets and configs"
 )]
 pub struct TaskFilesError {
     /// Number of secrets and configs.
     pub files: usize,
-    /// Their total size, in bytes.
+    /// Total size of the secrets and configs in bytes.
     pub bytes: u64,
 }
 
-/// Checks the sizes of all secrets and configs that one native task refers to.
+/// Checks the total size of the secrets and configs that a native task refers to.
 ///
 /// # Errors
-/// [`TaskFilesError`] above [`MAX_TASK_BYTES`].
+/// Returns [`TaskFilesError`] if the total exceeds [`MAX_TASK_BYTES`].
 pub fn check_task_files(sizes: impl IntoIterator<Item = usize>) -> Result<(), TaskFilesError> {
     let (files, bytes) = sizes.into_iter().fold((0, 0u64), |(files, bytes), size| {
         let size = u64::try_from(size).unwrap_or(u64::MAX);

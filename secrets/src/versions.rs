@@ -1,16 +1,16 @@
-//! The versions of a secret or config: which of them are kept.
+//! Decides which versions of a secret or config are kept.
 
 use std::collections::BTreeSet;
 
-/// Number of versions that are kept without anybody using them: enough to go back, and few enough that
-/// an automatic change every day leaves no heap of old keys.
+/// Number of versions kept even if they are unused. This is enough to roll back, but few enough
+/// that daily automatic rotation doesn't pile up old keys.
 pub const KEPT_VERSIONS: usize = 10;
 
-/// Limit on the versions of one secret or config, those that tasks still have included.
+/// Maximum number of versions of one secret or config, including those that tasks still hold.
 pub const MAX_VERSIONS: usize = 100;
 
-/// Returns the versions that are dropped if the newest `keep` stay. The present one and those that
-/// tasks have stay in any case.
+/// Returns the versions to drop so that the newest `keep` remain. The current version and versions
+/// that tasks hold are never dropped.
 pub fn surplus_versions(
     numbers: &BTreeSet<u64>,
     present: u64,
@@ -34,7 +34,7 @@ mod tests {
     #[test]
     fn the_present_version_and_those_of_tasks_stay() {
         assert_eq!(surplus(1..=5, 5, 0), [4, 3, 1]);
-        // After going back the newest version is not the present one.
+        // After a rollback, the newest version isn't the current one.
         assert_eq!(surplus(1..=5, 3, 1), [4, 1]);
         assert_eq!(surplus(1..=5, 5, 4), [1]);
         assert!(surplus(1..=5, 5, 5).is_empty());

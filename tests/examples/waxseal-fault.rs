@@ -1,5 +1,5 @@
-//! The `waxseal` command on a disk with faults, with a clock that is moved, at a feature level of
-//! choice, for scenarios; see `waxseal_tests::fault`.
+//! A `waxseal` binary for scenarios, with disk fault injection, an adjustable clock, and a
+//! selectable feature level. See `waxseal_tests::fault`.
 
 use std::{path::Path, process::ExitCode, sync::Arc};
 
@@ -9,7 +9,7 @@ use waxseal_tests::fault::{
     CLOCK_VARIABLE, FaultyDisk, LEVEL_VARIABLE, MovedClock, SOCKET_VARIABLE, serve,
 };
 
-/// As in `waxseal`.
+/// The same allocator as in `waxseal`.
 #[global_allocator]
 static ALLOCATOR: Memory = MEMORY;
 

@@ -1,4 +1,4 @@
-//! Backups: the sealed file, which comes from anywhere, and the content behind its key.
+//! Fuzzes backups: the encrypted file, which is untrusted, and the decrypted content.
 
 use std::{
     io::{Read, Write},
@@ -31,7 +31,7 @@ pub(crate) fn targets() -> Vec<Target> {
                 "waxseal/unlock-key",
                 "--- ",
             ],
-            // Three chunks of 64 KiB.
+            // Allow for three 64 KiB chunks.
             room: (512 << 10, 8),
             seeds: || vec![FILE.clone()],
             check: file,
@@ -39,7 +39,7 @@ pub(crate) fn targets() -> Vec<Target> {
         Target {
             name: "backup-content",
             words: &["WXSBACKU"],
-            // One piece at a time.
+            // Only one piece is in memory at a time.
             room: (5 << 20, 4096),
             seeds: || vec![content()],
             check: read_content,
@@ -63,7 +63,7 @@ static FILE: LazyLock<Vec<u8>> = LazyLock::new(|| {
     writer.finish().expect("a vector")
 });
 
-/// Whatever is done to a sealed file, it opens as what was sealed or not at all.
+/// Checks that a modified file either decrypts to the original content or fails to open.
 fn file(input: &[u8]) -> String {
     let (header, length) = match Header::parse(input) {
         Ok(Some(parsed)) => parsed,

@@ -1,4 +1,4 @@
-//! Answers of external CAs: the message, and the certificates in it.
+//! Fuzzes responses from external CAs, including the certificates in them.
 
 use std::sync::LazyLock;
 
@@ -27,14 +27,14 @@ pub(crate) fn targets() -> Vec<Target> {
             "[[[[[[[[",
             "1e999",
         ],
-        // The text, its values, and a certificate in PEM and DER.
+        // Allow for the text, its parsed values, and a certificate in both PEM and DER.
         room: (64 << 10, 64),
         seeds,
         check,
     }]
 }
 
-/// An external CA, what it was asked to sign, and what it signs.
+/// An external CA, the requests sent to it, and the certificates that it signed.
 struct World {
     issuer: ExternalIssuer,
     csr: Csr,
@@ -75,12 +75,12 @@ fn seeds() -> Vec<Vec<u8>> {
     vec![answer(&WORLD.leaf_pem), answer(&WORLD.cross_pem)]
 }
 
-/// Nothing is taken but the one leaf and the one root that the CA was asked for.
+/// Checks that only the requested leaf and the requested root are ever accepted.
 fn check(input: &[u8]) -> String {
     if input.len() > MAX_RESPONSE_BYTES {
         return "not read as a whole".to_owned();
     }
-    // Whatever it is, with another status it is an error that can be shown.
+    // With an error status, any body must produce an error that is short enough to show.
     let error = read_response(503, input).expect_err("a certificate in a failure");
     assert!(
         error.to_string().len() < 512,
@@ -92,7 +92,7 @@ fn check(input: &[u8]) -> String {
         Err(error) => {
             let text = error.to_string();
             assert!(text.len() < 512, "{} bytes", text.len());
-            // Its texts are the CA's.
+            // Drop the rest of the message, which comes from the CA.
             let what = text.split(['{', ':']).next().unwrap_or_default();
             return what.to_owned();
         }

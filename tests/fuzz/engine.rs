@@ -1,4 +1,5 @@
-//! JSON, paths and queries of the Engine API, through the whole of it over a state in memory.
+//! Fuzzes the Engine API's JSON, paths, and queries through the full server, with an in-memory
+//! state.
 
 use std::{cell::RefCell, sync::Arc};
 
@@ -35,7 +36,7 @@ const MANAGER: &str = "node00000000000000000000a";
 const WORKER: &str = "node00000000000000000000b";
 
 pub(crate) fn targets() -> Vec<Target> {
-    // What the API makes once is not of the first input.
+    // Initialize the API now, so that its one-time costs aren't charged to the first input.
     WORLD.with_borrow(|_| ());
     vec![Target {
         name: "engine",
@@ -73,14 +74,14 @@ pub(crate) fn targets() -> Vec<Target> {
             "/v1.24",
             "POST ",
         ],
-        // The API answers in pieces of its own, and texts with what was wrong.
+        // Allow for the API's own response buffers, and for errors that quote the input.
         room: (1 << 20, 256),
         seeds: crate::no_seeds,
         check,
     }]
 }
 
-/// A cluster of a manager and a worker, made anew for each input.
+/// A cluster with one manager and one worker, reset for each input.
 struct InMemory {
     state: Mutex<State>,
     changes: broadcast::Sender<ChangeRecord>,
@@ -174,7 +175,7 @@ fn beginning() -> [Op; 2] {
     ]
 }
 
-/// `METHOD PATH` on the first line, the body after it.
+/// The input has `METHOD PATH` on the first line, followed by the body.
 fn check(input: &[u8]) -> String {
     let line_end = input
         .iter()
@@ -196,7 +197,7 @@ fn check(input: &[u8]) -> String {
     let Ok(request) = request else {
         return "no HTTP".to_owned();
     };
-    // Their answers have no end.
+    // Skip routes whose responses never end.
     if ["/events", "/logs"]
         .iter()
         .any(|end| request.uri().path().ends_with(end))
@@ -228,7 +229,7 @@ fn judge(cluster: &InMemory, start: &State, status: StatusCode, answer: &[u8]) {
             after.snapshot() == start.snapshot(),
             "what was refused with {status} changed the state"
         );
-        // Errors are one JSON object, or plain text for clients that are too old.
+        // An error is a single JSON object, or plain text for clients that are too old.
         let text = String::from_utf8_lossy(answer);
         let is_error = serde_json::from_slice::<serde_json::Value>(answer)
             .is_ok_and(|json| json["message"].is_string() || json["title"].is_string());
@@ -238,7 +239,7 @@ fn judge(cluster: &InMemory, start: &State, status: StatusCode, answer: &[u8]) {
         );
         return;
     }
-    // What was taken is whole: it is sent, stored and shown as it is.
+    // An accepted request must leave a valid state that survives a snapshot and restore.
     let restored = State::restore(after.snapshot(), Arc::new(PlainVault)).expect("a whole state");
     assert!(
         restored.snapshot() == after.snapshot(),
@@ -349,7 +350,7 @@ impl NodeControl for InMemory {
     }
 
     async fn restore(&self, _: RestoreRequest) -> Result<Restored, ClusterError> {
-        Err(ClusterError::Internal("there is no daemon".to_owned()))
+        Err(ClusterError::Internal("no daemon is available".to_owned()))
     }
 
     async fn join(&self, _: JoinRequest) -> Result<(), ClusterError> {
@@ -432,10 +433,14 @@ impl Registry for InMemory {
         _: String,
         _: RegistryCredentials,
     ) -> Result<ImageDescription, RegistryError> {
-        Err(RegistryError::NotFound("there is no registry".to_owned()))
+        Err(RegistryError::NotFound(
+            "no registry is available".to_owned(),
+        ))
     }
 
     async fn log_in(&self, _: RegistryCredentials) -> Result<String, RegistryError> {
-        Err(RegistryError::NotFound("there is no registry".to_owned()))
+        Err(RegistryError::NotFound(
+            "no registry is available".to_owned(),
+        ))
     }
 }

@@ -41,25 +41,26 @@ use anyhow::{Context, Result, anyhow, bail};
 use mutate::Mutator;
 use waxseal_test_runner::Runner;
 
-/// Inputs with a new outcome that are kept to mutate further, for each target.
+/// Maximum number of inputs with new outcomes that each target keeps for further mutation.
 const MAX_KEPT: usize = 512;
-/// Time that one input may take: a thousand times what the slowest takes, for busy machines.
+/// Time limit per input. It is a thousand times the slowest input's time, to allow for busy
+/// machines.
 const MAX_TIME: Duration = Duration::from_secs(5);
 
-/// A parser with what must hold of it.
+/// A parser and the properties that must hold for it.
 pub(crate) struct Target {
     name: &'static str,
-    /// What the format is made of besides bytes.
+    /// Tokens of the format for the mutator to insert.
     words: &'static [&'static str],
-    /// Heap that an input may take at most: so much, and so much for each of its bytes.
+    /// Heap limit for an input: a fixed amount, and an additional amount per input byte.
     room: (usize, usize),
-    /// Seeds that are made with keys or by an encoder.
+    /// Generates the seeds that require keys or an encoder.
     seeds: fn() -> Vec<Vec<u8>>,
-    /// Panics if something does not hold; says what became of the input.
+    /// Panics if a property is violated, and otherwise describes the input's outcome.
     check: fn(&[u8]) -> String,
 }
 
-/// For targets whose seeds are all in the corpus.
+/// Returns no seeds, for targets whose seeds are all in the corpus.
 fn no_seeds() -> Vec<Vec<u8>> {
     Vec::new()
 }
@@ -108,13 +109,13 @@ fn run() -> Result<ExitCode> {
         None => {
             let mut bytes = [0; 8];
             getrandom::fill(&mut bytes).map_err(|error| anyhow!("no random bytes: {error}"))?;
-            // Short enough to type.
+            // Keep the seed short enough to type.
             u64::from_be_bytes(bytes) % 1_000_000_000
         }
     };
     let is_long = std::env::var("WAXSEAL_LONG").is_ok_and(|long| long == "1");
     let seconds = number("WAXSEAL_FUZZ_SECONDS")?.unwrap_or(if is_long { 60 } else { 2 });
-    // A failed check says its own text; the hook would print a trace for each input.
+    // A failed check reports its own message. The default hook would print a trace for each input.
     std::panic::set_hook(Box::new(|_| {}));
     let mut runner = Runner::from_args();
     for target in &targets {
@@ -177,12 +178,12 @@ fn number(variable: &str) -> Result<Option<u64>> {
     }
 }
 
-/// What a run of a target came to.
+/// Statistics from one run of a target.
 #[derive(Default)]
 struct Tally {
     inputs: u64,
     outcomes: usize,
-    /// Bytes of heap that an input took at most.
+    /// The most heap bytes that any input used.
     most: usize,
 }
 
@@ -214,7 +215,7 @@ fn fuzz(target: &Target, seed: u64, budget: Duration) -> Result<Tally> {
     Ok(tally)
 }
 
-/// Runs one input; the error says what does not hold.
+/// Runs one input. The error describes the property that was violated.
 fn attempt(target: &Target, input: &[u8]) -> Result<String, String> {
     let begin = Instant::now();
     meter::begin();
@@ -241,7 +242,7 @@ fn attempt(target: &Target, input: &[u8]) -> Result<String, String> {
     Ok(outcome)
 }
 
-/// An outcome without its numbers and names, of which there are too many.
+/// Strips numbers and names from an outcome, because they would make too many outcomes distinct.
 fn outcome_kind(outcome: &str) -> String {
     let mut quoted = false;
     let mut kind = String::new();
@@ -264,17 +265,17 @@ fn corpus(name: &str) -> Result<Vec<Vec<u8>>> {
     let mut paths: Vec<PathBuf> = fs::read_dir(&directory)?
         .map(|entry| entry.map(|entry| entry.path()))
         .collect::<Result<_, _>>()?;
-    // The same seed must meet the same corpus.
+    // Sort the corpus, so that a seed reproduces the same run.
     paths.sort();
     let read = |path: &PathBuf| fs::read(path).with_context(|| path.display().to_string());
     paths.iter().map(read).collect()
 }
 
-/// Where inputs are put that fail, also by ending the process.
+/// Storage for failing inputs, including inputs that crash the process.
 struct Store {
     directory: PathBuf,
     current: PathBuf,
-    /// Stays open: opening it anew for each input would have the disk sync each time.
+    /// Kept open, because reopening the file for each input would cause a disk sync each time.
     file: File,
 }
 
@@ -291,7 +292,8 @@ impl Store {
         })
     }
 
-    /// A stack that overflows leaves no time to write it then.
+    /// Saves the input before it runs, because a stack overflow leaves no chance to save it
+    /// afterward.
     fn begin(&self, input: &[u8]) -> Result<()> {
         self.file.set_len(input.len() as u64)?;
         Ok(self.file.write_all_at(input, 0)?)
@@ -308,7 +310,7 @@ impl Store {
     }
 
     fn end(&self) {
-        // Only a leftover.
+        // Removing this leftover file is best effort.
         let _ = fs::remove_file(&self.current);
     }
 }

@@ -1,4 +1,4 @@
-//! How much heap the input under test takes on this thread.
+//! Measures how much heap the input under test uses on this thread.
 
 use std::{
     alloc::{GlobalAlloc, Layout, System},
@@ -20,30 +20,30 @@ static METER: Meter = Meter;
     unsafe_code,
     reason = "an allocator is unsafe to be; it hands everything on"
 )]
-// SAFETY: every call goes to the system's allocator with the arguments that it came with; the
-// counters are plain cells without a destructor, so that they allocate nothing themselves.
+// SAFETY: every call is forwarded to the system allocator with its arguments unchanged. The
+// counters are plain cells without destructors, so they never allocate.
 unsafe impl GlobalAlloc for Meter {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         grow(layout.size().cast_signed());
-        // SAFETY: the caller keeps the contract of `alloc`.
+        // SAFETY: the caller upholds the contract of `alloc`.
         unsafe { System.alloc(layout) }
     }
 
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
         grow(layout.size().cast_signed());
-        // SAFETY: the caller keeps the contract of `alloc_zeroed`.
+        // SAFETY: the caller upholds the contract of `alloc_zeroed`.
         unsafe { System.alloc_zeroed(layout) }
     }
 
     unsafe fn dealloc(&self, pointer: *mut u8, layout: Layout) {
         grow(-layout.size().cast_signed());
-        // SAFETY: the caller keeps the contract of `dealloc`.
+        // SAFETY: the caller upholds the contract of `dealloc`.
         unsafe { System.dealloc(pointer, layout) }
     }
 
     unsafe fn realloc(&self, pointer: *mut u8, layout: Layout, size: usize) -> *mut u8 {
         grow(size.cast_signed() - layout.size().cast_signed());
-        // SAFETY: the caller keeps the contract of `realloc`.
+        // SAFETY: the caller upholds the contract of `realloc`.
         unsafe { System.realloc(pointer, layout, size) }
     }
 }
@@ -57,19 +57,19 @@ fn grow(by: isize) {
     PEAK.set(PEAK.get().max(live));
 }
 
-/// Counts from zero.
+/// Resets the counters and starts counting.
 pub(crate) fn begin() {
     LIVE.set(0);
     PEAK.set(0);
     ON.set(true);
 }
 
-/// Counts no more.
+/// Stops counting.
 pub(crate) fn end() {
     ON.set(false);
 }
 
-/// The most bytes that were in use at once since [`begin`], less what was freed.
+/// Returns the peak of bytes allocated minus bytes freed since [`begin`].
 pub(crate) fn peak() -> usize {
     usize::try_from(PEAK.get()).unwrap_or(0)
 }

@@ -1,10 +1,10 @@
-//! Makes inputs out of inputs.
+//! Generates new inputs by mutating existing ones.
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 
-/// Inputs never grow past this; the largest limit of a parser is above it only for sealed state.
+/// Maximum size of a mutated input. Only the parser for sealed state has a higher limit.
 const MAX_INPUT_BYTES: usize = 192 * 1024;
-/// Numbers at which lengths and counts go wrong.
+/// Boundary values that tend to break lengths and counts.
 const NUMBERS: [u64; 14] = [
     0,
     1,
@@ -42,7 +42,7 @@ impl Mutator {
         z ^ (z >> 31)
     }
 
-    /// Below `end`, which is not 0.
+    /// Returns a random number below `end`, which must not be 0.
     fn below(&mut self, end: usize) -> usize {
         usize::try_from(self.next() % (end as u64)).unwrap_or(0)
     }
@@ -51,7 +51,8 @@ impl Mutator {
         self.next().to_le_bytes()[0]
     }
 
-    /// One of `kept`, changed in a few places; in every other PEM text below the base64.
+    /// Picks an input from `kept` and changes it in a few places. Half of the time, PEM input is
+    /// changed beneath its base64 encoding.
     pub(crate) fn mutate(&mut self, kept: &[Vec<u8>]) -> Vec<u8> {
         let at = self.below(kept.len());
         let mut input = kept[at].clone();
@@ -67,7 +68,7 @@ impl Mutator {
         input
     }
 
-    /// Changes what one PEM block encodes.
+    /// Mutates the decoded content of one PEM block.
     fn mutate_der(&mut self, text: &[u8]) -> Option<Vec<u8>> {
         let text = std::str::from_utf8(text).ok()?;
         let starts: Vec<usize> = text
@@ -132,7 +133,7 @@ impl Mutator {
                 input.extend_from_slice(&other[from..]);
             }
             8 => {
-                // Nesting and repetition, which a bit at a time never reaches.
+                // Create nesting and repetition, which single-bit changes would never produce.
                 let piece = input[at..at + span.min(64)].to_vec();
                 let times = 1 << self.below(11);
                 let many = piece.repeat(times);

@@ -1,4 +1,4 @@
-//! Certificate requests, tokens, bundles, chains and keys.
+//! Fuzzes certificate requests, tokens, bundles, chains, and keys.
 
 use std::sync::LazyLock;
 
@@ -13,10 +13,10 @@ use waxseal_ca::{
 
 use crate::{Target, no_seeds};
 
-/// When the corpus' certificates are valid.
+/// A time at which the certificates in the corpus are valid.
 pub(crate) const NOW: OffsetDateTime = datetime!(2026-11-20 12:00 UTC);
 
-/// Base64 and DER of a block at its largest, each several times while it is read.
+/// Heap limit that allows for several copies of the largest block, in both base64 and DER.
 const PEM_ROOM: (usize, usize) = (64 << 10, 24);
 
 pub(crate) fn targets() -> Vec<Target> {
@@ -51,7 +51,7 @@ pub(crate) fn targets() -> Vec<Target> {
 
 struct Root {
     authority: RootAuthority,
-    /// A leaf of it, for the only node there is.
+    /// A leaf certificate from this root for the only node.
     leaf: Vec<u8>,
 }
 
@@ -87,7 +87,8 @@ fn csr(input: &[u8]) -> String {
         Err(error) => return error.to_string(),
     };
     assert!(input.len() <= MAX_CSR_PEM_BYTES, "over the limit");
-    // What is issued for it is for its key, says who we say, and is good at once.
+    // The issued certificate must have the request's key and the identity that we chose, and must
+    // be valid immediately.
     let authority = &ROOT.authority;
     let issued = authority
         .issue(&profile(), &csr, serial(), NOW)
@@ -112,13 +113,13 @@ fn bundle(input: &[u8]) -> String {
     assert!(input.len() <= MAX_BUNDLE_BYTES, "over the limit");
     let roots = bundle.count();
     assert!(roots <= MAX_ROOTS, "{roots} roots");
-    // Tokens name the exact bytes.
+    // A token pins the exact bytes of the bundle.
     assert_eq!(bundle.pem(), input);
     assert_eq!(bundle.digest(), BundleDigest::of(input));
     let token = JoinToken::generate(bundle.digest(), &[3; 16]);
     token.check_bundle(input).expect("its own token");
     assert!(bundle.not_after() >= NOW, "a root that has ended");
-    // A root says nothing of who signed another cluster's leaf.
+    // The bundle must not verify a leaf from another cluster.
     let leaf = ROOT.leaf.clone().into();
     assert!(
         verify_chain(&[leaf], &bundle, NOW, Purpose::Client).is_err(),
@@ -139,7 +140,7 @@ fn chains() -> Vec<Vec<u8>> {
     ]
 }
 
-/// Only the one leaf that was issued is ever accepted, whatever surrounds it.
+/// Checks that only the issued leaf is ever accepted, regardless of what surrounds it.
 fn chain(input: &[u8]) -> String {
     let chain = match chain_from_pem(input) {
         Ok(chain) => chain,
@@ -168,7 +169,7 @@ fn node_key(input: &[u8]) -> String {
     let text = key.pkcs8_pem();
     let again = NodeKey::from_pkcs8_pem(text.as_bytes()).expect("our own text");
     assert_eq!(again.public_key_digest(), key.public_key_digest());
-    // A key that is accepted signs for the public half that it shows.
+    // An accepted key must produce signatures that match its public key.
     let request = key.csr_pem().expect("a request");
     let csr = Csr::parse(request.as_bytes()).expect("proof of possession");
     assert_eq!(csr.public_key_digest(), key.public_key_digest());
@@ -192,7 +193,7 @@ fn token(input: &[u8]) -> String {
         Err(error) => return error.to_string(),
     };
     assert_eq!(token.expose_text(), text);
-    // Whoever presents it is let in as what it says, by the cluster that has it and no other.
+    // The token grants its role in the cluster that has it, and in no other cluster.
     let digest = BundleDigest::of(b"other");
     let other = JoinToken::generate(digest, &[9; 16]);
     let tokens = JoinTokens::parse(text, other.expose_text()).expect("two tokens");

@@ -1,6 +1,7 @@
-//! What lies on a manager's disk, and the key that opens it.
+//! Fuzzes the files on a manager's disk, and the key that unlocks them.
 //!
-//! Whatever is done to sealed bytes, they open as what was sealed or not at all.
+//! However sealed bytes are modified, they must either open to the original content or fail to
+//! open.
 
 use std::{convert::Infallible, sync::LazyLock};
 
@@ -32,7 +33,7 @@ pub(crate) fn targets() -> Vec<Target> {
         },
         Target {
             words: &["WAXSEAL KEY CHAIN", "WAXSEAL SEALED KEY CHAIN", "-----"],
-            // Keys are kept in their own pages of the heap, and PEM is read as a whole.
+            // Keys are stored in dedicated heap pages, and PEM is parsed all at once.
             room: (128 << 10, 16),
             ..target("key-file", key_files, key_file)
         },
@@ -66,7 +67,7 @@ fn unlock_key(input: &[u8]) -> String {
     };
     match UnlockKey::parse(text) {
         Ok(key) => {
-            // One key has one text.
+            // Each key has exactly one text form.
             assert_eq!(key.to_text().as_str(), text);
             assert_eq!(key.expose_bytes().len(), UNLOCK_KEY_LEN);
             "accepted".to_owned()
@@ -115,7 +116,7 @@ fn key_file(input: &[u8]) -> String {
         return "no text".to_owned();
     };
     let peeked = KeyFile::peek(text);
-    // With the key a file opens as it was sealed, and never one that is not sealed.
+    // With a key, only a sealed file opens, and it must yield the original content.
     let outcome = match KeyFile::open(text, Some(&FILES.unlock_key)) {
         Ok(file) => {
             assert_eq!(file.node_key_pkcs8_pem().as_str(), FILES.node_key);
@@ -126,7 +127,7 @@ fn key_file(input: &[u8]) -> String {
     };
     match KeyFile::open(text, None) {
         Ok(file) => {
-            // Damage is told by a digest: nothing but white space can differ.
+            // A digest detects damage, so only whitespace can differ.
             assert_eq!(file.encode_open().as_str(), FILES.open);
             assert_eq!(peeked.expect("what opens shows its header").0, file.header);
             "open".to_owned()
@@ -135,7 +136,7 @@ fn key_file(input: &[u8]) -> String {
     }
 }
 
-/// A segment with a record for each of [`BODIES`], as the log writes it.
+/// Returns a segment with one record for each of [`BODIES`], as the log writes it.
 fn segments() -> Vec<Vec<u8>> {
     let header = SegmentHeader {
         dek_id: dek(1).id(),
@@ -170,7 +171,7 @@ fn segments() -> Vec<Vec<u8>> {
 }
 
 fn segment(input: &[u8]) -> String {
-    // Any header that is read is written back as it was.
+    // Any header that decodes must encode back to the same bytes.
     if let Some(header) = RecordHeader::decode(input, &ID) {
         assert_eq!(header.encode(&ID), input[..RECORD_HEADER_LEN]);
     }
@@ -267,7 +268,7 @@ fn snapshot(input: &[u8]) -> String {
             Ok(header) => header,
             Err(error) => return format!("{outcome}, then {error}"),
         };
-        // The reader of snapshots takes chunks in their order alone.
+        // The snapshot reader accepts chunks only in order.
         if header.number != number {
             return outcome + ", then another chunk";
         }

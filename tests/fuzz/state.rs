@@ -1,4 +1,4 @@
-//! The cluster's commands and state, as managers send and store them.
+//! Fuzzes the cluster's commands and state, as managers send and store them.
 
 use std::sync::{Arc, LazyLock};
 
@@ -15,8 +15,8 @@ use waxseal_cluster::{
 
 use crate::Target;
 
-/// Decoded messages are many times their encoding: two bytes can be an empty object of 1.5 KiB,
-/// in a list that doubles as it grows. Only managers send these.
+/// Decoded messages can be many times larger than their encoding: two bytes can become an empty 1.5
+/// KiB object in a list that doubles as it grows. Only managers send these messages.
 const ROOM: (usize, usize) = (512 << 10, 4096);
 
 pub(crate) fn targets() -> Vec<Target> {
@@ -122,7 +122,7 @@ fn commands() -> Vec<Vec<u8>> {
     seeds
 }
 
-/// What is read is applied the same way twice, and leaves a state that can be stored.
+/// Checks that decoded commands apply deterministically and leave a state that can be stored.
 fn command(input: &[u8]) -> String {
     let commands = match decode_batch(input) {
         Ok(commands) => commands,

@@ -1,4 +1,4 @@
-//! Templates of secrets and configs, read and expanded.
+//! Fuzzes the parsing and expansion of secret and config templates.
 
 use std::{cell::Cell, collections::BTreeMap};
 
@@ -6,9 +6,9 @@ use waxseal_secrets::{Place, TaskFiles, TaskNames, Template};
 
 use crate::Target;
 
-/// What an expansion may come to here.
+/// Size limit for an expansion in this target.
 const LIMIT: usize = 4096;
-/// In the files, never in what an error says.
+/// A string that appears in the files and must never appear in an error.
 const MARKER: &str = "fuzzmarker";
 
 pub(crate) fn targets() -> Vec<Target> {
@@ -53,7 +53,7 @@ pub(crate) fn targets() -> Vec<Target> {
             "-3",
             "\n",
         ],
-        // A node of the parsed template for each few bytes of its text.
+        // Every few bytes of text can produce a node in the parsed template.
         room: (256 << 10, 256),
         seeds,
         check,
@@ -73,7 +73,7 @@ fn seeds() -> Vec<Vec<u8>> {
 }
 
 struct Files {
-    /// One was read: the result may have the marker in it.
+    /// True if a file was read, in which case the result may contain the marker.
     is_read: Cell<bool>,
 }
 
@@ -93,7 +93,8 @@ impl TaskFiles for Files {
 }
 
 fn check(input: &[u8]) -> String {
-    // A field has no files: what it takes, a payload takes too.
+    // A field has no access to files, so any template that is valid in a field is valid in a
+    // payload.
     let in_field = Template::parse(input, Place::Field).is_ok();
     let template = match Template::parse(input, Place::Payload) {
         Ok(template) => template,
@@ -137,7 +138,7 @@ fn check(input: &[u8]) -> String {
         }
         Err(error) => {
             let text = error.to_string();
-            // A template may hold the word itself as the name of a target.
+            // The template itself may contain the marker as the name of a target.
             let is_written = String::from_utf8_lossy(input).contains(MARKER);
             assert!(is_written || !text.contains(MARKER), "{text}");
             outcome(&error.fault)
@@ -145,7 +146,7 @@ fn check(input: &[u8]) -> String {
     }
 }
 
-/// The kind of a fault, without what differs from input to input.
+/// Returns the kind of a fault, without the details that vary between inputs.
 fn outcome(fault: &waxseal_secrets::TemplateFault) -> String {
     use waxseal_secrets::TemplateFault::{NoLabel, NoTarget};
     match fault {

@@ -1,4 +1,4 @@
-//! What unlocks managers without a human: saved keys, shares, and the machine's key file.
+//! Fuzzes the inputs for unattended unlocking: saved keys, shares, and the machine's key file.
 
 use std::convert::Infallible;
 
@@ -88,7 +88,7 @@ fn saved_keys(input: &[u8]) -> String {
     }
 }
 
-/// A file that encrypts a backup with a passphrase also opens it.
+/// Checks that a passphrase file that encrypts a backup can also decrypt it.
 fn key_files(input: &[u8]) -> String {
     if let Ok(text) = SavedText::decode(input) {
         for kind in [EntryKind::Share, EntryKind::JoinToken] {

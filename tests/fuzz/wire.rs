@@ -1,4 +1,4 @@
-//! gRPC messages: every one that a manager or a node is sent.
+//! Fuzzes every gRPC message that a manager or node receives.
 
 use std::sync::LazyLock;
 
@@ -16,7 +16,7 @@ pub(crate) fn targets() -> Vec<Target> {
         Target {
             name: "grpc",
             words: &["\n\0", "\x12\0", "\x1a\x02\n\0", "Waxseal", "host"],
-            // Decoded messages are several times their encoding: two bytes can be an empty task.
+            // Decoded messages are much larger than their encoding: two bytes can be an empty task.
             room: (64 << 10, 1024),
             seeds: messages,
             check: message,
@@ -24,7 +24,7 @@ pub(crate) fn targets() -> Vec<Target> {
         Target {
             name: "peer-text",
             words: &["\u{1b}[31m", "\u{202e}", "\r\n", "\0", "\u{ff}", "%"],
-            // An escape takes ten bytes, and texts are copied while they are cleaned.
+            // An escape sequence takes ten bytes, and strings are copied while they are sanitized.
             room: (8 << 10, 64),
             seeds: texts,
             check: text,
@@ -32,13 +32,13 @@ pub(crate) fn targets() -> Vec<Target> {
     ]
 }
 
-/// Reads bytes as one kind of message.
+/// A decoder for one message type.
 struct Kind {
     name: &'static str,
     read: fn(&[u8]) -> Option<usize>,
 }
 
-/// Reads, writes and reads again; the size of what was written.
+/// Decodes, encodes, and decodes again. Returns the encoded size.
 fn read<M: Message + Default + PartialEq>(bytes: &[u8]) -> Option<usize> {
     let message = M::decode(bytes).ok()?;
     let encoded = message.encode_to_vec();
@@ -74,7 +74,7 @@ static KINDS: LazyLock<Vec<Kind>> = LazyLock::new(|| {
     .into()
 });
 
-/// The kind's number, then the message.
+/// Returns seeds that consist of the index of a message type followed by the message.
 fn messages() -> Vec<Vec<u8>> {
     let seed = |name: &str, message: &[u8]| {
         let number = KINDS.iter().position(|kind| kind.name == name);
@@ -125,7 +125,7 @@ fn messages() -> Vec<Vec<u8>> {
         seed("IssueNodeCertificateRequest", &issue.encode_to_vec()),
         seed("UpdateTaskStatusRequest", &updates.encode_to_vec()),
     ];
-    // Fields of all wire types under the first numbers suit some field of every message.
+    // Low-numbered fields of every wire type match at least one field in each message.
     let fields = [
         [0x08, 0x01].as_slice(),
         &[0x0a, 0x03, b'a', b'b', b'c'],
@@ -150,7 +150,7 @@ fn message(input: &[u8]) -> String {
     let kind = &KINDS[usize::from(*number) % KINDS.len()];
     match (kind.read)(bytes) {
         Some(written) => {
-            // Unknown fields are dropped, default values not written.
+            // Unknown fields are dropped, and default values aren't encoded.
             assert!(written <= 2 * bytes.len() + 64, "{} grew", kind.name);
             format!("{} read", kind.name)
         }
@@ -164,7 +164,7 @@ fn texts() -> Vec<Vec<u8>> {
         .into()
 }
 
-/// What a peer says of itself breaks no line of a log and no table.
+/// Checks that text from a peer can't break a log line or a table.
 fn text(input: &[u8]) -> String {
     let plain = String::from_utf8_lossy(input);
     let shown = peer_text(&plain);

@@ -1,4 +1,4 @@
-//! Where one scenario plays.
+//! The environment in which one scenario runs.
 
 use std::{
     collections::VecDeque,
@@ -14,11 +14,11 @@ use parking_lot::Mutex;
 
 use crate::{Dockerd, Machine, Waxseal, mounts_below, processes_below, system::leftovers};
 
-/// The log in a daemon's directory.
+/// Name of the log file in a daemon's directory.
 pub(crate) const LOG: &str = "log";
-/// So many lines of each log are shown of a scenario that failed.
+/// Number of lines of each log to print when a scenario fails.
 const SHOWN_LINES: usize = 40;
-/// So much of each of them.
+/// Maximum number of characters to print per line.
 const SHOWN_CHARS: usize = 300;
 
 /// Last bytes of the loopback addresses that no scene is using, least recently used first.
@@ -85,7 +85,7 @@ fn play_on(machine: Machine, name: &str, play: impl FnOnce(&Scene) -> Result<()>
     }
 }
 
-/// Whether operators are told a line of a log.
+/// Returns true if a log line is above the debug level, which means that operators would see it.
 fn told(line: &&str) -> bool {
     !line.contains("TRACE") && !line.contains("DEBUG") && !line.contains("level=debug")
 }
@@ -97,46 +97,46 @@ fn panic_text(panic: &(dyn std::any::Any + Send)) -> String {
 }
 
 impl Scene {
-    /// The scratch directory.
+    /// Returns the scratch directory.
     #[must_use]
     pub fn dir(&self) -> &Path {
         &self.dir
     }
 
-    /// The programs in use.
+    /// Returns the paths of the programs in use.
     #[must_use]
     pub fn machine(&self) -> &Machine {
         &self.machine
     }
 
-    /// A loopback address that nobody else on this machine uses.
+    /// Returns a loopback address that nothing else on this machine uses.
     #[must_use]
     pub fn address(&self) -> Ipv4Addr {
         let next = FREE_ADDRESSES.lock().pop_front();
         let next = next.expect("concurrent scenarios use at most 250 addresses");
         self.addresses.lock().push(next);
-        // 16 bits of the process id keep runs apart that share the machine.
+        // Include 16 bits of the process ID to separate concurrent runs on the same machine.
         let [_, _, high, low] = std::process::id().to_be_bytes();
         Ipv4Addr::new(127, high | 0x80, low, next)
     }
 
-    /// Starts a daemon of ours that logs at trace.
+    /// Starts a Waxseal daemon that logs at trace level.
     ///
     /// # Errors
-    /// When it does not answer in time.
+    /// Fails if the daemon doesn't respond in time.
     pub fn waxseal(&self, name: &str) -> Result<Waxseal> {
         Waxseal::start(self, name, &crate::DaemonOptions::default())
     }
 
-    /// Starts a stock engine with the image `bb:1`.
+    /// Starts a stock Docker Engine with the image `bb:1`.
     ///
     /// # Errors
-    /// When it does not answer in time.
+    /// Fails if the engine doesn't respond in time.
     pub fn dockerd(&self, name: &str) -> Result<Dockerd> {
         Dockerd::start(self, name, None)
     }
 
-    /// What its daemons logged last, for who has the output of the tests only.
+    /// Prints the tail of each daemon's log, for readers who have only the test output.
     fn show_logs(&self) {
         let entries = fs::read_dir(&self.dir).into_iter().flatten().flatten();
         for log in entries.map(|entry| entry.path().join(LOG)) {

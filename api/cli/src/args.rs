@@ -1,4 +1,4 @@
-//! The command line.
+//! Command-line arguments.
 
 use clap::{Parser, Subcommand};
 use waxseal_client::{Client, Socket};
@@ -13,23 +13,23 @@ use crate::{
 };
 
 const AFTER_HELP: &str = "\
-For example:
-  waxseal demo                     try everything on this machine
-  waxseal swarm init --autolock    create a cluster, once `waxseal daemon` runs
-  waxseal status                   see how this node is doing and what to do next
+Examples:
+  waxseal demo                     try Waxseal on this machine
+  waxseal swarm init --autolock    create a cluster (start `waxseal daemon` first)
+  waxseal status                   show this node's state and what to do next
 
-Exit codes: 0 done, 1 refused by the daemon, 2 wrong usage, 3 no daemon could be reached,
-4 this manager is locked. Errors go to standard error: what happened, then a hint.
+Exit codes: 0 success, 1 rejected by the daemon, 2 usage error, 3 daemon unreachable,
+4 manager locked. Errors are printed to standard error, followed by a hint.
 
-Everyone who can open the daemon's socket is root on the cluster. With tcp://HOST:PORT it needs
-mutual TLS: set DOCKER_TLS_VERIFY=1, and DOCKER_CERT_PATH to the directory with ca.pem, cert.pem
-and key.pem.";
+Anyone who can open the daemon's socket has root access to the cluster. Connecting to
+tcp://HOST:PORT requires mutual TLS: set DOCKER_TLS_VERIFY=1, and set DOCKER_CERT_PATH to the
+directory that contains ca.pem, cert.pem, and key.pem.";
 
-/// The control plane of Docker Swarm mode: identities for nodes, sealed managers, secrets for tasks
+/// A control plane for Docker Swarm mode, with node identities, encrypted managers, and secrets
 #[derive(Debug, Parser)]
 #[command(name = "waxseal", version, max_term_width = 100, after_help = AFTER_HELP)]
 pub(crate) struct Args {
-    /// Socket of the daemon, unix:///PATH or tcp://HOST:PORT [env: WAXSEAL_HOST, then DOCKER_HOST]
+    /// Daemon socket to use: unix:///PATH or tcp://HOST:PORT [env: WAXSEAL_HOST, then DOCKER_HOST]
     /// [default: unix:///run/waxseal/waxseal.sock]
     #[arg(
         short = 'H',
@@ -83,7 +83,7 @@ pub(crate) enum Verb {
 }
 
 impl Verb {
-    /// Runs a verb that speaks to a daemon.
+    /// Runs a command that connects to a daemon.
     pub(crate) async fn run(self, socket: Socket) -> Result<(), Failure> {
         let client = Client::new(socket);
         match self {
@@ -105,7 +105,7 @@ impl Verb {
             Verb::Events(args) => events::run(&client, args).await,
             Verb::Version(args) => version::run(&client, args).await,
             Verb::Daemon(_) | Verb::Demo(_) | Verb::Completions(_) | Verb::Manual(_) => {
-                Err(Failure::usage("this verb speaks to no daemon"))
+                Err(Failure::usage("this command does not connect to a daemon"))
             }
         }
     }

@@ -1,26 +1,26 @@
-//! Failures of a verb: what happened, a hint, an exit code.
+//! Command failures, each with a message, an optional hint, and an exit code.
 
 use std::io;
 
 use waxseal_client::{AddressError, Error, Socket};
 pub(crate) use waxseal_cluster::chain_text as chain;
 
-/// Exit codes, as `waxseal --help` lists them.
+/// Exit codes, as listed in `waxseal --help`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Exit {
-    /// The reader closed our output, which is no failure.
+    /// The reader closed standard output, which is not an error.
     ClosedOutput = 0,
-    /// The daemon refused, or the requested action failed.
+    /// The daemon rejected the request, or the action failed.
     Refused = 1,
-    /// The command line, a file or the standard input is malformed.
+    /// The command line, a file, or standard input is malformed.
     Usage = 2,
-    /// No daemon answers.
+    /// The daemon can't be reached.
     Unreachable = 3,
     /// The manager is locked.
     Locked = 4,
 }
 
-/// A failure with the text for the operator.
+/// An error to report to the operator.
 #[derive(Debug)]
 pub(crate) struct Failure {
     pub(crate) exit: Exit,
@@ -45,12 +45,12 @@ impl Failure {
         Failure::new(Exit::Usage, message)
     }
 
-    /// A failure that was already printed.
+    /// Creates a failure whose message has already been printed.
     pub(crate) fn shown(exit: Exit) -> Failure {
         Failure::new(exit, "")
     }
 
-    /// Adds the next step for the operator.
+    /// Adds a suggested fix.
     pub(crate) fn hint(self, hint: impl Into<String>) -> Failure {
         Failure {
             hint: Some(hint.into()),
@@ -58,16 +58,13 @@ impl Failure {
         }
     }
 
-    /// The failure to write to standard output.
+    /// Creates the failure for an error writing to standard output.
     pub(crate) fn output(error: &io::Error) -> Failure {
         let exit = match error.kind() {
             io::ErrorKind::BrokenPipe => Exit::ClosedOutput,
             _ => Exit::Refused,
         };
-        Failure::new(
-            exit,
-            format!("standard output could not be written: {error}"),
-        )
+        Failure::new(exit, format!("failed to write to standard output: {error}"))
     }
 }
 
@@ -92,35 +89,39 @@ impl From<Error> for Failure {
             }
             Error::PlainEngine(_) => (
                 Exit::Refused,
-                "use -H to name the daemon's socket, or run `waxseal engine attach` to serve both on this socket",
+                "specify the daemon's socket with -H, or run `waxseal engine attach` to serve \
+                 both on this socket",
             ),
             Error::InvalidResponse(..) => (
                 Exit::Refused,
-                "is this the socket of a waxseal daemon or a Docker Engine? `waxseal version` shows both versions",
+                "make sure that the socket belongs to a Waxseal daemon or a Docker Engine; run \
+                 `waxseal version` to compare the client and server versions",
             ),
             Error::TlsDisabled => (
                 Exit::Usage,
-                "set DOCKER_TLS_VERIFY=1, and DOCKER_CERT_PATH to the directory with ca.pem, cert.pem and key.pem",
+                "set DOCKER_TLS_VERIFY=1, and set DOCKER_CERT_PATH to the directory that contains \
+                 ca.pem, cert.pem, and key.pem",
             ),
             Error::TlsFiles(_) => (
                 Exit::Usage,
-                "DOCKER_CERT_PATH names the directory with ca.pem, cert.pem and key.pem",
+                "set DOCKER_CERT_PATH to the directory that contains ca.pem, cert.pem, and key.pem",
             ),
             Error::ConnectTls(..) => (
                 Exit::Unreachable,
-                "look at the address, and at the daemon's log there: it says why it refuses a certificate",
+                "check the address; if the daemon rejected your certificate, its log shows the \
+                 reason",
             ),
             Error::Timeout(..) => (
                 Exit::Unreachable,
-                "look at its log, and restart it if it hangs; tasks keep running",
+                "check the daemon's log, and restart the daemon if it is hung; tasks keep running",
             ),
             Error::Disconnected(..) => (
                 Exit::Unreachable,
-                "look at its log; `waxseal status` shows whether it still runs",
+                "check the daemon's log, and run `waxseal status` to see if it is still running",
             ),
             Error::StreamInterrupted(..) => (
                 Exit::Unreachable,
-                "the daemon may have been stopped; `waxseal status` shows whether it runs",
+                "the daemon may have stopped; run `waxseal status` to check",
             ),
         };
         Failure::new(exit, message).hint(hint)
@@ -135,29 +136,31 @@ fn unreachable(socket: &Socket, error: &io::Error) -> Failure {
     let (message, hint) = match error.kind() {
         io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused => (
             format!("no daemon is running on {socket}"),
-            format!("start one as root with `{start}`, or name the socket of another with -H"),
+            format!("start a daemon as root with `{start}`, or specify another socket with -H"),
         ),
         io::ErrorKind::PermissionDenied => (
-            format!("{socket} may not be opened by this user"),
-            "run as root, or add the user to the group of the socket; everyone who can open it is root on the cluster".to_owned(),
+            format!("permission denied while connecting to {socket}"),
+            "run as root, or add your user to the socket's group; anyone who can open the socket \
+             has root access to the cluster"
+                .to_owned(),
         ),
         _ => (
-            format!("{socket} cannot be opened: {error}"),
-            format!("`{start}` starts a daemon; -H names another socket"),
+            format!("cannot connect to {socket}: {error}"),
+            format!("start a daemon with `{start}`, or specify another socket with -H"),
         ),
     };
     Failure::new(Exit::Unreachable, message).hint(hint)
 }
 
-/// The error if the system gives us no event loop.
+/// Returns the error for a runtime that could not be created.
 pub(crate) fn no_runtime(error: &io::Error) -> Failure {
-    Failure::refused(format!("the event loop could not be started: {error}"))
-        .hint("look at the limits of open files and processes (ulimit -a)")
+    Failure::refused(format!("failed to start the event loop: {error}"))
+        .hint("check the limits on open files and processes with `ulimit -a`")
 }
 
-/// Turns a daemon's status and text into a clearer text with a hint.
+/// Converts the daemon's error response to a clearer message with a hint.
 ///
-/// The known texts are those of the Docker Engine.
+/// The recognized messages are the ones that Docker Engine uses.
 fn from_answer(status: http::StatusCode, text: &str) -> Failure {
     let text = match text.split_once(" desc = ") {
         Some((wrapper, text)) if wrapper.starts_with("rpc error: code = ") => text,
@@ -169,9 +172,9 @@ fn from_answer(status: http::StatusCode, text: &str) -> Failure {
             return Failure::new(exit, message).hint(hint);
         }
     }
-    // The daemon's own texts have two parts; more parts are several faults in one.
+    // The daemon's own messages have the form "problem; fix". More parts mean several errors.
     match text.split_once("; ") {
-        _ if text.is_empty() => Failure::refused(format!("the daemon answered {status}")),
+        _ if text.is_empty() => Failure::refused(format!("the daemon responded with {status}")),
         Some((what, hint)) if !hint.contains("; ") => Failure::refused(what).hint(hint),
         _ => match HINTS.iter().find(|(part, _)| text.contains(part)) {
             Some((_, hint)) => Failure::refused(text).hint(*hint),
@@ -180,19 +183,21 @@ fn from_answer(status: http::StatusCode, text: &str) -> Failure {
     }
 }
 
-/// Part of an answer with the engine's text, which has no hint, and the hint for it.
+/// Hints for Docker Engine messages that lack one, as pairs of substring and hint.
 const HINTS: [(&str, &str); 8] = [
     (
         " is in use by the following service",
-        "remove it from those services first, with `waxseal service update --secret-rm` or `--config-rm`",
+        "remove it from those services first, with `waxseal service update --secret-rm` or \
+         `--config-rm`",
     ),
     (
         " already exists",
-        "choose another name, or remove the object that has it",
+        "choose another name, or remove the existing object",
     ),
     (
         " is not down and can't be removed",
-        "run `waxseal swarm leave` on that node first, or remove it anyway with `waxseal node rm --force`",
+        "run `waxseal swarm leave` on that node first, or remove it anyway with `waxseal node rm \
+         --force`",
     ),
     (
         "It must be demoted to worker before removal",
@@ -200,93 +205,101 @@ const HINTS: [(&str, &str); 8] = [
     ),
     (
         "attempting to demote the last manager",
-        "make another node a manager first, with `waxseal node promote`",
+        "promote another node first with `waxseal node promote`",
     ),
-    (" is ambiguous (", "write the whole id, or more of it"),
-    ("secret not found: ", "`waxseal secret ls` lists them"),
+    (" is ambiguous (", "use the full ID or a longer prefix"),
+    (
+        "secret not found: ",
+        "run `waxseal secret ls` to list the secrets",
+    ),
     (
         " not found",
-        "the verb `ls` lists all; write a whole name, or the start of an id",
+        "use a full name or an ID prefix; the `ls` command lists the existing objects",
     ),
 ];
 
-/// Start of an answer, exit code, our text (or none to keep the answer), hint.
+/// Known responses: prefix, exit code, replacement message (empty keeps the original), and hint.
 const KNOWN: [(&str, Exit, &str, &str); 14] = [
     (
         "Swarm is encrypted and needs to be unlocked",
         Exit::Locked,
         "this manager is locked and cannot read its Raft log",
-        "run `waxseal unlock` with the unlock key; an unlocked manager prints it with `waxseal swarm unlock-key`",
+        "run `waxseal unlock` and enter the unlock key; to print the key, run `waxseal swarm \
+         unlock-key` on an unlocked manager",
     ),
     (
         "Swarm is encrypted and locked",
         Exit::Locked,
-        "this manager is locked; leaving now would lose what it holds",
+        "this manager is locked, and leaving now would discard its data",
         "run `waxseal unlock` first, or leave anyway with `waxseal swarm leave --force`",
     ),
     (
         "This node is not a swarm manager. Use ",
         Exit::Refused,
-        "this node is in no cluster, or failed to start in the one it is in",
-        "`waxseal status` shows which; create one with `waxseal swarm init --autolock`, or join one with the command that `waxseal swarm join-token worker` prints on a manager",
+        "this node is not part of a cluster, or it failed to start",
+        "run `waxseal status` for details; create a cluster with `waxseal swarm init --autolock`, \
+         or get a join command by running `waxseal swarm join-token worker` on a manager",
     ),
     (
         "This node is not a swarm manager. Worker",
         Exit::Refused,
-        "this node is a worker, and only managers can show or change the cluster",
+        "this node is a worker, and only managers can view or change the cluster",
         "run the command on a manager; `waxseal status` lists their addresses",
     ),
     (
         "This node is not a swarm manager. Manager",
         Exit::Refused,
-        "the manager on this node is still starting, or does not reach the cluster",
-        "look with `waxseal status` and try again in a moment",
+        "the manager on this node is still starting or can't reach the cluster",
+        "check `waxseal status` and try again in a moment",
     ),
     (
         "Swarm certificates have expired",
         Exit::Refused,
-        "the certificate of this node has expired",
-        "check this host's clock first; `waxseal status` shows what to do next",
+        "this node's certificate has expired",
+        "check this host's clock first, then run `waxseal status` for the next steps",
     ),
     (
         "This node is already part of a swarm",
         Exit::Refused,
-        "this node is in a cluster already",
-        "`waxseal status` shows which; `waxseal swarm leave` leaves it",
+        "this node is already part of a cluster",
+        "run `waxseal status` for details, or `waxseal swarm leave` to leave the cluster",
     ),
     (
         "This node is not part of a swarm",
         Exit::Refused,
-        "this node is in no cluster",
+        "this node is not part of a cluster",
         "there is nothing to do",
     ),
     (
         "Timeout was reached before node joined",
         Exit::Refused,
-        "the node has not joined within 20 s; it keeps trying",
-        "watch it with `waxseal status`, or give up with `waxseal swarm leave --force`",
+        "the node did not join within 20 s; it keeps trying in the background",
+        "check its progress with `waxseal status`, or cancel the join with `waxseal swarm leave \
+         --force`",
     ),
     (
         "The swarm does not have a leader",
         Exit::Refused,
-        "the cluster has no leader: too few managers are up",
-        "start the managers that are down; `waxseal manager ls` shows which",
+        "the cluster has no leader because too few managers are online",
+        "run `waxseal manager ls` to see which managers are down, and start them",
     ),
     (
         "swarm could not be unlocked: invalid key provided",
         Exit::Refused,
-        "this is not the unlock key of this manager",
-        "use the newest key, which an unlocked manager prints with `waxseal swarm unlock-key`; if the key \
-         changed while this manager was offline, use the key that it had when it stopped",
+        "this is not the unlock key for this manager",
+        "use the latest key, which `waxseal swarm unlock-key` prints on an unlocked manager; if \
+         the key changed while this manager was offline, use the key from when it stopped",
     ),
     (
         "invalid key string",
         Exit::Refused,
-        "this is no unlock key: one is `SWMKEY-1-` and 43 characters",
-        "copy it whole, without quotes; an unlocked manager prints it with `waxseal swarm unlock-key`",
+        "malformed unlock key: expected `SWMKEY-1-` followed by 43 characters",
+        "copy the entire key, without quotes; to print it, run `waxseal swarm unlock-key` on an \
+         unlocked manager",
     ),
     (
-        "You are attempting to leave the swarm on a node that is participating as a manager. Removing the last",
+        "You are attempting to leave the swarm on a node that is participating as a manager. \
+         Removing the last",
         Exit::Refused,
         "this node is the last manager; leaving erases the cluster and every secret in it",
         "leave anyway with `waxseal swarm leave --force`",
@@ -294,8 +307,8 @@ const KNOWN: [(&str, Exit, &str, &str); 14] = [
     (
         "update out of sequence",
         Exit::Refused,
-        "somebody else changed the object in the meantime",
-        "check the object and repeat the command",
+        "the object was changed by someone else in the meantime",
+        "check the object and run the command again",
     ),
 ];
 

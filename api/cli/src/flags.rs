@@ -3,7 +3,7 @@
 use crate::failure::Failure;
 use waxseal_client::{DEFAULT_SOCKET, Socket, filters};
 
-/// The socket for a client: `-H`, else the environment, else the default.
+/// Returns the client's socket from `-H`, the environment, or the default, in that order.
 pub(crate) fn socket(hosts: Vec<String>) -> Result<Socket, Failure> {
     let from_environment = |name: &'static str| {
         std::env::var(name)
@@ -17,12 +17,12 @@ pub(crate) fn socket(hosts: Vec<String>) -> Result<Socket, Failure> {
             None => Ok(Socket::at(DEFAULT_SOCKET)),
         },
         [one] => Ok(Socket::parse(one, "-H")?),
-        _ => Err(Failure::usage("-H is given more than once")
-            .hint("only `waxseal daemon` serves several sockets; a client speaks to one")),
+        _ => Err(Failure::usage("-H was specified more than once")
+            .hint("a client connects to a single socket; only `waxseal daemon` accepts several")),
     }
 }
 
-/// Parses `KEY=VALUE` texts; one without `=` has an empty value.
+/// Parses `KEY=VALUE` arguments. An argument without `=` gets an empty value.
 pub(crate) fn pairs(
     texts: &[String],
     flag: &str,
@@ -32,22 +32,20 @@ pub(crate) fn pairs(
         let (key, value) = text.split_once('=').unwrap_or((text, ""));
         if key.is_empty() {
             return Err(Failure::usage(format!("{flag} {text}: the key is empty"))
-                .hint(format!("write it as {flag} KEY=VALUE")));
+                .hint(format!("use {flag} KEY=VALUE")));
         }
         map.insert(key.to_owned(), value.into());
     }
     Ok(map)
 }
 
-/// Turns `KEY=VALUE` filters into a query; values of one key are alternatives.
+/// Converts `KEY=VALUE` filters to a query string. Multiple values for a key are alternatives.
 pub(crate) fn filter_query(texts: &[String]) -> Result<String, Failure> {
     let mut by_key: std::collections::BTreeMap<&str, Vec<&str>> = std::collections::BTreeMap::new();
     for text in texts {
         let Some((key, value)) = text.split_once('=') else {
-            return Err(
-                Failure::usage(format!("--filter {text}: there is no = in it"))
-                    .hint("write it as --filter KEY=VALUE, for example --filter name=db"),
-            );
+            return Err(Failure::usage(format!("--filter {text}: missing ="))
+                .hint("use --filter KEY=VALUE, such as --filter name=db"));
         };
         by_key.entry(key).or_default().push(value);
     }

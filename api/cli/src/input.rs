@@ -1,4 +1,4 @@
-//! Payloads and keys from standard input or a file.
+//! Reads payloads and keys from standard input or a file.
 
 use std::{
     fmt::Display,
@@ -13,14 +13,14 @@ use zeroize::Zeroizing;
 
 use crate::{failure::Failure, output};
 
-/// Maximum number of different keys, shares, or tokens in one file. A full set of shares fits.
+/// Maximum number of distinct keys, shares, or tokens in one file. A full set of shares fits.
 const MAX_ENTRIES: usize = MAX_SHARES as usize;
 
-/// A payload of at most `max` bytes from a file, or from standard input for `-`.
+/// Reads a payload of at most `max` bytes from a file, or from standard input for `-`.
 ///
 /// # Errors
-/// If it is empty, too large, or cannot be read. The error does not repeat `name`, which may be the
-/// payload itself by mistake.
+/// Fails if the payload is empty, too large, or unreadable. The error omits `name`, because the
+/// user may have passed the payload itself by mistake.
 pub(crate) fn payload(name: &str, what: &str, max: usize) -> Result<Zeroizing<Vec<u8>>, Failure> {
     let data = if name == "-" {
         let stdin = io::stdin();
@@ -31,35 +31,38 @@ pub(crate) fn payload(name: &str, what: &str, max: usize) -> Result<Zeroizing<Ve
                     .to_vec(),
             )
         } else {
-            read(stdin.lock(), max).map_err(|error| {
-                Failure::usage(format!("standard input cannot be read: {error}"))
-            })?
+            read(stdin.lock(), max)
+                .map_err(|error| Failure::usage(format!("cannot read standard input: {error}")))?
         }
     } else {
-        File::open(name).and_then(|file| read(file, max)).map_err(|error| {
-            Failure::usage(format!("the file with the {what} data cannot be read: {error}")).hint(format!(
-                "the last argument is a file's name, or - for standard input: printf %s … | waxseal {what} create NAME -"
-            ))
-        })?
+        File::open(name)
+            .and_then(|file| read(file, max))
+            .map_err(|error| {
+                Failure::usage(format!("cannot read the {what} data file: {error}")).hint(format!(
+                    "the last argument must be a file name, or - for standard input: printf %s … \
+                     | waxseal {what} create NAME -"
+                ))
+            })?
     };
     if data.is_empty() {
         return Err(Failure::usage(format!("the {what} data is empty"))
-            .hint(format!("a {what} has 1 to {max} bytes")));
+            .hint(format!("a {what} must be between 1 and {max} bytes")));
     }
     if data.len() > max {
         return Err(
             Failure::usage(format!("the {what} data is larger than {max} bytes")).hint(format!(
-                "a {what} has 1 to {max} bytes; keep larger things elsewhere, and their key here"
+                "a {what} must be between 1 and {max} bytes; store larger data elsewhere, and \
+                 keep only its key here"
             )),
         );
     }
     Ok(data)
 }
 
-/// A CA's certificate and key, each from a file that an option names.
+/// Reads a CA certificate and its key. Each argument is a flag name and a path.
 ///
 /// # Errors
-/// If a file cannot be read, or has no certificate or key.
+/// Fails if a file is unreadable or doesn't contain a certificate or key.
 pub(crate) fn signing_pair(
     cert: (&str, &Path),
     key: (&str, &Path),
@@ -70,7 +73,7 @@ pub(crate) fn signing_pair(
     let open = |named: (&str, &Path)| {
         File::open(named.1)
             .and_then(|file| read(file, MAX_FILE_BYTES))
-            .map_err(|error| refused(named, &format_args!("it cannot be read: {error}")))
+            .map_err(|error| refused(named, &format_args!("cannot read the file: {error}")))
     };
     import::signing_pair(&open(cert)?, &open(key)?).map_err(|error| match error {
         SigningPairError::Certificate(what) => refused(cert, &what),
@@ -78,7 +81,7 @@ pub(crate) fn signing_pair(
     })
 }
 
-/// Reads at most one byte more than `max`, into a buffer that never moves.
+/// Reads up to `max + 1` bytes into a buffer that is never reallocated.
 fn read(source: impl Read, max: usize) -> io::Result<Zeroizing<Vec<u8>>> {
     let mut data = Zeroizing::new(Vec::with_capacity(max + 1));
     let limit = u64::try_from(max).unwrap_or(u64::MAX).saturating_add(1);
@@ -86,10 +89,11 @@ fn read(source: impl Read, max: usize) -> io::Result<Zeroizing<Vec<u8>>> {
     Ok(data)
 }
 
-/// Parses a span such as `12h` into nanoseconds, as the API takes it.
+/// Parses a duration such as `12h` into nanoseconds, as the API expects.
 pub(crate) fn nanoseconds(text: &str) -> Result<i64, String> {
     let span = humantime::parse_duration(text).map_err(|error| error.to_string())?;
-    i64::try_from(span.as_nanos()).map_err(|_| "this is too long; write at most 290y".to_owned())
+    i64::try_from(span.as_nanos())
+        .map_err(|_| "the duration is too long; the maximum is 290y".to_owned())
 }
 
 /// A file of keys, shares, tokens, or passphrases. [`SavedText`] interprets the contents.
@@ -108,7 +112,7 @@ impl KeyFile {
         let name = path.display().to_string();
         let bytes = File::open(path)
             .and_then(|file| read(file, MAX_SAVED_KEYS_BYTES))
-            .map_err(|error| Failure::usage(format!("{name} cannot be read: {error}")))?;
+            .map_err(|error| Failure::usage(format!("cannot read {name}: {error}")))?;
         Ok(KeyFile { name, bytes })
     }
 
@@ -119,12 +123,12 @@ impl KeyFile {
             Zeroizing::new(ask(&format!("{what} (not shown): "))?.as_bytes().to_vec())
         } else {
             read(io::stdin().lock(), MAX_SAVED_KEYS_BYTES)
-                .map_err(|error| Failure::usage(format!("{name} cannot be read: {error}")))?
+                .map_err(|error| Failure::usage(format!("cannot read {name}: {error}")))?
         };
         Ok(KeyFile { name, bytes })
     }
 
-    /// An error about the file's contents.
+    /// Returns an error about the file's contents.
     pub(crate) fn error(&self, problem: impl Display) -> Failure {
         Failure::usage(format!("{}: {problem}", self.name))
     }
@@ -134,10 +138,10 @@ impl KeyFile {
         output::note(format!("warning: {}: {problem}", self.name));
     }
 
-    /// The different entries of one kind, in order.
+    /// Returns the distinct entries of one kind, in order.
     ///
-    /// The result is never empty. If the file has no such entry, its first line is returned, so that
-    /// the daemon explains what is wrong with it.
+    /// The result is never empty. If the file has no such entry, its first line is returned so that
+    /// the daemon can report what is wrong with it.
     pub(crate) fn entries(&self, kind: EntryKind) -> Result<Vec<Zeroizing<String>>, Failure> {
         let text = SavedText::decode(&self.bytes).map_err(|error| self.error(error))?;
         let found: Vec<Entry<'_>> = match kind {
@@ -150,7 +154,7 @@ impl KeyFile {
                 entries.push(Zeroizing::new(entry.text.to_owned()));
             }
             if entries.len() > MAX_ENTRIES {
-                return Err(self.error(format!("it has more than {MAX_ENTRIES} entries")));
+                return Err(self.error(format!("found more than {MAX_ENTRIES} entries")));
             }
         }
         if entries.is_empty() {
@@ -160,13 +164,16 @@ impl KeyFile {
         Ok(entries)
     }
 
-    /// The file's only join token. The token decides the node's role, so this never guesses.
+    /// Returns the file's only join token. The token sets the node's role, so this never guesses.
     pub(crate) fn join_token(&self) -> Result<Zeroizing<String>, Failure> {
         match <[_; 1]>::try_from(self.entries(EntryKind::JoinToken)?) {
             Ok([token]) => Ok(token),
             Err(tokens) => Err(self
-                .error(format!("it has {} different join tokens", tokens.len()))
-                .hint("keep only the token for this node's role, or start the other lines with #")),
+                .error(format!("found {} different join tokens", tokens.len()))
+                .hint(
+                    "keep only the token for this node's role, or comment out the other lines \
+                     with #",
+                )),
         }
     }
 }
@@ -174,7 +181,7 @@ impl KeyFile {
 fn ask(prompt: &str) -> Result<Zeroizing<String>, Failure> {
     rpassword::prompt_password(prompt)
         .map(|line| Zeroizing::new(line.trim().to_owned()))
-        .map_err(|error| Failure::usage(format!("the terminal cannot be read: {error}")))
+        .map_err(|error| Failure::usage(format!("cannot read from the terminal: {error}")))
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@
 //!
 //! It is a library so that a test can run the same command on another [`Underlay`].
 
-// These panic if the output is full or closed; the functions in `output` do not.
+// `println!` and `eprintln!` panic if the output is full or closed. Use `output` instead.
 #![deny(clippy::print_stdout, clippy::print_stderr)]
 
 mod args;
@@ -37,19 +37,19 @@ pub use crate::{
     memory::{MEMORY, Memory, SetAside},
 };
 
-/// Foundations of a daemon that no flag changes.
+/// The daemon's dependencies on the system, which can't be changed with flags.
 #[derive(Debug)]
 pub struct Underlay {
-    /// Disk for its state.
+    /// Disk that stores the daemon's state.
     pub disk: Arc<dyn Disk>,
-    /// Its wall clock.
+    /// The wall clock.
     pub clock: Arc<dyn Clock>,
-    /// Feature level instead of this binary's; for the test harness only.
+    /// Overrides this binary's feature level. Only for the test harness.
     pub danger_feature_level: Option<u32>,
 }
 
 impl Default for Underlay {
-    /// The system's files and clock.
+    /// Uses the real file system and clock.
     fn default() -> Underlay {
         Underlay {
             disk: Arc::new(OsDisk),
@@ -64,9 +64,9 @@ pub fn command() -> clap::Command {
     Args::command()
 }
 
-/// Runs the command of the process's arguments; a daemon uses the result of `underlay`.
+/// Parses the process's arguments and runs the command. Only the daemon calls `underlay`.
 pub fn main_on(underlay: fn() -> Underlay) -> ExitCode {
-    // The shim of a task must have one thread and no open files, so it branches off first.
+    // A task's shim must be single-threaded and have no open files, so handle it first.
     if std::env::args_os()
         .nth(1)
         .is_some_and(|word| word == "shim")
@@ -80,7 +80,7 @@ pub fn main_on(underlay: fn() -> Underlay) -> ExitCode {
 }
 
 fn run(args: Args, underlay: fn() -> Underlay) -> Result<(), Failure> {
-    // Clients hold secrets and unlock keys as well; only the daemon requires every measure.
+    // Clients also handle secrets and unlock keys, but only the daemon requires this to succeed.
     let hardened = waxseal_mount::harden::harden_process();
     match args.verb {
         Verb::Daemon(daemon) => daemon::run(*daemon, args.hosts, underlay(), hardened),
@@ -91,7 +91,7 @@ fn run(args: Args, underlay: fn() -> Underlay) -> Result<(), Failure> {
     }
 }
 
-/// Runs a client's work on one thread.
+/// Runs a future on a single-threaded runtime.
 fn block_on(work: impl Future<Output = Result<(), Failure>>) -> Result<(), Failure> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()

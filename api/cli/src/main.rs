@@ -1,4 +1,4 @@
-//! The `waxseal` command, on the system's files.
+//! The `waxseal` binary, which uses the real file system and clock.
 
 use std::process::ExitCode;
 

@@ -1,4 +1,4 @@
-//! The memory of the process: wiped when it is freed, and not occupied by unused buffers.
+//! The global allocator, which wipes freed memory and keeps unused buffers from being resident.
 
 use std::{
     alloc::{GlobalAlloc, Layout, System},
@@ -9,60 +9,59 @@ use std::{
 use rustix::mm::{Advice, madvise};
 use zeroizing_alloc::ZeroAlloc;
 
-/// Size of the write buffer that HTTP/2 reserves for each connection (`DEFAULT_BUFFER_CAPACITY` of
-/// h2 0.4). An idle session only uses some hundred bytes of it, and there may be thousands.
+/// Size of the write buffer that HTTP/2 reserves for each connection (`DEFAULT_BUFFER_CAPACITY` in
+/// h2 0.4). An idle session uses only a few hundred bytes, and there may be thousands of sessions.
 const WRITE_BUFFER_BYTES: usize = 16 * 1024;
-/// With larger pages the kernel refuses the advice, and nothing else happens.
+/// Assumed page size. With larger pages, `madvise` fails harmlessly.
 const PAGE_BYTES: usize = 4096;
 
-/// Interval between returns of freed memory.
+/// How often freed memory is returned to the system.
 const TRIM_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Wipes freed memory, as secrets pass through buffers of libraries that do not wipe theirs.
+/// Allocator that wipes freed memory, because secrets pass through libraries that don't.
 pub type Memory = ZeroAlloc<SetAside<System>>;
 
-/// The allocator of the binaries.
+/// The global allocator for the binaries.
 pub const MEMORY: Memory = ZeroAlloc(SetAside(System));
 
-/// An allocator whose blocks of 16 KiB occupy no page before the first write to it.
+/// An allocator whose 16 KiB blocks aren't backed by pages until they are first written.
 ///
-/// Such a block mostly consists of freed memory, whose pages are still present: three of its four
-/// would stay occupied for as long as its connection, with nothing in them.
+/// These blocks usually reuse freed memory that is still resident. Without this wrapper, three of a
+/// block's four pages would stay resident but unused for the lifetime of the connection.
 #[derive(Debug)]
 pub struct SetAside<A>(A);
 
-#[expect(unsafe_code, reason = "an allocator is")]
-// SAFETY: every block comes from and goes to the inner allocator unchanged, and its content is
-// undefined before its owner writes to it.
+#[expect(unsafe_code, reason = "implementing an allocator requires it")]
+// SAFETY: every block is passed to and from the inner allocator unchanged, and its contents are
+// undefined until its owner writes to it.
 unsafe impl<A: GlobalAlloc> GlobalAlloc for SetAside<A> {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        // SAFETY: under the caller's promise.
+        // SAFETY: the caller upholds the `GlobalAlloc` contract.
         let block = unsafe { self.0.alloc(layout) };
         if layout.size() == WRITE_BUFFER_BYTES && !block.is_null() {
             let before = block.addr().next_multiple_of(PAGE_BYTES) - block.addr();
             let pages = (WRITE_BUFFER_BYTES - before) / PAGE_BYTES * PAGE_BYTES;
-            // If the kernel refuses, as for locked memory, the pages stay.
-            // SAFETY: the pages are within the block, which has no other owner and is not returned
-            // yet. After the advice they read as zeros.
+            // If this fails, such as for locked memory, the pages simply stay resident.
+            // SAFETY: the pages are inside the block, which has no other owner and hasn't been
+            // returned yet. After the call, they read as zeros.
             let _ = unsafe { madvise(block.add(before).cast(), pages, Advice::LinuxDontNeed) };
         }
         block
     }
 
     unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
-        // SAFETY: under the caller's promise.
+        // SAFETY: the caller upholds the `GlobalAlloc` contract.
         unsafe { self.0.dealloc(block, layout) };
     }
 
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
-        // SAFETY: under the caller's promise.
+        // SAFETY: the caller upholds the `GlobalAlloc` contract.
         unsafe { self.0.alloc_zeroed(layout) }
     }
 }
 
-/// Starts to return freed pages to the system every [`TRIM_INTERVAL`], for the life of the process. A burst
-/// of joins or a root rotation needs them only for a moment, and the system's allocator would keep
-/// them.
+/// Starts a thread that returns freed pages to the system every [`TRIM_INTERVAL`]. A burst of joins
+/// or a root rotation needs memory only briefly, but the system allocator would hold on to it.
 pub(crate) fn start_trimming() {
     let rounds = || {
         loop {
@@ -74,14 +73,14 @@ pub(crate) fn start_trimming() {
         .name("memory".to_owned())
         .spawn(rounds);
     if let Err(error) = started {
-        tracing::warn!(%error, "freed memory is kept: there is no thread for it");
+        tracing::warn!(%error, "failed to start the thread that returns freed memory to the system");
     }
 }
 
 #[cfg(target_env = "gnu")]
 fn trim() {
-    #[expect(unsafe_code, reason = "a call of the C library")]
-    // SAFETY: it may be called at any time, by any thread (malloc_trim(3)).
+    #[expect(unsafe_code, reason = "calls the C library")]
+    // SAFETY: any thread may call this function at any time; see malloc_trim(3).
     unsafe {
         libc::malloc_trim(0);
     }
@@ -96,7 +95,8 @@ mod tests {
 
     use super::*;
 
-    /// Number of whole pages of a block, and how many of them are present.
+    /// Returns the number of full pages in a block, and how many of them are resident or swapped
+    /// out.
     fn pages(block: *const u8) -> (usize, usize) {
         let first = block.addr().div_ceil(PAGE_BYTES);
         let end = (block.addr() + WRITE_BUFFER_BYTES) / PAGE_BYTES;
@@ -104,7 +104,7 @@ mod tests {
         let there = (first..end).filter(|page| {
             let mut entry = [0; 8];
             map.read_exact_at(&mut entry, *page as u64 * 8).unwrap();
-            // The page is present, or swapped.
+            // The page is resident or swapped out.
             u64::from_ne_bytes(entry) >> 62 != 0
         });
         (end - first, there.count())
@@ -114,9 +114,10 @@ mod tests {
     #[expect(unsafe_code, reason = "an allocator is")]
     fn reserved_buffers_occupy_no_page_before_a_write() {
         let layout = Layout::from_size_align(WRITE_BUFFER_BYTES, 1).unwrap();
-        // SAFETY: each block is freed once, as it was allocated, and written to before.
+        // SAFETY: each block is freed exactly once, with the allocator and layout that allocated
+        // it, and is only written to before it is freed.
         unsafe {
-            // The next block reuses memory that others have used and freed.
+            // Dirty some memory and free it, so that the next blocks reuse it.
             let used: Vec<_> = (0..8).map(|_| System.alloc(layout)).collect();
             for block in used {
                 block.write_bytes(1, WRITE_BUFFER_BYTES);

@@ -1,4 +1,4 @@
-//! Output: tables, JSON, times, and text from peers made safe for a terminal.
+//! Prints tables, JSON, and times, and sanitizes text from peers for the terminal.
 
 use std::{
     io::{self, Write},
@@ -14,7 +14,7 @@ use waxseal_cluster::counted;
 
 use crate::failure::{Exit, Failure};
 
-/// Format of a response: text for people, or the JSON of the API.
+/// Output format: human-readable text or the API's JSON.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Format {
     #[default]
@@ -22,10 +22,10 @@ pub(crate) enum Format {
     Json,
 }
 
-/// Format of a list.
+/// Output flags for list commands.
 #[derive(Clone, Copy, Debug, clap::Args)]
 pub(crate) struct ListFormat {
-    /// Print only ids
+    /// Print only IDs
     #[arg(short, long)]
     quiet: bool,
     #[arg(long, value_enum, default_value_t)]
@@ -33,8 +33,8 @@ pub(crate) struct ListFormat {
 }
 
 impl ListFormat {
-    /// Prints the response as JSON, or its ids, if the flags say so. Otherwise returns it for a
-    /// table.
+    /// Prints the response as JSON or as IDs if the flags request that. Otherwise, decodes and
+    /// returns it so that the caller can print a table.
     pub(crate) fn print_or_decode<T: DeserializeOwned>(
         self,
         answer: Value,
@@ -56,20 +56,19 @@ impl ListFormat {
 
 /// Decodes a response.
 pub(crate) fn typed<T: DeserializeOwned>(raw: Value) -> Result<T, Failure> {
-    serde_json::from_value(raw).map_err(|error| {
-        Failure::refused(format!("the daemon's answer is not understood: {error}"))
-    })
+    serde_json::from_value(raw)
+        .map_err(|error| Failure::refused(format!("cannot parse the daemon's response: {error}")))
 }
 
-/// Limit for a peer's text in a cell or message, so that it cannot flood the terminal or a log.
+/// Maximum length of a peer's text in a cell or message, so it can't flood the terminal or a log.
 const MAX_SHOWN_BYTES: usize = 256;
 
-/// Removes control characters, which move the cursor or set colours, from a peer's text, and
-/// truncates it.
+/// Truncates text from a peer and escapes control characters, which could move the cursor or set
+/// colors.
 pub(crate) fn shown(text: &str) -> String {
     let mut safe = String::with_capacity(text.len().min(MAX_SHOWN_BYTES));
     for character in text.chars() {
-        // Our own messages may be longer than any text of a peer; they have no control characters.
+        // Our own messages also pass through here, and they can be longer than a peer's text.
         if safe.len() >= 4 * MAX_SHOWN_BYTES {
             safe.push('…');
             break;
@@ -83,7 +82,6 @@ pub(crate) fn shown(text: &str) -> String {
     safe
 }
 
-/// A cell of a table.
 fn cell(text: &str) -> String {
     let safe = shown(text);
     match safe.char_indices().nth(MAX_SHOWN_BYTES) {
@@ -92,18 +90,17 @@ fn cell(text: &str) -> String {
     }
 }
 
-/// Prints one line.
 pub(crate) fn line(text: impl AsRef<str>) -> Result<(), Failure> {
     let mut out = io::stdout().lock();
     writeln!(out, "{}", text.as_ref()).map_err(|error| Failure::output(&error))
 }
 
-/// Prints a line for people on standard error. If that fails, the error cannot be reported.
+/// Prints a line to standard error. Errors are ignored because they can't be reported.
 pub(crate) fn note(text: impl AsRef<str>) {
     let _ = writeln!(io::stderr().lock(), "{}", text.as_ref());
 }
 
-/// Prints the failure.
+/// Prints the failure and returns its exit code.
 pub(crate) fn report(failure: &Failure) -> ExitCode {
     if failure.exit != Exit::ClosedOutput && !failure.message.is_empty() {
         note(format!("error: {}", shown(&failure.message)));
@@ -122,10 +119,10 @@ pub(crate) fn raw(bytes: &[u8]) -> Result<(), Failure> {
         .map_err(|error| Failure::output(&error))
 }
 
-/// Prints a value as JSON for people and programs.
+/// Pretty-prints a value as JSON.
 pub(crate) fn json<T: Serialize + ?Sized>(value: &T) -> Result<(), Failure> {
     let text = serde_json::to_string_pretty(value)
-        .map_err(|error| Failure::refused(format!("the answer cannot be shown: {error}")))?;
+        .map_err(|error| Failure::refused(format!("cannot format the response: {error}")))?;
     line(text)
 }
 
@@ -135,7 +132,7 @@ pub(crate) struct Table {
     rows: Vec<Vec<String>>,
 }
 
-/// Blanks between columns, as in `docker`.
+/// Number of spaces between columns, as in `docker`.
 const GAP: usize = 3;
 
 impl Table {
@@ -178,7 +175,7 @@ impl Table {
     }
 }
 
-/// Names and values, one pair a line, without empty values.
+/// `Name: value` output with one pair per line. Empty values are omitted.
 #[derive(Debug, Default)]
 pub(crate) struct Pairs(Vec<(String, String)>);
 
@@ -219,7 +216,7 @@ impl Pairs {
     }
 }
 
-/// Labels in one line.
+/// Formats labels on one line.
 pub(crate) fn labels(labels: &std::collections::BTreeMap<String, String>) -> String {
     let pairs: Vec<String> = labels
         .iter()
@@ -228,12 +225,11 @@ pub(crate) fn labels(labels: &std::collections::BTreeMap<String, String>) -> Str
     pairs.join(", ")
 }
 
-/// The time by this host's clock.
 pub(crate) fn now() -> OffsetDateTime {
     SystemClock.now()
 }
 
-/// Formats the RFC 3339 time of a response as `3 minutes ago`.
+/// Formats an RFC 3339 time as `3 minutes ago`.
 pub(crate) fn ago(time: &str) -> String {
     match OffsetDateTime::parse(time, &Rfc3339) {
         Ok(time) => format!("{} ago", span(now() - time)),
@@ -241,7 +237,7 @@ pub(crate) fn ago(time: &str) -> String {
     }
 }
 
-/// Formats the RFC 3339 time of a response as `2026-02-18 09:12:03 UTC, in 90 days`.
+/// Formats an RFC 3339 time as `2026-02-18 09:12:03 UTC, in 90 days`.
 pub(crate) fn until(time: &str) -> String {
     let Ok(time) = OffsetDateTime::parse(time, &Rfc3339) else {
         return time.to_owned();
@@ -253,7 +249,7 @@ pub(crate) fn until(time: &str) -> String {
     }
 }
 
-/// Formats a time to the second.
+/// Formats a time with a precision of one second.
 pub(crate) fn second(time: OffsetDateTime) -> String {
     let (date, clock) = (time.date(), time.time());
     format!(
@@ -264,7 +260,7 @@ pub(crate) fn second(time: OffsetDateTime) -> String {
     )
 }
 
-/// Formats a span in its largest whole unit.
+/// Formats a duration, rounded down to its largest unit.
 pub(crate) fn span(span: time::Duration) -> String {
     const UNITS: [(i64, &str); 4] = [
         (86_400, "day"),
@@ -280,12 +276,12 @@ pub(crate) fn span(span: time::Duration) -> String {
     counted(seconds / size, name)
 }
 
-/// Formats the span of a setting, in whole days if possible: `90days`, `1h 30m`. The flags accept
-/// the same text.
+/// Formats a duration setting in a form that the flags accept, such as `90days` or `1h 30m`. Uses
+/// whole days if possible.
 pub(crate) fn exact_span(span: std::time::Duration) -> String {
     const DAY: u64 = 86_400;
     match (span.as_secs(), span.subsec_nanos()) {
-        // The general form has months and years, which are averages.
+        // Avoid humantime's months and years, which are only average lengths.
         (DAY, 0) => "1day".to_owned(),
         (seconds, 0) if seconds > DAY && seconds % DAY == 0 => format!("{}days", seconds / DAY),
         _ => humantime::format_duration(span).to_string(),

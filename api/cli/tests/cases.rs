@@ -1,17 +1,17 @@
-//! The command line as its users see it: `cases/` has a file per verb and per refusal.
+//! End-to-end tests of the command line. `cases/` has one file per command and per kind of error.
 //!
-//! A case file is TOML with a list `case`:
+//! A case file is a TOML file with a list named `case`:
 //!
 //! | Key | Meaning |
 //! |---|---|
-//! | `args` | the arguments; `@DIR@` is a directory of the case's own |
-//! | `stdin` | text on standard input; none by default |
-//! | `env` | environment, which is otherwise empty except for `PATH` |
-//! | `files` | files in the directory, by name |
-//! | `status` | the exit code |
-//! | `stdout`, `stderr` | lists of texts that must occur in this order |
-//! | `absent` | texts that must occur in neither |
-//! | `silent` | nothing at all on standard output |
+//! | `args` | the arguments; `@DIR@` is the case's own directory |
+//! | `stdin` | text for standard input; empty by default |
+//! | `env` | environment variables; only `PATH` is set by default |
+//! | `files` | files to create in the directory, by name |
+//! | `status` | the expected exit code |
+//! | `stdout`, `stderr` | lists of strings that must appear in this order |
+//! | `absent` | strings that must not appear in either stream |
+//! | `silent` | standard output must be empty |
 
 use std::{
     collections::BTreeMap,
@@ -75,7 +75,7 @@ fn waxseal(args: &[&str]) -> Command {
     command
 }
 
-/// The output fails as on a full disk.
+/// Writes to standard output fail as they would on a full disk.
 #[test]
 fn a_failed_write_to_the_output_is_an_error() {
     let full = || {
@@ -165,7 +165,7 @@ impl Case {
             .stderr(Stdio::piped());
         let mut child = command.spawn().unwrap();
         if let Some(text) = &self.stdin {
-            // A command that refuses before it reads closes the pipe.
+            // A command that fails before reading its input closes the pipe.
             let _ = child.stdin.take().unwrap().write_all(text.as_bytes());
         }
         let output = child.wait_with_output().unwrap();
@@ -200,7 +200,7 @@ impl Case {
     }
 }
 
-/// The first text that does not follow the one before it.
+/// Describes the first expected string that is missing or out of order.
 fn missing(stream: &str, output: &str, texts: impl Iterator<Item = String>) -> Option<String> {
     let mut rest = output;
     for text in texts {

@@ -1,4 +1,4 @@
-//! A small client of the Engine API: one connection per request.
+//! A small Engine API client that opens one connection per request.
 
 use std::{
     io,
@@ -24,20 +24,19 @@ use tokio::{
 use crate::{error::Error, socket::Socket, tls};
 use waxseal_api_types::ProblemDetails;
 
-/// Timeout for a connect, which a socket answers immediately unless its daemon hangs.
+/// Connection timeout. A socket accepts immediately unless its daemon is hung.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Timeout for a response: a join takes up to 20 s, an unlock or a stop of tasks may take longer.
+/// Response timeout. A join takes up to 20 s, and unlocking or stopping tasks may take longer.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(90);
-/// Limit for a response, enough for some ten thousand services.
+/// Maximum response size, enough for tens of thousands of services.
 const MAX_RESPONSE_BYTES: usize = 256 << 20;
 
-/// Header of a registry's credentials.
 const REGISTRY_AUTH: &str = "x-registry-auth";
 
-/// A body that may be read while it is sent.
+/// A request body that can be streamed.
 pub type LongBody = BoxBody<Bytes, io::Error>;
 
-/// A connection of either kind: unix socket or TLS.
+/// A Unix socket or TLS connection.
 trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
@@ -50,7 +49,7 @@ pub struct Client {
     has_changed: Arc<AtomicBool>,
 }
 
-/// `{"message": …}` of the Engine API, or a problem document of `/waxseal/v1`.
+/// An Engine API error (`{"message": …}`) or a `/waxseal/v1` problem document.
 #[derive(Default, Deserialize)]
 struct ErrorBody {
     #[serde(default)]
@@ -79,12 +78,12 @@ impl Client {
         parse(path, &answer)
     }
 
-    /// Gets the object with this name or id.
+    /// Gets an object by name or ID.
     pub async fn get_one<T: DeserializeOwned>(&self, route: &str, name: &str) -> Result<T, Error> {
         self.get(&format!("{route}/{}", segment(name))).await
     }
 
-    /// Sends a GET request with credentials of a registry.
+    /// Sends a GET request with registry credentials.
     pub async fn get_with<T: DeserializeOwned>(
         &self,
         path: &str,
@@ -103,7 +102,7 @@ impl Client {
         self.post_with(path, body, None).await
     }
 
-    /// Sends a POST request with credentials of a registry.
+    /// Sends a POST request with registry credentials.
     pub async fn post_with<B: Serialize + ?Sized, T: DeserializeOwned>(
         &self,
         path: &str,
@@ -115,7 +114,7 @@ impl Client {
         parse(path, &answer)
     }
 
-    /// Sends a POST request and ignores the content of the response.
+    /// Sends a POST request and discards the response body.
     pub async fn post_quietly<B: Serialize + ?Sized>(
         &self,
         path: &str,
@@ -141,13 +140,13 @@ impl Client {
         self.call(Method::DELETE, path, None, None).await.map(drop)
     }
 
-    /// The body of a response as a stream.
+    /// Sends a GET request and returns the response body as a stream.
     pub async fn stream(&self, path: &str) -> Result<Incoming, Error> {
         self.body_of(self.send(Method::GET, path, None, None).await?)
             .await
     }
 
-    /// The body of a response to a POST request as a stream.
+    /// Sends a POST request and returns the response body as a stream.
     pub async fn post_for_stream<B: Serialize + ?Sized>(
         &self,
         path: &str,
@@ -166,7 +165,7 @@ impl Client {
         }
     }
 
-    /// Sends a POST request with a long body, however long that and the work take.
+    /// Sends a POST request with a streamed body and no response timeout.
     pub async fn post_stream<T: DeserializeOwned>(
         &self,
         path: &str,
@@ -207,7 +206,7 @@ impl Client {
             Ok(Err(error)) => error,
             Err(_) => Error::Timeout(self.socket.clone(), RESPONSE_TIMEOUT),
         };
-        // Many commands read the result of a change, which must not look as if it was rejected.
+        // Many commands read back a change. If that fails, the change must not appear rejected.
         if is_read && self.has_changed.load(Ordering::Relaxed) {
             return Err(Error::AfterChange(Box::new(error)));
         }
@@ -253,11 +252,11 @@ impl Client {
         let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
             .await
             .map_err(|error| self.disconnected(error))?;
-        // The connection ends with the response, which also shows its errors.
+        // The connection closes after the response, and its errors surface there.
         tokio::spawn(connection);
         let request = request.header(header::HOST, "waxseal").body(body);
         let request = request.map_err(|error| {
-            Error::InvalidRequest(format!("the request for {path} cannot be written: {error}"))
+            Error::InvalidRequest(format!("cannot build the request for {path}: {error}"))
         })?;
         sender
             .send_request(request)
@@ -287,7 +286,7 @@ impl Client {
     }
 }
 
-/// The next part of a stream of events or logs; `None` at its end.
+/// Returns the next chunk of a streamed response, or `None` at the end.
 pub async fn next_part(body: &mut Incoming, what: &'static str) -> Result<Option<Bytes>, Error> {
     while let Some(frame) = body.frame().await {
         let frame = frame.map_err(|error| Error::StreamInterrupted(what, error))?;
@@ -299,9 +298,8 @@ pub async fn next_part(body: &mut Incoming, what: &'static str) -> Result<Option
 }
 
 fn json<B: Serialize + ?Sized>(body: &B) -> Result<Bytes, Error> {
-    let body = serde_json::to_vec(body).map_err(|error| {
-        Error::InvalidRequest(format!("the request cannot be written: {error}"))
-    })?;
+    let body = serde_json::to_vec(body)
+        .map_err(|error| Error::InvalidRequest(format!("cannot encode the request: {error}")))?;
     Ok(body.into())
 }
 
@@ -312,8 +310,8 @@ fn parse<T: DeserializeOwned>(path: &str, answer: &[u8]) -> Result<T, Error> {
     })
 }
 
-/// Returns true if a Waxseal route is unknown to the server, and the error has Docker's format. A
-/// daemon that lacks such a route responds with a problem document.
+/// Returns true if the server doesn't know a Waxseal route and reports that in Docker's error
+/// format. A Waxseal daemon that lacks the route responds with a problem document instead.
 fn is_from_plain_engine(path: &str, status: StatusCode, answer: &[u8]) -> bool {
     let body: ErrorBody = serde_json::from_slice(answer).unwrap_or_default();
     path.starts_with("/waxseal/")
@@ -332,7 +330,7 @@ fn refusal(status: StatusCode, answer: &[u8]) -> Error {
     Error::Rejected { status, message }
 }
 
-/// Escapes a name or id as one segment of a path.
+/// Percent-encodes a name or ID as a single path segment.
 pub fn segment(text: &str) -> String {
     let mut path = String::with_capacity(text.len());
     for byte in text.bytes() {
@@ -346,7 +344,7 @@ pub fn segment(text: &str) -> String {
     path
 }
 
-/// The `filters` parameter: values of one key are alternatives.
+/// Builds the `filters` query parameter. Multiple values for a key are alternatives.
 pub fn filters(filters: &[(&str, &[&str])]) -> String {
     let map: serde_json::Map<_, _> = filters
         .iter()

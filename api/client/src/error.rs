@@ -18,7 +18,7 @@ pub enum Error {
         message: String,
     },
     /// A request for one of Waxseal's own routes went to a Docker Engine.
-    #[error("{0} is the socket of a Docker Engine, not of a Waxseal daemon")]
+    #[error("{0} is a Docker Engine socket, not a Waxseal daemon socket")]
     PlainEngine(Socket),
     /// Connecting to a unix socket failed.
     #[error("{0} cannot be opened")]
@@ -27,7 +27,7 @@ pub enum Error {
     #[error("the daemon on tcp://{0} cannot be reached")]
     ConnectTls(TcpAddress, #[source] io::Error),
     /// The address is a TCP address, but TLS isn't enabled.
-    #[error("the API over TCP needs mutual TLS, and DOCKER_TLS_VERIFY is not set")]
+    #[error("connecting over TCP requires mutual TLS, but DOCKER_TLS_VERIFY is not set")]
     TlsDisabled,
     /// A certificate or key file is missing or invalid.
     #[error("{0}")]
@@ -39,7 +39,7 @@ pub enum Error {
     #[error("the connection to the daemon on {0} broke")]
     Disconnected(Socket, #[source] Box<dyn std::error::Error + Send + Sync>),
     /// The connection was lost while the named stream was being read.
-    #[error("the stream of {0} broke: {1}")]
+    #[error("lost the connection while streaming {0}: {1}")]
     StreamInterrupted(&'static str, hyper::Error),
     /// The request is invalid, and wasn't sent.
     #[error("{0}")]

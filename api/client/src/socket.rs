@@ -1,22 +1,21 @@
-//! Addresses of the Engine API: unix sockets, and TCP with mutual TLS.
+//! Engine API addresses: Unix sockets and TCP with mutual TLS.
 
 use std::{fmt, path::PathBuf};
 
-/// The default socket of daemons and clients.
+/// Default socket for both the daemon and clients.
 pub const DEFAULT_SOCKET: &str = "/run/waxseal/waxseal.sock";
-/// Limit for a path in a socket address, without the closing zero (`sockaddr_un`).
+/// Maximum path length in `sockaddr_un`, excluding the terminating NUL.
 const MAX_PATH_BYTES: usize = 107;
 
-/// Port of the API with mutual TLS, as in the Docker Engine.
+/// Default port for the API over TLS, the same as in Docker Engine.
 const TLS_PORT: u16 = 2376;
 
-/// The default host of a TCP address.
+/// Default host for a TCP address.
 const THIS_HOST: &str = "localhost";
 
-/// An address of the Engine API.
+/// An Engine API address.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Socket {
-    /// The path of a unix socket.
     Unix(PathBuf),
     /// TCP with mutual TLS.
     Tcp(TcpAddress),
@@ -25,7 +24,7 @@ pub enum Socket {
 /// Host and port.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TcpAddress {
-    /// A name or an IP address, without brackets.
+    /// A hostname or an IP address, without brackets.
     pub host: String,
     /// The TCP port.
     pub port: u16,
@@ -68,9 +67,9 @@ impl Socket {
         *self == Socket::at(DEFAULT_SOCKET)
     }
 
-    /// Parses `unix:///path` or `tcp://host:port`, in the forms that dockerd accepts: without a
-    /// scheme it is TCP, and missing parts get their defaults. `source` names the origin of the
-    /// text.
+    /// Parses `unix:///path` or `tcp://host:port` in the forms that dockerd accepts. The default
+    /// scheme is TCP, and other missing parts also get defaults. `source` names the flag or
+    /// variable for error messages.
     pub fn parse(text: &str, source: &str) -> Result<Socket, AddressError> {
         let text = text.trim();
         let (scheme, rest) = match text.split_once("://") {
@@ -79,20 +78,21 @@ impl Socket {
             None if !text.contains('/') && tcp_address(text).is_some() => ("tcp", text),
             None => {
                 return Err(AddressError::new(
-                    format!("{source}: {text} is no address of a socket"),
-                    format!("write it as unix://{DEFAULT_SOCKET}"),
+                    format!("{source}: {text} is not a valid socket address"),
+                    format!("use an address such as unix://{DEFAULT_SOCKET}"),
                 ));
             }
         };
         match scheme {
             "unix" if rest.is_empty() => Ok(Socket::at(DEFAULT_SOCKET)),
             "unix" if !rest.starts_with('/') => Err(AddressError::new(
-                format!("{source}: the path of {text} is not absolute"),
-                format!("write it with three slashes, as unix://{DEFAULT_SOCKET}"),
+                format!("{source}: the path in {text} is not absolute"),
+                format!("use three slashes, as in unix://{DEFAULT_SOCKET}"),
             )),
             "unix" if rest.len() > MAX_PATH_BYTES => Err(AddressError::new(
                 format!(
-                    "{source}: a socket's path has at most {MAX_PATH_BYTES} bytes, this one {}",
+                    "{source}: the socket path is {} bytes long, but the maximum is \
+                     {MAX_PATH_BYTES}",
                     rest.len()
                 ),
                 "choose a shorter path",
@@ -100,29 +100,29 @@ impl Socket {
             "unix" => Ok(Socket::at(rest)),
             "tcp" => tcp_address(rest).map(Socket::Tcp).ok_or_else(|| {
                 AddressError::new(
-                    format!("{source}: {text} names no host and port"),
-                    format!("write it as tcp://10.0.0.1:{TLS_PORT}"),
+                    format!("{source}: {text} does not have a valid host and port"),
+                    format!("use an address such as tcp://10.0.0.1:{TLS_PORT}"),
                 )
             }),
             "http" | "https" => Err(AddressError::new(
-                format!("{source}: addresses with {scheme}:// are not offered"),
-                "write it as tcp://HOST:PORT; the API over TCP needs mutual TLS",
+                format!("{source}: {scheme}:// addresses are not supported"),
+                "use tcp://HOST:PORT, which requires mutual TLS",
             )),
             "fd" => Err(AddressError::new(
                 format!(
-                    "{source}: fd:// takes no name, and only `waxseal daemon` serves sockets of systemd"
+                    "{source}: fd:// doesn't accept a name, and only `waxseal daemon` supports it"
                 ),
-                format!("write -H fd:// there, and -H unix://{DEFAULT_SOCKET} for a client"),
+                format!("use -H fd:// for the daemon and -H unix://{DEFAULT_SOCKET} for a client"),
             )),
             _ => Err(AddressError::new(
-                format!("{source}: addresses with {scheme}:// are not offered"),
-                format!("use a unix socket, as unix://{DEFAULT_SOCKET}"),
+                format!("{source}: {scheme}:// addresses are not supported"),
+                format!("use a Unix socket, such as unix://{DEFAULT_SOCKET}"),
             )),
         }
     }
 }
 
-/// Parses `host`, `host:port`, `:port` or `[v6]:port`; the defaults are port 2376 and this host.
+/// Parses `host`, `host:port`, `:port`, or `[v6]:port`. Defaults to localhost and port 2376.
 fn tcp_address(text: &str) -> Option<TcpAddress> {
     let text = text.strip_suffix('/').unwrap_or(text);
     let (host, port) = match text.strip_prefix('[') {

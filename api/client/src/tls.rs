@@ -1,4 +1,4 @@
-//! Mutual TLS to a daemon, with the files and variables of Docker's client.
+//! Mutual TLS for the client, using the same files and environment variables as the Docker CLI.
 
 use std::{
     fs::File,
@@ -19,10 +19,9 @@ use zeroize::Zeroizing;
 
 use crate::{error::Error, socket::TcpAddress};
 
-/// The default directory of the files, below the home directory, without `DOCKER_CERT_PATH`.
+/// Certificate directory under the home directory, used if `DOCKER_CERT_PATH` is not set.
 const CERT_DIR: &str = ".docker";
 
-/// Connects to a daemon with mutual TLS.
 pub(crate) async fn connect(address: &TcpAddress) -> Result<TlsStream<TcpStream>, Error> {
     let config = config()?;
     let unreachable = |error| Error::ConnectTls(address.clone(), error);
@@ -39,7 +38,7 @@ pub(crate) async fn connect(address: &TcpAddress) -> Result<TlsStream<TcpStream>
         .map_err(unreachable)
 }
 
-/// The configuration by `DOCKER_TLS_VERIFY` and `DOCKER_CERT_PATH`.
+/// Builds the TLS configuration from `DOCKER_TLS_VERIFY` and `DOCKER_CERT_PATH`.
 fn config() -> Result<Arc<ClientConfig>, Error> {
     let variable = |name: &str| std::env::var_os(name).filter(|value| !value.is_empty());
     if variable("DOCKER_TLS_VERIFY").is_none() {
@@ -54,7 +53,7 @@ fn config() -> Result<Arc<ClientConfig>, Error> {
 
 fn from_dir(dir: &Path) -> Result<Arc<ClientConfig>, String> {
     let in_file = |name: &str, error: &dyn std::fmt::Display| {
-        format!("{} cannot be used: {error}", dir.join(name).display())
+        format!("cannot use {}: {error}", dir.join(name).display())
     };
     let mut roots = RootCertStore::empty();
     for ca in certificates(dir, "ca.pem")? {
@@ -74,7 +73,7 @@ fn from_dir(dir: &Path) -> Result<Arc<ClientConfig>, String> {
     Ok(Arc::new(config))
 }
 
-/// Reads a file into a buffer of its size; one that grows leaves copies of a key.
+/// Reads a file into a preallocated buffer, because growing it would leave copies of a key behind.
 fn read(path: &Path) -> io::Result<Zeroizing<Vec<u8>>> {
     let file = File::open(path)?;
     let most = MAX_FILE_BYTES as u64 + 1;
@@ -86,8 +85,7 @@ fn read(path: &Path) -> io::Result<Zeroizing<Vec<u8>>> {
 
 fn certificates(dir: &Path, name: &str) -> Result<Vec<CertificateDer<'static>>, String> {
     let path = dir.join(name);
-    let refused =
-        |error: &dyn std::fmt::Display| format!("{} cannot be used: {error}", path.display());
+    let refused = |error: &dyn std::fmt::Display| format!("cannot use {}: {error}", path.display());
     let file = read(&path).map_err(|error| refused(&error))?;
     import::certificates(&file).map_err(|error| refused(&error))
 }

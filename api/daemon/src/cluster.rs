@@ -1,4 +1,4 @@
-//! The API's view of the daemon.
+//! Implements the API's `Cluster` trait for the daemon.
 
 use std::sync::Arc;
 
@@ -32,8 +32,8 @@ use crate::{
     error::internal,
 };
 
-/// The daemon's handle as the API's cluster. It is a handle so that work can continue after a
-/// caller has gone.
+/// The API's handle to the daemon. It holds an `Arc` so that work can continue after the caller
+/// disconnects.
 #[derive(Clone)]
 pub struct DaemonCluster(pub Arc<Daemon>);
 
@@ -124,11 +124,12 @@ impl NodeControl for DaemonCluster {
     }
 
     async fn init(&self, request: InitRequest) -> Result<String, ClusterError> {
-        // Creation continues if the caller disconnects; half a cluster would remain otherwise.
+        // Continue even if the caller disconnects, to avoid leaving a partially created cluster.
         detached(&self.0, async move |daemon| {
             let node_id = daemon.create(request).await?;
             daemon.engine_joined().await;
-            // An error would keep the client from printing the unlock key. The status has a warning.
+            // An error would keep the client from printing the unlock key. The status shows a
+            // warning.
             let _ = daemon.wait_until_self_unlockable().await;
             Ok(node_id)
         })
@@ -236,7 +237,7 @@ impl Store for DaemonCluster {
         let applied = self.propose(actor, Op::UpdateCluster(update)).await?;
         detached(&self.0, async move |daemon| daemon.follow_key().await).await?;
         if changes_key {
-            // An error would keep the client from printing the new key. The status has a warning.
+            // An error would keep the client from printing the new key. The status shows a warning.
             let _ = self.0.wait_until_unlockable(None).await;
             for warning in Warning::messages(&self.0.unlock_warnings()) {
                 tracing::warn!("{warning}");
@@ -293,7 +294,7 @@ impl Registry for DaemonCluster {
     }
 }
 
-/// Runs a transition to its end even if the caller disconnects.
+/// Runs a state transition to completion even if the caller disconnects.
 async fn detached<T, F>(
     daemon: &Arc<Daemon>,
     work: impl FnOnce(Arc<Daemon>) -> F,
@@ -313,8 +314,8 @@ fn cluster_error(error: ProposeError) -> ClusterError {
         ProposeError::NoLeader => ClusterError::NoLeader,
         // The other managers may already have the entry.
         ProposeError::Stopped => ClusterError::Unavailable(format!(
-            "{error}, so this may or may not have taken effect; check on another manager whether \
-             it did before you try again"
+            "{error}, so the change may or may not have taken effect; check on another manager \
+             before you try again"
         )),
         ProposeError::Unknown | ProposeError::Undecided { .. } => {
             ClusterError::Unavailable(error.to_string())

@@ -1,4 +1,4 @@
-//! Configuration of a daemon.
+//! Daemon configuration.
 
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
@@ -10,71 +10,68 @@ use waxseal_registry::Registries;
 /// A daemon's validated configuration. The flags are in `waxseal daemon --help`.
 #[derive(Clone, Debug)]
 pub struct DaemonConfig {
-    /// Sockets of the Engine API.
+    /// Unix sockets to serve the Engine API on.
     pub hosts: Vec<PathBuf>,
-    /// TCP addresses of the Engine API, `host:port`, with the files of mutual TLS.
+    /// TCP addresses (`host:port`) to serve the Engine API on, and their mutual TLS files.
     pub tcp: Option<(Vec<String>, crate::TlsFiles)>,
-    /// True to require sockets from systemd. Those that it passes are served in any case.
+    /// Whether sockets from systemd are required. Any that it passes are served regardless.
     pub activated: bool,
-    /// Socket of this host's Docker Engine, which runs the containers of this node.
+    /// Socket of the local Docker Engine, which runs this node's containers.
     pub engine: Option<PathBuf>,
-    /// Address of the metrics.
+    /// Address to serve metrics on.
     pub metrics_addr: Option<crate::MetricsAddress>,
-    /// Directory of the daemon's state.
+    /// Directory for the daemon's state.
     pub data_root: PathBuf,
-    /// Disk for keys, log and `node.pb`: the system's files, or another disk in tests.
+    /// Disk that stores the keys, the Raft log, and `node.pb`. Tests can substitute their own.
     pub disk: Arc<dyn Disk>,
-    /// Directory of the sockets of running tasks.
+    /// Directory for the sockets of running tasks.
     pub exec_root: PathBuf,
-    /// File for the process id.
+    /// Path of the PID file.
     pub pidfile: Option<PathBuf>,
-    /// Group of the sockets; by default `docker`, or the daemon's own if there is no such group.
+    /// Group that owns the sockets. Defaults to `docker` if it exists, or else the daemon's group.
     pub group: Option<String>,
     /// Settings that can change while the daemon runs.
     pub live: watch::Receiver<LiveConfig>,
     /// Notified when the daemon should log its state.
     pub report: Arc<Notify>,
-    /// Address or interface to advertise if `swarm init` names none.
+    /// Address or interface to advertise if `swarm init` doesn't specify one.
     pub default_advertise_addr: Option<String>,
     /// Policy for the native tasks that this node runs.
     pub native_tasks: waxseal_native::UserPolicy,
-    /// Policy for tasks whose daemon stays away or whose node is removed.
+    /// Policy for tasks whose daemon stays offline or whose node is removed.
     pub orphan_tasks: waxseal_native::OrphanPolicy,
-    /// True if TLS 1.2 is accepted from old engines, and from old clients of the API over TCP.
+    /// Whether to accept TLS 1.2 from older engines and from older API clients over TCP.
     pub allow_tls12: bool,
-    /// Lifetime of certificates instead of the cluster's; for the test harness only, no flag of the
-    /// product sets it.
+    /// Overrides the cluster's certificate lifetime. Only for the test harness; no flag sets it.
     pub danger_certificate_expiry: Option<waxseal_ca::CertificateExpiry>,
-    /// True to open the intact part of a damaged Raft log.
+    /// Whether to start from the intact part of a damaged Raft log.
     pub recover_log: bool,
-    /// Feature level instead of this binary's; for the test harness only.
+    /// Overrides this binary's feature level. Only for the test harness.
     pub danger_feature_level: Option<u32>,
 }
 
-/// Settings that a running daemon follows.
+/// Settings that can be reloaded while the daemon runs.
 #[derive(Clone, Debug, Default)]
 pub struct LiveConfig {
-    /// Engine labels, `key=value`.
+    /// Engine labels, as `key=value`.
     pub labels: Vec<String>,
     /// Generic resources that this node offers.
     pub generic_resources: Vec<GenericResource>,
     /// True if debug logging is on.
     pub debug: bool,
-    /// Timeout for a shutdown.
+    /// Maximum time that a shutdown may take.
     pub shutdown_timeout: Duration,
     /// Settings for requests to image registries on behalf of API clients.
     pub registries: Registries,
-    /// Ways to unlock this node's manager without a human.
+    /// Methods for unlocking this node's manager automatically.
     pub unlock: crate::UnlockSettings,
 }
 
 impl DaemonConfig {
-    /// Timeout for a shutdown.
     pub(crate) fn shutdown_timeout(&self) -> Duration {
         self.live.borrow().shutdown_timeout
     }
 
-    /// Settings for requests to image registries.
     pub(crate) fn registries(&self) -> Registries {
         self.live.borrow().registries.clone()
     }

@@ -21,10 +21,10 @@ use crate::{
     unlock::{WayStates, history::UnlockHistory},
 };
 
-/// Changes that a slow subscriber may be behind before it gets an error for those that it missed.
+/// Number of changes that a slow subscriber can fall behind before it gets a lag error.
 const CHANGE_BACKLOG: usize = 4096;
 
-/// State that the daemon's parts share.
+/// State shared by the daemon's components.
 pub(crate) struct DaemonContext {
     pub(crate) config: DaemonConfig,
     pub(crate) root: DataRoot,
@@ -35,10 +35,10 @@ pub(crate) struct DaemonContext {
     pub(crate) gate: Option<Arc<Gate>>,
     pub(crate) facts: HostFacts,
     pub(crate) info: DaemonInfo,
-    /// The state of the ways to unlock this node's manager without a human.
+    /// Status of each automatic unlock method.
     pub(crate) unlock_ways: WayStates,
     pub(crate) unlocks: UnlockHistory,
-    /// Held while `node.pb` is read and replaced, as both the agent and the transitions write it.
+    /// Held while updating `node.pb`, because both the agent and state transitions write it.
     node_file: Mutex<()>,
 }
 
@@ -79,7 +79,7 @@ impl DaemonContext {
         file.write(&*self.config.disk, &self.node_file_path())
     }
 
-    /// Reads `node.pb` of a member.
+    /// Reads `node.pb`, which must exist.
     pub(crate) fn node_file(&self) -> Result<NodeFile, NodeFileError> {
         let path = self.node_file_path();
         let gone = |path| NodeFileError::Io {
@@ -89,19 +89,20 @@ impl DaemonContext {
         NodeFile::read(&path)?.ok_or_else(|| gone(path))
     }
 
-    /// Records that this node is a member, so that a later start notices if its files are missing.
+    /// Records that this node is a member, so that a later start can detect missing files.
     pub(crate) fn note_member(&self, is_manager: bool) {
         if let Err(error) = self.root.note_member(Some(is_manager)) {
-            tracing::warn!(%error, "this node's membership is not on record, so a later start cannot notice that its files are missing");
+            tracing::warn!(%error, "failed to record this node's membership, so a later start can't detect missing \
+                 files");
         }
     }
 
-    /// Directory of a manager's log.
+    /// Returns the Raft log directory.
     pub(crate) fn raft_dir(&self) -> PathBuf {
         self.root.swarm().join("raft")
     }
 
-    /// Removes a manager's log.
+    /// Removes the Raft log.
     pub(crate) fn clear_raft_dir(&self) -> Result<(), MemberError> {
         let path = self.raft_dir();
         match std::fs::remove_dir_all(&path) {
@@ -112,7 +113,7 @@ impl DaemonContext {
         }
     }
 
-    /// Changes `node.pb`, if there is one.
+    /// Updates `node.pb` if it exists.
     pub(crate) fn change_node_file(
         &self,
         change: impl FnOnce(&mut NodeFile),
@@ -126,17 +127,18 @@ impl DaemonContext {
         file.write(&*self.config.disk, &path)
     }
 
-    /// Takes the address of the data path that an init or join asks for; an empty one is the
-    /// advertised one. The engine gets it when it joins.
+    /// Stores the data path address from an init or join request, which the engine receives when it
+    /// joins. An empty address means the advertised address.
     ///
     /// # Errors
-    /// [`ClusterError::NotImplemented`] without an engine, and if it is no address or interface.
+    /// Returns [`ClusterError::NotImplemented`] if there is no engine. Also fails if the value is
+    /// not an address or interface.
     pub(crate) fn take_data_path(&self, asked: &str) -> Result<(), ClusterError> {
         if !asked.is_empty() {
             if self.gate.is_none() {
                 return Err(ClusterError::NotImplemented(
-                    "--data-path-addr (DataPathAddr) is for the traffic of containers, and this node has no \
-                     Docker Engine to run them: run `waxseal engine attach`, or leave the address out"
+                    "--data-path-addr (DataPathAddr) applies to container traffic, but this node \
+                     has no Docker Engine: run `waxseal engine attach`, or omit the address"
                         .to_owned(),
                 ));
             }

@@ -1,4 +1,4 @@
-//! Reasons why a node that is a member of a cluster does not run.
+//! Errors that keep a cluster member from running.
 
 use std::{io, path::PathBuf};
 
@@ -15,76 +15,57 @@ use crate::{
     unlock::cluster_key::FetchKeyError,
 };
 
-/// Reasons why a member could not start, or its role not change.
+/// An error while starting a member or changing its role.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub(crate) enum MemberError {
-    /// Keys or certificates cannot be used.
     #[error(transparent)]
     Keys(#[from] KeysError),
-    /// The manager did not start.
     #[error(transparent)]
     Manager(#[from] StartError),
-    /// `node.pb` cannot be used.
     #[error(transparent)]
     NodeFile(#[from] NodeFileError),
-    /// No manager returned the unlock key.
     #[error(transparent)]
     UnlockKey(#[from] FetchKeyError),
     /// A new manager has no address to listen on or to advertise.
     #[error(transparent)]
     NoAddress(#[from] AddressError),
-    /// The log of an earlier membership cannot be removed.
-    #[error("{} cannot be removed", path.display())]
-    FormerLog {
-        /// Its directory.
-        path: PathBuf,
-        /// The cause.
-        source: io::Error,
-    },
-    /// An address in `node.pb` is malformed.
-    #[error("{text} in node.pb is no address; restore that file from a backup")]
-    Address {
-        /// The malformed address.
-        text: String,
-    },
-    /// A manager's log is missing.
+    /// The log from an earlier membership can't be removed.
+    #[error("cannot remove {}", path.display())]
+    FormerLog { path: PathBuf, source: io::Error },
+    #[error("{text} in node.pb is not a valid address; restore that file from a backup")]
+    Address { text: String },
     #[error(
-        "{} has no Raft log, and this node is a member of the swarm's managers: is its disk \
-         mounted? Put the directory back as it was, then start the daemon again",
+        "{} does not contain a Raft log, but this node is a swarm manager. Make sure that the \
+         disk is mounted, or restore the directory, then restart the daemon",
         path.display()
     )]
-    LogMissing {
-        /// Its directory.
-        path: PathBuf,
-    },
-    /// `node.pb` is lost, and the log, if any, does not name this node as a member.
+    LogMissing { path: PathBuf },
     #[error(
-        "node.pb is missing, and no Raft log here names this node as a manager; restore it from a backup"
+        "node.pb is missing, and no local Raft log lists this node as a manager; restore the file \
+         from a backup"
     )]
     NotInLog,
-    /// The agent did not start.
-    #[error("the agent could not start")]
+    #[error("failed to start the agent")]
     Agent(#[source] waxseal_agent::StartError),
-    /// A manager's key file has no keys for its log.
-    #[error("the key file holds no keys for the Raft log of this manager")]
+    #[error("the key file does not contain the keys for this manager's Raft log")]
     NoRaftKeys,
 }
 
 impl MemberError {
-    /// Returns true if the swarm may count on the log of a manager that asked to join the Raft
-    /// group; then none of its files may be removed.
+    /// Returns true if this manager may already have joined the Raft group. The swarm may then
+    /// depend on its log, so none of its files may be removed.
     pub(crate) fn may_be_in_group(&self) -> bool {
         match self {
             MemberError::Manager(StartError::Join { may_count, .. }) => *may_count,
             MemberError::Manager(StartError::NotCaughtUp { .. }) => true,
-            // It joined the group, and that could not be recorded.
+            // The manager joined the group, but recording that failed.
             MemberError::NodeFile(_) => true,
             _ => false,
         }
     }
 
-    /// Returns true if something is lost for good unless there is a backup.
+    /// Returns true if data is permanently lost unless there is a backup.
     pub(crate) fn is_loss(&self) -> bool {
         match self {
             MemberError::NodeFile(error) => matches!(error, NodeFileError::Damaged { .. }),
@@ -112,7 +93,7 @@ impl MemberError {
         }
     }
 
-    /// Returns true if the unlock key would help.
+    /// Returns true if the unlock key is missing or incorrect.
     pub(crate) fn needs_key(&self) -> bool {
         matches!(
             self,
@@ -123,13 +104,12 @@ impl MemberError {
         )
     }
 
-    /// Returns true if the root certificate is intact and only the host's clock is outside its
-    /// validity.
+    /// Returns true if the root certificate is intact but not valid according to the host's clock.
     pub(crate) fn is_clock_error(&self) -> bool {
         matches!(self, MemberError::Keys(error @ KeysError::Root { .. }) if !error.is_lost_public_file())
     }
 
-    /// Returns true if the root certificate has expired by the host's clock.
+    /// Returns true if the root certificate has expired according to the host's clock.
     pub(crate) fn is_expired(&self) -> bool {
         matches!(
             self,
@@ -148,11 +128,10 @@ pub(crate) fn internal(error: impl Into<AnyError>) -> ClusterError {
     ClusterError::Internal(chain_text(&*error.into()))
 }
 
-/// The API's error for an init or join whose member did not start.
 impl From<MemberError> for ClusterError {
     fn from(error: MemberError) -> ClusterError {
         ClusterError::Internal(match &error {
-            // A Docker Engine's text.
+            // This matches Docker Engine's message.
             MemberError::Manager(cause @ StartError::Listen { .. }) => {
                 format!("manager stopped: {cause}")
             }

@@ -1,8 +1,8 @@
-//! Local node state and data directory; starts and stops agent and manager.
+//! Manages the local node's state and data directory, and starts and stops its agent and manager.
 //!
-//! A [`Daemon`] runs on every host. It holds the state of the local node (inactive, pending,
-//! active, locked, error), the files of its membership, and for a member the agent and perhaps the
-//! manager. It is the [`Cluster`](waxseal_api::Cluster) behind the Engine API.
+//! A [`Daemon`] runs on every host. It owns the local node's state (inactive, pending, active,
+//! locked, or error) and its membership files. On a cluster member, it also runs the agent and, on
+//! a manager node, the manager. It backs the Engine API's [`Cluster`](waxseal_api::Cluster).
 
 mod address;
 mod cluster;
@@ -32,7 +32,7 @@ pub use sockets::{
 pub use unlock::{CommandLine, KeyPlace, NotACommandLine, UnlockSettings};
 /// The warning about an engine's authorization plugins, for commands that inspect the engine.
 pub use waxseal_api::authorization_warning;
-/// Seals payloads in memory, also for who reads a backup.
+/// Seals payloads in memory. Exported for code that reads backups.
 pub use waxseal_manager::PageVault;
-/// The disk for a daemon's files, and its implementation by the system.
+/// The disk abstraction for a daemon's files, and its implementation on the real file system.
 pub use waxseal_raft_store::{Disk, OsDisk};

@@ -1,4 +1,4 @@
-//! Running a daemon from start to stop.
+//! Runs a daemon from startup to shutdown.
 
 use std::{collections::BTreeMap, future::Future, io, path::PathBuf, sync::Arc};
 
@@ -25,46 +25,46 @@ use crate::{
     sockets::{self, SocketError, activated::Activated, tls::TlsError},
 };
 
-/// File in the data root with the API version that the Docker Engine reported last.
+/// File in the data root that caches the API version last reported by the Docker Engine.
 const ENGINE_VERSION_FILE: &str = "engine-api-version";
 
-/// Reasons why a daemon does not run.
+/// Errors that prevent the daemon from starting.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum RunError {
     /// The data root cannot be used.
     #[error(transparent)]
     DataRoot(#[from] DataRootError),
-    /// A socket of the API cannot be served.
+    /// An API socket cannot be served.
     #[error(transparent)]
     Socket(#[from] SocketError),
-    /// Mutual TLS of the API cannot be set up.
+    /// Mutual TLS for the API cannot be set up.
     #[error(transparent)]
     Tls(#[from] TlsError),
-    /// A file or directory of the daemon cannot be used.
-    #[error("{} cannot be written", path.display())]
+    /// One of the daemon's files or directories cannot be written.
+    #[error("cannot write {}", path.display())]
     Io {
         /// The file or directory.
         path: PathBuf,
         /// The cause.
         source: io::Error,
     },
-    /// The system returned no random bytes.
-    #[error("the system gave no random bytes")]
+    /// The system's random number generator failed.
+    #[error("failed to get random bytes from the operating system")]
     Random,
-    /// The Docker Engine of this host cannot be used.
+    /// This host's Docker Engine cannot be used.
     #[error(transparent)]
     Engine(#[from] GateError),
     /// Native tasks cannot be run.
-    #[error("the directories of native tasks cannot be used")]
+    #[error("cannot use the directories for native tasks")]
     Native(#[source] io::Error),
 }
 
-/// Runs a daemon until `shutdown` completes. It calls `ready` once the API is served.
+/// Runs a daemon until `shutdown` completes. Calls `ready` once the API is accepting requests.
 ///
 /// # Errors
-/// [`RunError`]. The daemon also runs if the node is locked or in error, and the API says what to
-/// do.
+/// Returns a [`RunError`]. A locked or failed node is not an error: the daemon keeps running, and
+/// the API reports what to do.
 pub fn run<'a>(
     config: DaemonConfig,
     clock: Arc<dyn Clock>,
@@ -82,7 +82,7 @@ async fn serve(
     ready: impl FnOnce(),
     shutdown: impl Future<Output = ()>,
 ) -> Result<(), RunError> {
-    // 1. The resources of this process alone.
+    // 1. Acquire the resources that are exclusive to this process.
     let root = DataRoot::open(&config.data_root)?;
     let io = |path: &std::path::Path| {
         let path = path.to_owned();
@@ -101,11 +101,11 @@ async fn serve(
         .engine
         .map(|setting| sockets::engine::behind_activated(setting, &own_sockets));
     own_sockets.extend_from_slice(&config.hosts);
-    // 2. The executors: that of native tasks finds those that an earlier daemon left running, and the
-    // gate answers the Docker Engine from the start, whose containers wait for it.
+    // 2. Start the executors. The native executor finds tasks that an earlier daemon left running.
+    //    The gate serves the Docker Engine right away, because the engine's containers wait for it.
     let (context, _following) = start_executors(config, root, clock, id, &own_sockets)?;
     let config = &context.config;
-    // 3. The sockets, before the node starts, so that clients see the states `locked` and `error`.
+    // 3. Open the sockets before starting the node, so clients can see `locked` and `error`.
     let (listeners, _renewing) = listeners(config, &context.clock, activated).await?;
     if let Some(engine) = &config.engine {
         sockets::engine::check_apart(engine, &own_sockets)?;
@@ -117,7 +117,7 @@ async fn serve(
         server = server.with_engine(socket, context.root.path().join(ENGINE_VERSION_FILE));
     }
     let _metrics = metrics::serve(&daemon).await?;
-    // 4. The node, which starts while the API already answers what does not depend on it.
+    // 4. Start the node. Meanwhile, the API serves requests that don't depend on it.
     let resuming = tokio::spawn({
         let daemon = Arc::clone(&daemon);
         async move { daemon.resume().await }
@@ -133,19 +133,20 @@ async fn serve(
     }));
     ready();
     tracing::info!(
-        "every user who can open the API socket has full control of the swarm; keep its group small"
+        "anyone who can open the API socket has full control of the swarm; limit membership in \
+         the socket's group"
     );
     for address in config.tcp.iter().flat_map(|(addresses, _)| addresses) {
         tracing::info!(
             %address,
-            "every client with a certificate from a CA of --tlscacert has full control of the swarm"
+            "any client with a certificate from a CA in --tlscacert has full control of the swarm"
         );
     }
     server.serve(listeners, shutdown).await;
-    // 5. Shutdown: the API closes, then the node; tasks continue under their shims.
+    // 5. Shut down the API, then the node. Tasks keep running under their shims.
     stopped.cancel();
     if let Err(error) = resuming.await {
-        tracing::warn!(%error, "the start of the node was interrupted");
+        tracing::warn!(%error, "node startup was interrupted");
     }
     daemon.stop().await;
     for path in &config.hosts {
@@ -203,8 +204,8 @@ fn start_executors(
     Ok((context, following))
 }
 
-/// The sockets of the API. The files of mutual TLS are read again at each reload of the
-/// configuration until the second value is dropped.
+/// Opens the API listeners. Until the returned handle is dropped, the TLS files are reloaded
+/// whenever the configuration is.
 async fn listeners(
     config: &DaemonConfig,
     clock: &Arc<dyn Clock>,
@@ -235,7 +236,8 @@ async fn listeners(
                 Ok(read) => drop(tls.send_replace(read)),
                 Err(error) => {
                     let error = chain_text(&error);
-                    tracing::error!(%error, "the new TLS files cannot be used; clients over TCP are verified with the former ones");
+                    tracing::error!(%error, "cannot use the new TLS files; TCP clients are still verified with the \
+                         previous files");
                 }
             }
         }
@@ -243,7 +245,7 @@ async fn listeners(
     Ok((listeners, Some(AbortOnDropHandle::new(renewing))))
 }
 
-/// Applies the operator's settings for this node now and at each change.
+/// Publishes the operator's node settings, now and whenever they change.
 fn follow(
     mut live: watch::Receiver<LiveConfig>,
 ) -> (watch::Receiver<NodeSettings>, AbortOnDropHandle<()>) {
@@ -265,7 +267,7 @@ fn follow(
     (declared, AbortOnDropHandle::new(following))
 }
 
-/// `key=value` labels; one without `=` has an empty value.
+/// Parses `key=value` labels. A label without `=` gets an empty value.
 fn labels(labels: &[String]) -> BTreeMap<String, String> {
     let pair = |label: &String| {
         let (key, value) = label.split_once('=').unwrap_or((label, ""));
@@ -274,7 +276,7 @@ fn labels(labels: &[String]) -> BTreeMap<String, String> {
     labels.iter().map(pair).collect()
 }
 
-/// The file with our process id; it is removed on drop.
+/// The PID file, which is removed on drop.
 struct Pidfile(PathBuf);
 
 impl Pidfile {

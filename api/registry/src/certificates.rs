@@ -1,4 +1,4 @@
-//! Reads the certificates of a registry from its directory in `/etc/docker/certs.d`.
+//! Reads a registry's certificates from its directory in `/etc/docker/certs.d`.
 
 use std::{
     collections::BTreeSet,
@@ -25,10 +25,10 @@ pub(crate) struct Files {
 }
 
 impl Files {
-    /// Reads a directory. A missing one counts as empty.
+    /// Reads a directory, treating a missing one as empty.
     ///
     /// # Errors
-    /// When a file cannot be opened, or the client certificate or its key cannot be used.
+    /// Fails if a file can't be opened, or if the client certificate or its key is unusable.
     pub(crate) fn read(dir: &Path) -> io::Result<Files> {
         let mut files = Files::default();
         let entries = match fs::read_dir(dir) {
@@ -52,7 +52,7 @@ impl Files {
     }
 }
 
-/// Reads the CAs in a file. As on a Docker Engine, damaged certificates are skipped.
+/// Reads the CAs in a file, skipping corrupt certificates as Docker Engine does.
 fn authorities(path: &Path) -> io::Result<Vec<CertificateDer<'static>>> {
     let content = read(path)?;
     import::certificates(&content).or_else(|error| {
@@ -62,17 +62,17 @@ fn authorities(path: &Path) -> io::Result<Vec<CertificateDer<'static>>> {
     })
 }
 
-/// Logs the error of a file only once, since the file is read again for each image.
+/// Logs a file's error only once, since the file is reread for each image.
 fn warn_once(path: &Path, error: &ImportError) {
-    // Has at most one entry for each error in a file that an administrator has provided.
+    // Bounded: there is one entry per error, and only an administrator can add files.
     static LOGGED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
     let text = format!("{}: {error}", path.display());
     if LOGGED.lock().insert(text.clone()) {
-        tracing::warn!("some CA certificates of a registry cannot be read: {text}");
+        tracing::warn!("failed to read some registry CA certificates: {text}");
     }
 }
 
-/// Reads the client certificate, and its key from the file of the same name.
+/// Reads a client certificate and the `.key` file next to it.
 fn identity(path: &Path) -> io::Result<Identity> {
     let key_path = path.with_extension("key");
     let given = import::certificates(&read(path)?).map_err(|error| file_error(path, &error))?;

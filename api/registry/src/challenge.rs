@@ -1,12 +1,12 @@
-//! Parses a registry's authentication challenge: the header `WWW-Authenticate` (RFC 9110), with the
-//! parameters of the distribution project's token protocol.
+//! Parses a registry's authentication challenge from the `WWW-Authenticate` header (RFC 9110),
+//! including the parameters of the Distribution token protocol.
 
 use reqwest::header::{HeaderMap, WWW_AUTHENTICATE};
 
 /// The authentication that a registry requires.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Challenge {
-    /// User and password in each request.
+    /// A username and password in each request.
     Basic,
     /// A token from the token server at `realm`.
     Bearer {
@@ -18,7 +18,7 @@ pub(crate) enum Challenge {
 }
 
 impl Challenge {
-    /// The challenge to answer; of several, one for a token. `None` if none is supported.
+    /// Picks a supported challenge from the headers, preferring bearer tokens.
     pub(crate) fn of(headers: &HeaderMap) -> Option<Challenge> {
         let texts = headers.get_all(WWW_AUTHENTICATE).iter();
         let challenges = texts.filter_map(|value| value.to_str().ok());
@@ -30,7 +30,7 @@ impl Challenge {
     }
 }
 
-/// The supported challenges in one header.
+/// Parses the supported challenges in one header value.
 fn parse(text: &str) -> Vec<Challenge> {
     let mut found = Vec::new();
     let mut rest = text.trim_start();
@@ -58,7 +58,7 @@ fn parse(text: &str) -> Vec<Challenge> {
     found
 }
 
-/// `name=value, name="value", …` up to the next scheme or the end.
+/// Parses `name=value, name="value", …` up to the next scheme or the end of the text.
 fn parameters(text: &str) -> (Vec<(&str, String)>, &str) {
     let mut found = Vec::new();
     let mut rest = text.trim_start_matches([' ', '\t', ',']);
@@ -81,7 +81,7 @@ fn word(text: &str) -> (&str, &str) {
     text.split_at(end.unwrap_or(text.len()))
 }
 
-/// A quoted string without its quotes, or a word.
+/// Parses a quoted string or a bare word. Returns the value and the remaining text.
 fn value_of(text: &str) -> (String, &str) {
     let Some(quoted) = text.strip_prefix('"') else {
         let end = text.find([' ', '\t', ',']).unwrap_or(text.len());

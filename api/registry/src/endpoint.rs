@@ -1,4 +1,4 @@
-//! The endpoints of a registry: its URLs, HTTPS or plain HTTP, each with a configured HTTP client.
+//! Registry endpoints: HTTPS or plain HTTP URLs, each with a configured HTTP client.
 
 use std::{fmt, net::IpAddr, sync::Arc, time::Duration};
 
@@ -14,23 +14,22 @@ use crate::{
     tls,
 };
 
-/// The name of Docker Hub in references.
+/// Docker Hub's domain in image references.
 pub(crate) const HUB: &str = "docker.io";
-/// The URL of Docker Hub's registry.
 const HUB_URL: &str = "https://registry-1.docker.io";
-/// Time limit for an answer, the same as Docker Engines'.
+/// Response timeout, the same as Docker Engine's.
 pub(crate) const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
-/// Time limit for a connection, so that another address of the same name is tried.
+/// Connection timeout, which leaves time to try the host's other addresses.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A URL of a registry, with the client to use for it.
+/// A registry URL and the client to use for it.
 pub(crate) struct Endpoint {
-    /// The URL; that of a mirror may have a path.
+    /// The base URL. A mirror's URL may include a path.
     pub(crate) url: Url,
-    /// Uses the registry's certificates.
+    /// A client configured with the registry's certificates.
     pub(crate) client: Client,
     pub(crate) proxies: Arc<Proxies>,
-    /// True if this is the previous endpoint's registry over plain HTTP.
+    /// True if this is the plain HTTP fallback for the preceding endpoint.
     pub(crate) is_plain_fallback: bool,
 }
 
@@ -40,13 +39,12 @@ impl fmt::Debug for Endpoint {
     }
 }
 
-/// Returns true for the names of Docker Hub.
 pub(crate) fn is_hub(domain: &str) -> bool {
     matches!(domain, HUB | "index.docker.io")
 }
 
 impl Registries {
-    /// The endpoints of a domain's registry, in the order in which to try them.
+    /// Returns the endpoints for a domain's registry, in the order they should be tried.
     pub(crate) async fn endpoints(
         &self,
         domain: &str,
@@ -68,7 +66,7 @@ impl Registries {
                 .ok()
                 .filter(Url::has_host)
                 .ok_or_else(|| {
-                    RegistryError::Failed(format!("{text} is not the address of a registry"))
+                    RegistryError::Failed(format!("{text} is not a valid registry address"))
                 })?;
             let authority = authority(&url);
             // Docker Hub always requires verified TLS, whatever its name resolves to.
@@ -106,7 +104,7 @@ impl Registries {
             Ok(address) => vec![address],
             Err(_) => match tokio::net::lookup_host((name, 0)).await {
                 Ok(found) => found.map(|address| address.ip()).collect(),
-                // Perhaps only a proxy can resolve the name.
+                // The name may be resolvable only by a proxy.
                 Err(_) => Vec::new(),
             },
         };
@@ -117,8 +115,8 @@ impl Registries {
         })
     }
 
-    /// Creates a client with the system's CAs and the certificates in the registry's own directory.
-    /// The directory has the registry's name as given, so it may end in `:443` too.
+    /// Creates a client with the system CAs and the certificates in the registry's directory. The
+    /// directory is named after the registry as the user wrote it, so it may end in `:443`.
     fn client(
         &self,
         named: &str,
@@ -130,7 +128,7 @@ impl Registries {
         let dir = dir.unwrap_or_else(|| self.certificates.join(authority));
         let files = Files::read(&dir).map_err(|error| {
             let dir = dir.display();
-            RegistryError::Failed(format!("the certificates in {dir} cannot be used: {error}"))
+            RegistryError::Failed(format!("failed to load the certificates in {dir}: {error}"))
         })?;
         let failed = |error: String| {
             RegistryError::Failed(format!("cannot set up TLS for {authority}: {error}"))
@@ -203,7 +201,7 @@ mod tests {
         let error = registries.endpoints("192.0.2.1:5000", true).await;
         let error = error.unwrap_err().to_string();
         assert!(error.contains("client.cert"), "{error}");
-        // The default port may stand in the name.
+        // The directory name may include the default port.
         fs::rename(&of_registry, dir.path().join("192.0.2.1:443")).unwrap();
         assert!(registries.endpoints("192.0.2.1:5000", true).await.is_ok());
         assert!(registries.endpoints("192.0.2.1:443", true).await.is_err());

@@ -1,5 +1,5 @@
-//! Converts failed requests to errors. Where the Docker Engine has a text for one, scripts match
-//! it, so it is the same here, followed by a hint.
+//! Converts failed requests to errors. Scripts match on Docker Engine's error messages, so this
+//! module uses the same text where there is one and appends a hint.
 
 use std::{error::Error, io};
 
@@ -7,10 +7,10 @@ use reqwest::{StatusCode, Url};
 use serde::Deserialize;
 use waxseal_api::{RegistryError, read_json};
 
-/// Most characters of a registry's own error text that are shown.
+/// Maximum number of characters to show from a registry's error message.
 const MAX_TEXT_CHARS: usize = 256;
 
-/// The error for a request without an answer.
+/// Builds the error for a request that got no response.
 pub(crate) fn unreachable(
     method: &str,
     url: &Url,
@@ -29,7 +29,7 @@ pub(crate) fn without_secrets(url: &Url) -> Url {
     url
 }
 
-/// Returns `host[:port]`, as in image references and names of directories.
+/// Returns `host[:port]`, as used in image references and directory names.
 pub(crate) fn authority(url: &Url) -> String {
     let host = url.host_str().unwrap_or_default();
     match url.port() {
@@ -81,8 +81,8 @@ fn tls_reason(registry: &str, error: &rustls::Error) -> String {
     use rustls::{CertificateError, Error};
     let own = |what: &str| {
         format!(
-            "{what}; put its CA into /etc/docker/certs.d/{registry}/ca.crt on the managers, or \
-             start them with --insecure-registry {registry}"
+            "{what}; save the registry's CA certificate as /etc/docker/certs.d/{registry}/ca.crt \
+             on the managers, or start them with --insecure-registry {registry}"
         )
     };
     match error {
@@ -91,14 +91,14 @@ fn tls_reason(registry: &str, error: &rustls::Error) -> String {
         }
         Error::InvalidCertificate(why) => format!("x509: {why}"),
         Error::InvalidMessage(_) => format!(
-            "http: server gave HTTP response to HTTPS client; if it has no TLS, start the \
-             managers with --insecure-registry {registry}"
+            "http: server gave HTTP response to HTTPS client; if the registry doesn't use TLS, \
+             start the managers with --insecure-registry {registry}"
         ),
         other => other.to_string(),
     }
 }
 
-/// The text of the root cause; the errors around it only say where it happened.
+/// Returns the root cause's message. The wrapping errors only add where it happened.
 pub(crate) fn innermost(error: &dyn Error) -> String {
     let mut last = error;
     while let Some(source) = last.source() {
@@ -107,12 +107,12 @@ pub(crate) fn innermost(error: &dyn Error) -> String {
     last.to_string()
 }
 
-/// The body of an error response, as in the distribution specification.
+/// The body of an error response, as defined by the Distribution specification.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct Errors {
     errors: Vec<OneError>,
-    /// The error text of token servers, which send no list.
+    /// The error message from a token server, which doesn't send a list.
     details: String,
 }
 
@@ -161,7 +161,7 @@ impl OneError {
     }
 }
 
-/// Makes a registry's text safe for logs and terminals.
+/// Sanitizes text from a registry for logs and terminals.
 fn shown(text: &str) -> String {
     let printable = text.chars().map(|c| if c.is_control() { ' ' } else { c });
     printable.take(MAX_TEXT_CHARS).collect()

@@ -1,8 +1,7 @@
-//! A client for image registries: it looks up an image's digest and platforms, and checks
-//! credentials.
+//! An image registry client that looks up image digests and platforms and checks credentials.
 //!
-//! The registry's address, TLS settings and certificates come from the same settings and files as
-//! on a Docker Engine.
+//! Registry addresses, TLS settings, and certificates come from the same settings and files that
+//! Docker Engine uses.
 
 mod certificates;
 mod challenge;
@@ -30,20 +29,20 @@ use crate::{
 pub use settings::SettingError;
 pub use waxseal_api::{JsonError, read_json};
 
-/// The directory with the certificates of registries, the same as Docker Engines'.
+/// The registry certificate directory, the same as Docker Engine's.
 const CERTIFICATES: &str = "/etc/docker/certs.d";
 
-/// Settings for connections to registries, by dockerd's names.
+/// Registry connection settings, named after dockerd's.
 #[derive(Clone, Debug)]
 pub struct Registries {
-    /// Registries that may use plain HTTP or an untrusted certificate: `host[:port]` or a network
-    /// (`10.0.0.0/8`). Those on the loopback always may. [`Registries::from_settings`] normalizes
-    /// the entries.
+    /// Registries that may use plain HTTP or an untrusted certificate, as `host[:port]` or a
+    /// network (`10.0.0.0/8`). Loopback registries are always allowed to.
+    /// [`Registries::from_settings`] normalizes the entries.
     pub insecure: Vec<String>,
     /// URLs of mirrors, which are tried before Docker Hub.
     pub mirrors: Vec<String>,
-    /// Has a directory for each registry, with its CAs (`*.crt`) and a client certificate with its
-    /// key (`*.cert`, `*.key`).
+    /// A directory with one subdirectory per registry, which contains the registry's CAs (`*.crt`)
+    /// and a client certificate and key (`*.cert`, `*.key`).
     pub certificates: PathBuf,
 }
 
@@ -61,8 +60,8 @@ impl Registries {
     /// Looks up the digest and platforms of an image.
     ///
     /// # Errors
-    /// The [`RegistryError`] from the last mirror or registry that responded, or from the last one
-    /// if none did.
+    /// Returns the [`RegistryError`] from the last mirror or registry that responded, or from the
+    /// last one tried if none responded.
     pub async fn describe(
         &self,
         image: &str,
@@ -94,10 +93,10 @@ impl Registries {
     }
 
     /// Checks credentials with their registry. Returns the identity token that replaces the
-    /// password, or an empty string if the registry issues none.
+    /// password, or an empty string if the registry doesn't issue one.
     ///
     /// # Errors
-    /// [`RegistryError`].
+    /// Returns a [`RegistryError`] if the registry is unreachable or rejects the credentials.
     pub async fn log_in(&self, credentials: &RegistryCredentials) -> Result<String, RegistryError> {
         let address = credentials.serveraddress.as_str();
         let address = address.split_once("://").map_or(address, |(_, rest)| rest);
@@ -120,7 +119,7 @@ struct Attempts {
     endpoints: Peekable<vec::IntoIter<Endpoint>>,
     /// The error from the last endpoint that responded.
     rejection: Option<RegistryError>,
-    /// The error from the last endpoint that didn't.
+    /// The error from the last endpoint that was unreachable.
     unreachable: RegistryError,
 }
 
@@ -129,7 +128,7 @@ impl Attempts {
         Attempts {
             endpoints: endpoints.into_iter().peekable(),
             rejection: None,
-            unreachable: RegistryError::Failed("there is no address for this registry".to_owned()),
+            unreachable: RegistryError::Failed("this registry has no address".to_owned()),
         }
     }
 

@@ -1,4 +1,4 @@
-//! Reads image manifests: the digest of an image, and the platforms that it runs on.
+//! Reads image manifests to find an image's digest and supported platforms.
 
 use serde::Deserialize;
 use sha2::{Digest as _, Sha256, Sha384, Sha512};
@@ -10,13 +10,13 @@ const MANIFEST: &str = "application/vnd.docker.distribution.manifest.v2+json";
 const MANIFEST_LIST: &str = "application/vnd.docker.distribution.manifest.list.v2+json";
 const OCI_MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
 const OCI_INDEX: &str = "application/vnd.oci.image.index.v1+json";
-/// The limit that the distribution specification recommends to registries.
+/// The size limit that the Distribution specification recommends for registries.
 const MAX_MANIFEST_BYTES: usize = 4 << 20;
-/// Most bytes of an image configuration, which usually has some KiB. The platform in a larger one is
-/// not read.
+/// Maximum size of an image config, which is typically a few KiB. If a config is larger, its
+/// platform is not read.
 const MAX_CONFIG_BYTES: usize = 4 << 20;
 
-/// The parts of a manifest or index that lead to the platforms.
+/// The parts of a manifest or index that are needed to find the platforms.
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 struct Manifest {
@@ -60,7 +60,7 @@ pub(crate) async fn describe(
     }
     let manifest: Manifest = read_json(&content).map_err(|error| {
         RegistryError::Failed(format!(
-            "the manifest of {repository}:{reference} cannot be read: {error}"
+            "failed to parse the manifest of {repository}:{reference}: {error}"
         ))
     })?;
     let media_type = match manifest.media_type.is_empty() {
@@ -74,7 +74,8 @@ pub(crate) async fn describe(
             .take(128)
             .collect();
         return Err(RegistryError::Failed(format!(
-            "the manifest of {repository}:{reference} has the type {shown}, which Docker Engines no longer support"
+            "the manifest of {repository}:{reference} has media type {shown}, which Docker Engine \
+             no longer supports"
         )));
     }
     Ok(ImageDescription {
@@ -87,7 +88,7 @@ pub(crate) async fn describe(
     })
 }
 
-/// Returns `None` if the registry does not say, since the image can be deployed anyway.
+/// Returns `None` if the platforms are unknown, since the image can still be deployed.
 async fn platforms(
     session: &Session<'_>,
     repository: &str,

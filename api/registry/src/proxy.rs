@@ -6,14 +6,14 @@ use std::{env, net::IpAddr};
 use reqwest::Url;
 use waxseal_cluster::Cidr;
 
-/// The proxy settings. There is no `Debug`, because a proxy's URL can contain a password.
+/// Proxy settings. Doesn't implement `Debug`, because a proxy URL can contain a password.
 pub(crate) struct Proxies {
     http: Option<Url>,
     https: Option<Url>,
     exceptions: Vec<Exception>,
 }
 
-/// An entry of `NO_PROXY`.
+/// A `NO_PROXY` entry.
 struct Exception {
     hosts: Hosts,
     /// `None` matches every port.
@@ -71,7 +71,7 @@ impl Proxies {
     }
 }
 
-/// Parses a URL, or `host[:port]` of an HTTP proxy.
+/// Parses a proxy URL. A bare `host[:port]` is treated as an HTTP proxy.
 fn parse_proxy(text: &str) -> Option<Url> {
     let url = Url::parse(text).ok().filter(Url::has_host);
     url.or_else(|| Url::parse(&format!("http://{text}")).ok())

@@ -15,7 +15,7 @@ use crate::{
 
 /// Maximum number of requests in a chain of redirects, the same as Docker Engine's.
 const MAX_REQUESTS: usize = 10;
-/// Most bytes of an error's body that are read.
+/// Maximum number of bytes to read from an error response.
 const MAX_ERROR_BYTES: usize = 64 << 10;
 
 /// The secret part of a request.
@@ -34,7 +34,7 @@ pub(crate) enum Secret<'a> {
 /// A request to a registry or its token server.
 pub(crate) struct Request<'a> {
     pub(crate) url: &'a Url,
-    /// The `Accept` header; empty for none.
+    /// The `Accept` header, or empty to omit it.
     pub(crate) accept: &'a str,
     pub(crate) secret: Secret<'a>,
     /// Only this URL's origin receives the secret.
@@ -57,7 +57,8 @@ impl Request<'_> {
             }
             let Some(request) = self.build(endpoint, &url) else {
                 return Err(failed(
-                    "the token server redirects to another origin; credentials are not sent there",
+                    "the token server redirected to a different origin, so the credentials were \
+                     not sent",
                 ));
             };
             let request = request.timeout(deadline.saturating_duration_since(Instant::now()));
@@ -75,7 +76,7 @@ impl Request<'_> {
             let next = location.to_str().ok().and_then(|text| url.join(text).ok());
             url = next
                 .filter(|next| matches!(next.scheme(), "http" | "https"))
-                .ok_or_else(|| failed("the redirect's location is not an HTTP or HTTPS URL"))?;
+                .ok_or_else(|| failed("the redirect location is not an HTTP or HTTPS URL"))?;
             shown = error_text::without_secrets(&url);
             if is_post && !keeps_body {
                 self.secret = Secret::None;
@@ -84,7 +85,7 @@ impl Request<'_> {
         Err(failed(&format!("stopped after {MAX_REQUESTS} redirects")))
     }
 
-    /// Builds the request for one hop. Returns `None` if the request is pointless without its secret.
+    /// Builds the request for one hop. Returns `None` if it would send a form to another origin.
     fn build(&self, endpoint: &Endpoint, url: &Url) -> Option<RequestBuilder> {
         let is_trusted = url.origin() == self.trusted.origin();
         let get = || endpoint.client.get(url.clone());
@@ -109,14 +110,14 @@ impl Request<'_> {
     }
 }
 
-/// The error for a response without a status of success.
+/// Builds the error for a response with an unsuccessful status.
 pub(crate) async fn refused(response: Response) -> RegistryError {
     let status = response.status();
     let content = body(response, MAX_ERROR_BYTES).await.unwrap_or_default();
     error_text::of_answer(status, &content)
 }
 
-/// Reads a whole body of at most `limit` bytes.
+/// Reads a response body, failing if it exceeds `limit` bytes.
 pub(crate) async fn body(mut answer: Response, limit: usize) -> Result<Vec<u8>, RegistryError> {
     let url = error_text::without_secrets(answer.url());
     let mut content = Vec::new();
@@ -125,7 +126,7 @@ pub(crate) async fn body(mut answer: Response, limit: usize) -> Result<Vec<u8>, 
         match chunk.map_err(|error| error_text::unreachable("Get", &url, None, &error))? {
             None => return Ok(content),
             Some(chunk) if content.len() + chunk.len() > limit => {
-                let text = format!("Get \"{url}\": the answer has more than {limit} bytes");
+                let text = format!("Get \"{url}\": the response is larger than {limit} bytes");
                 return Err(RegistryError::Failed(text));
             }
             Some(chunk) => content.extend_from_slice(&chunk),

@@ -11,20 +11,20 @@ use crate::{
     request::{Request, Secret, body, refused},
 };
 
-/// The client id that Docker Engines send to token servers; some registries accept only known ones.
+/// The client ID that Docker Engine sends to token servers. Some registries accept only known IDs.
 const CLIENT_ID: &str = "docker";
-/// Largest answer of a token server.
+/// Maximum size of a token server's response.
 const MAX_TOKEN_BYTES: usize = 256 << 10;
 
 /// The access to request from a token server.
 pub(crate) enum Scope<'a> {
-    /// None: only the credentials are checked.
+    /// No access. Only the credentials are checked.
     Login,
-    /// Reading this repository.
+    /// Read access to a repository.
     Pull(&'a str),
 }
 
-/// The authorization that requests carry.
+/// The authorization to send with each request.
 enum Authorization {
     None,
     Basic,
@@ -39,11 +39,11 @@ pub(crate) struct Session<'c> {
     /// The URL that sent the challenge. Only its origin receives the authorization.
     challenger: Url,
     authorization: Authorization,
-    /// The identity token, which replaces the password; empty if the registry has issued none.
+    /// The identity token that replaces the password, or empty if none was issued.
     identity_token: Zeroizing<String>,
 }
 
-/// The answer of a token server.
+/// A token server's response.
 #[derive(Default, Deserialize, Zeroize)]
 #[serde(default)]
 struct Token {
@@ -53,7 +53,7 @@ struct Token {
 }
 
 impl<'c> Session<'c> {
-    /// Asks the registry which authentication it requires, without sending credentials.
+    /// Probes the registry for the authentication it requires, without sending credentials.
     pub(crate) async fn open(
         endpoint: Endpoint,
         credentials: &'c RegistryCredentials,
@@ -74,13 +74,13 @@ impl<'c> Session<'c> {
         Ok(session)
     }
 
-    /// Responds to the registry's challenge, and gets a token if necessary.
+    /// Responds to the registry's challenge, fetching a token if necessary.
     pub(crate) async fn authorize(&mut self, scope: &Scope<'_>) -> Result<(), RegistryError> {
         let Some(challenge) = self.challenge.take() else {
             return Ok(());
         };
         let url = self.url("/v2/");
-        // The target of a redirect must not receive the credentials, or choose who does.
+        // A redirect target must not receive the credentials or choose where they are sent.
         let anonymous = RegistryCredentials::default();
         let credentials = if self.challenger.origin() == url.origin() {
             self.credentials
@@ -88,7 +88,8 @@ impl<'c> Session<'c> {
             &anonymous
         } else {
             return Err(RegistryError::Failed(format!(
-                "{url} redirects to {}; credentials are not sent there, so log in to that registry",
+                "{url} redirects to {}, so the credentials were not sent; log in to that registry \
+                 instead",
                 self.challenger.origin().ascii_serialization()
             )));
         };
@@ -121,7 +122,7 @@ impl<'c> Session<'c> {
         }
     }
 
-    /// Gets a document of at most `limit` bytes, with its media type.
+    /// Fetches a document of at most `limit` bytes. Returns its media type and content.
     pub(crate) async fn get(
         &self,
         path: &str,
@@ -141,7 +142,7 @@ impl<'c> Session<'c> {
         Ok((media_type, content))
     }
 
-    /// The identity token; empty unless the user logged in with one.
+    /// Returns the identity token, or an empty string if there is none.
     pub(crate) fn into_identity_token(mut self) -> String {
         std::mem::take(&mut *self.identity_token)
     }
@@ -171,20 +172,20 @@ impl<'c> Session<'c> {
     ) -> Result<Zeroizing<String>, RegistryError> {
         let wrong = |why: &str| {
             RegistryError::Failed(format!(
-                "the registry {} refers to a token server that {why}",
+                "the token server for registry {} {why}",
                 self.endpoint.url
             ))
         };
-        let mut url = Url::parse(realm).map_err(|_| wrong("has no valid URL"))?;
+        let mut url = Url::parse(realm).map_err(|_| wrong("has an invalid URL"))?;
         let is_plain = url.scheme() != "https";
         if is_plain && self.endpoint.url.scheme() == "https" && !credentials.is_anonymous() {
-            return Err(wrong("has no TLS; credentials are not sent there"));
+            return Err(wrong("does not use TLS, so the credentials were not sent"));
         }
         let pull = match scope {
             Scope::Login => None,
             Scope::Pull(repository) => Some(format!("repository:{repository}:pull")),
         };
-        let mut form = Url::parse("form:").map_err(|_| wrong("has no valid URL"))?;
+        let mut form = Url::parse("form:").map_err(|_| wrong("has an invalid URL"))?;
         let secret = if credentials.identitytoken.is_empty() {
             let mut query = url.query_pairs_mut();
             if !service.is_empty() {

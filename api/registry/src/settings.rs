@@ -1,32 +1,32 @@
-//! Parses dockerd's settings `--insecure-registry` and `--registry-mirror`.
+//! Parses dockerd's `--insecure-registry` and `--registry-mirror` settings.
 
 use reqwest::Url;
 use waxseal_cluster::Cidr;
 
 use crate::{Registries, error_text::authority};
 
-/// An invalid setting. The texts are dockerd's.
+/// An invalid registry setting. The messages match dockerd's.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum SettingError {
-    /// In `--insecure-registry`.
+    /// An invalid `--insecure-registry` value.
     #[error("insecure registry {0} is not valid")]
     Insecure(String),
-    /// In `--registry-mirror`.
+    /// An invalid `--registry-mirror` value.
     #[error("invalid mirror: {why} \"{mirror}\"")]
     Mirror {
-        /// The value, without user and password.
+        /// The value, with any username and password removed.
         mirror: String,
-        /// The problem; the value follows it.
+        /// A description of the problem, printed before the value.
         why: &'static str,
     },
 }
 
 impl Registries {
-    /// Parses the values of the two settings.
+    /// Parses the insecure registry and mirror settings.
     ///
     /// # Errors
-    /// [`SettingError`] for the first invalid value.
+    /// Returns a [`SettingError`] for the first invalid value.
     pub fn from_settings(
         insecure: &[String],
         mirrors: &[String],
@@ -45,7 +45,7 @@ impl Registries {
     }
 }
 
-/// Normalizes a network or `host[:port]`. As in dockerd, the scheme of a URL is ignored.
+/// Normalizes a network or `host[:port]`. As in dockerd, a URL scheme is ignored.
 fn insecure_registry(text: &str) -> Result<String, SettingError> {
     let invalid = || SettingError::Insecure(without_user(text));
     let name = match text.split_once("://") {
@@ -62,7 +62,7 @@ fn insecure_registry(text: &str) -> Result<String, SettingError> {
     url.map(|url| authority(&url)).ok_or_else(invalid)
 }
 
-/// Checks the URL of a mirror.
+/// Validates a mirror URL.
 fn mirror(text: &str) -> Result<String, SettingError> {
     let invalid = |why| SettingError::Mirror {
         mirror: without_user(text),
@@ -88,7 +88,7 @@ fn is_http(scheme: &str) -> bool {
     scheme.eq_ignore_ascii_case("http") || scheme.eq_ignore_ascii_case("https")
 }
 
-/// Removes user and password, which end with the last `@`.
+/// Strips the username and password by dropping everything up to the last `@`.
 fn without_user(text: &str) -> String {
     let shown = text.rsplit_once('@').map_or(text, |(_, rest)| rest);
     shown.to_owned()

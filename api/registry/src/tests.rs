@@ -17,7 +17,7 @@ async fn registry(answers: Vec<(&'static str, String)>) -> String {
     recording(answers).await.0
 }
 
-/// Starts a server that sends the first response whose prefix matches the request's path.
+/// Starts a server that sends the first response whose prefix matches the request path.
 async fn recording(answers: Vec<(&'static str, String)>) -> (String, Requests) {
     let requests = Requests::default();
     let seen = Arc::clone(&requests);
@@ -31,7 +31,7 @@ async fn recording(answers: Vec<(&'static str, String)>) -> (String, Requests) {
             let read = connection.read(&mut request).await.unwrap_or(0);
             let request = String::from_utf8_lossy(&request[..read]);
             let path = request.split(' ').nth(1).unwrap_or_default();
-            // TLS is tried first, and matches no path.
+            // The client tries TLS first, and its handshake doesn't match any path.
             let found = answers.iter().find(|(prefix, _)| path.starts_with(prefix));
             if let Some((_, answer)) = found {
                 seen.lock().push_str(&request);

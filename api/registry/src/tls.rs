@@ -1,4 +1,4 @@
-//! The TLS configuration for a registry: trusted CAs, and the client certificate.
+//! TLS configuration for a registry: the trusted CAs and the client certificate.
 
 use std::sync::Arc;
 
@@ -22,18 +22,18 @@ pub(crate) type Identity = (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>
 #[derive(Debug)]
 struct Verifier {
     provider: Arc<CryptoProvider>,
-    /// Verifies with the trusted CAs; `None` if any certificate is accepted.
+    /// The verifier for the trusted CAs, or `None` to accept any certificate.
     authorities: Option<Arc<WebPkiServerVerifier>>,
-    /// The certificates in the registry's directory. The registry's own may be among them, as the
-    /// manual of Docker's registry recommends. `openssl req -x509` makes it a CA certificate, which
-    /// is otherwise refused for a server.
+    /// The certificates in the registry's directory. These may include the server certificate
+    /// itself, as Docker's registry documentation recommends. `openssl req -x509` marks it as a CA
+    /// certificate, which would normally be rejected for a server.
     own: Vec<CertificateDer<'static>>,
 }
 
 /// Creates the TLS configuration for a registry.
 ///
 /// # Errors
-/// When client certificate and key do not match, or there is no CA at all.
+/// Fails if the client certificate and key don't match, or if there are no CAs at all.
 pub(crate) fn client_config(
     own: Vec<CertificateDer<'static>>,
     identity: Option<Identity>,
@@ -62,7 +62,7 @@ pub(crate) fn client_config(
     }
 }
 
-/// The system's CAs and those of the registry's directory.
+/// Builds a verifier that trusts the system CAs and the CAs in the registry's directory.
 fn authorities(
     own: &[CertificateDer<'static>],
     provider: &Arc<CryptoProvider>,
@@ -72,7 +72,8 @@ fn authorities(
     roots.add_parsable_certificates(own.iter().cloned());
     if roots.is_empty() {
         return Err(
-            "this host has no CA certificates; install them (Debian: apt-get install ca-certificates)"
+            "this host has no CA certificates; install them (Debian: apt-get install \
+             ca-certificates)"
                 .to_owned(),
         );
     }
@@ -81,7 +82,7 @@ fn authorities(
         .map_err(|error| error.to_string())
 }
 
-/// Checks name and validity of a server certificate that is in the registry's directory.
+/// Checks the name and validity period of a server certificate from the registry's directory.
 fn check_own(
     certificate: &CertificateDer<'_>,
     name: &ServerName<'_>,

@@ -2,11 +2,11 @@
 
 use waxseal_cluster::Refusal;
 
-/// The reason why the cluster did not carry out a request.
+/// Error from a cluster request.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ClusterError {
-    /// The node is in no swarm.
+    /// The node is not in a swarm.
     #[error("this node is not a swarm manager")]
     NotInSwarm,
     /// The node is a worker.
@@ -21,43 +21,43 @@ pub enum ClusterError {
     /// The node's certificates have expired.
     #[error("swarm certificates have expired")]
     CertificatesExpired,
-    /// Init or join on a node that is in a swarm.
+    /// Init or join was requested on a node that is already in a swarm.
     #[error("this node is already part of a swarm")]
     AlreadyInSwarm,
-    /// Unlock of a manager that is not locked.
+    /// Unlock was requested on a manager that is not locked.
     #[error("swarm is not locked")]
     NotLocked,
-    /// Wrong unlock key.
+    /// The unlock key is wrong.
     #[error("swarm could not be unlocked: invalid key provided")]
     WrongUnlockKey,
     /// The text is not an unlock key.
     #[error("invalid key string")]
     MalformedUnlockKey,
-    /// Leave of a manager or a locked node without force; this is the whole text.
+    /// A manager or locked node was asked to leave without force. Holds the full message.
     #[error("{0}")]
     LeaveRefused(String),
     /// The join took longer than 20 s and continues in the background.
     #[error("timeout was reached before node joined")]
     JoinTimeout,
-    /// No leader.
+    /// The cluster has no leader.
     #[error("the swarm does not have a leader")]
     NoLeader,
-    /// No space left on the manager's disk, or the log cannot be written.
+    /// The manager's disk is full, or the Raft log can't be written.
     #[error("{0}")]
     Storage(String),
-    /// The state refused the command.
+    /// The state machine rejected the command.
     #[error(transparent)]
     Refused(#[from] Refusal),
-    /// Bad argument: 400 with this text.
+    /// An invalid argument, reported as HTTP 400.
     #[error("{0}")]
     InvalidArgument(String),
-    /// Not supported: 501 with this text.
+    /// An unsupported operation, reported as HTTP 501.
     #[error("{0}")]
     NotImplemented(String),
-    /// The remote side refused or could not be reached: 503 with this text.
+    /// A peer rejected the request or was unreachable, reported as HTTP 503.
     #[error("{0}")]
     Unavailable(String),
-    /// Anything else: 500 with this text.
+    /// Any other error, reported as HTTP 500.
     #[error("{0}")]
     Internal(String),
 }

@@ -1,4 +1,4 @@
-//! The interface that the API needs from the cluster behind it.
+//! The interface between the API and the cluster.
 
 mod error;
 mod node;

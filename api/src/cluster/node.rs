@@ -20,48 +20,48 @@ use super::error::ClusterError;
 /// Inspects and controls the node that serves the API.
 #[async_trait]
 pub trait NodeControl: Send + Sync {
-    /// The daemon's own facts.
+    /// Returns information about the daemon.
     fn daemon(&self) -> DaemonInfo;
-    /// The state of the local node. Takes no locks that are held for long.
+    /// Returns the local node's status without taking any long-held locks.
     fn local(&self) -> LocalNode;
-    /// The part of [`NodeControl::local`] that a ping needs. Clients ping before each command, so this
-    /// must wait for neither the disk nor the cluster's state.
+    /// Returns the part of [`NodeControl::local`] that a ping needs. Clients ping before every
+    /// command, so this must not wait for the disk or the cluster state.
     fn membership(&self) -> Membership;
-    /// The wall clock.
+    /// Returns the wall clock time.
     fn now(&self) -> OffsetDateTime;
-    /// The end of the node's certificate; `None` without a certificate or while that is unknown.
+    /// Returns when the node certificate expires, or `None` if that is unknown or there is none.
     fn certificate_expiry(&self) -> Option<OffsetDateTime>;
-    /// The time of the node's next certificate renewal; `None` if none is planned.
+    /// Returns the time of the next certificate renewal, if one is scheduled.
     fn certificate_renewal(&self) -> Option<OffsetDateTime>;
-    /// Returns true once the node's state from before the daemon's start is known. Until then
+    /// Returns true once the daemon has loaded the node's saved state. Until then,
     /// [`NodeControl::local`] may report a member as inactive.
     fn is_settled(&self) -> bool;
-    /// A token that is cancelled once [`NodeControl::is_settled`], if requests are to wait for that.
+    /// Returns a token that is canceled once [`NodeControl::is_settled`], if requests should wait.
     fn settled(&self) -> Option<CancellationToken>;
     /// Returns true if this node has a session with a manager.
     fn has_session(&self) -> bool;
-    /// The Raft group, if this node runs a manager. Neither asks other nodes nor waits.
+    /// Returns the Raft group if this node runs a manager. Doesn't block or contact other nodes.
     fn managers(&self) -> Option<ManagerGroup>;
-    /// Tells this manager the address (`host:port`) of another one to connect to.
+    /// Gives this manager the address (`host:port`) of another manager to connect to.
     async fn contact_manager(&self, addr: String) -> Result<(), ClusterError>;
-    /// Returns true if an external CA answers at one of these URLs with a server certificate from
-    /// this root (PEM).
+    /// Returns true if an external CA at one of these URLs responds with a server certificate that
+    /// chains to `root` (PEM).
     async fn reaches_signer(&self, urls: Vec<String>, root: Vec<u8>) -> Result<bool, ClusterError>;
-    /// Has the external CA at these URLs cross-sign a new root with the key of `root` (PEM).
-    /// Returns the checked certificate as PEM; an error of the CA is [`ClusterError::Internal`].
+    /// Asks the external CA at these URLs to cross-sign a new root with the key of `root` (PEM).
+    /// Returns the verified certificate as PEM. CA errors become [`ClusterError::Internal`].
     async fn cross_sign(
         &self,
         urls: Vec<String>,
         root: Vec<u8>,
         new: &UnsignedRoot,
     ) -> Result<String, ClusterError>;
-    /// Checks whether a Waxseal node could run a native task of this spec, as far as that does not
-    /// depend on the node.
+    /// Checks that a Waxseal node could run this spec as a native task, ignoring any node-specific
+    /// requirements.
     ///
     /// # Errors
-    /// The reason against it, for the client.
+    /// Returns a message for the client that explains why the task can't run.
     fn check_native(&self, spec: &ContainerSpec) -> Result<(), String>;
-    /// Creates a cluster and returns the node id.
+    /// Creates a cluster and returns the node ID.
     async fn init(&self, request: InitRequest) -> Result<String, ClusterError>;
     /// Restores a cluster from a backup, with this node as its only manager.
     async fn restore(&self, request: RestoreRequest) -> Result<Restored, ClusterError>;
@@ -69,79 +69,79 @@ pub trait NodeControl: Send + Sync {
     async fn join(&self, request: JoinRequest) -> Result<(), ClusterError>;
     /// Leaves the cluster.
     async fn leave(&self, force: bool) -> Result<(), ClusterError>;
-    /// Unlocks a manager with the text of the unlock key.
+    /// Unlocks this manager with the unlock key in text form.
     async fn unlock(&self, key: Zeroizing<String>) -> Result<(), ClusterError>;
-    /// Adds a share of the unlock key; enough of them unlock the manager.
+    /// Adds a share of the unlock key, and unlocks the manager once there are enough.
     async fn unlock_with_share(
         &self,
         share: Zeroizing<String>,
     ) -> Result<ShareProgress, ClusterError>;
-    /// The shares that a locked manager has collected; `None` if it has none.
+    /// Returns a locked manager's progress in collecting shares, or `None` if it has none.
     fn collected_shares(&self) -> Option<waxseal_autolock::ShareProgress>;
     /// Waits until a new manager, or every reachable manager, would be unlocked as configured after
     /// a restart.
     async fn wait_until_unlockable(&self, new_manager: Option<String>) -> Result<(), ClusterError>;
-    /// The times when this manager was unlocked, the latest last.
+    /// Returns this manager's unlock history, oldest first.
     fn unlocks(&self) -> Vec<Unlocked>;
 }
 
-/// Whether the local node is in a cluster, and as what.
+/// The local node's cluster membership and role.
 #[derive(Clone, Copy, Debug)]
 pub struct Membership {
-    /// The state.
+    /// The node's swarm state.
     pub state: LocalNodeState,
-    /// True if this node runs a manager that serves.
+    /// True if this node's manager is serving requests.
     pub control_available: bool,
 }
 
-/// The local node's own view of itself.
+/// The local node's status, as reported by the node itself.
 #[derive(Clone, Debug)]
 pub struct LocalNode {
-    /// The state.
+    /// The node's swarm state.
     pub state: LocalNodeState,
-    /// Empty while it is unknown.
+    /// The node ID, or empty if it is unknown.
     pub node_id: String,
-    /// Advertised address without port; kept while locked.
+    /// The advertised address, without the port. Also set while the node is locked.
     pub node_addr: String,
-    /// True if this node runs a manager that serves.
+    /// True if this node's manager is serving requests.
     pub control_available: bool,
-    /// True if its certificate says manager, but the manager does not serve yet.
+    /// True if the node has a manager certificate, but its manager is not serving yet.
     pub entering: bool,
-    /// The cause of state error, and the text about the lock while locked.
+    /// The cause of the error state, or the lock message if the node is locked.
     pub error: String,
-    /// Known managers (node id, address), including this node.
+    /// Known managers as (node ID, address), including this node.
     pub remote_managers: Vec<(String, String)>,
-    /// The Docker Engine that runs the containers of this node, if the daemon has one.
+    /// The Docker Engine that runs this node's containers, if the daemon has one.
     pub engine: Option<HostEngine>,
-    /// The ways in which this node's manager is unlocked without a human.
+    /// The enabled methods for unlocking this node's manager.
     pub unlock_ways: Vec<UnlockWay>,
-    /// Operator-facing warnings (TLS 1.2 enabled, no swap exclusion, …).
+    /// Warnings for the operator, such as TLS 1.2 being enabled or memory being swappable.
     pub warnings: Vec<Warning>,
-    /// The next steps for an operator, where they depend on more than the state.
+    /// Suggested next steps, for cases where the state alone doesn't determine them.
     pub next: Vec<String>,
 }
 
-/// A way in which a manager is unlocked without a human.
+/// An enabled method for unlocking a manager.
 #[derive(Clone, Debug, Default)]
 pub struct UnlockWay {
-    /// Its kind: `key file`, `command`, `shares`, `managers`.
+    /// The method name: `key file`, `command`, `shares`, or `managers`.
     pub way: &'static str,
-    /// What unlocks the manager, as in `the key in /FILE`.
+    /// The source of the key, such as `the key in /FILE`.
     pub from: String,
-    /// What it protects from, and what not.
+    /// A description of the method's protection and its limits.
     pub protection: &'static str,
-    /// Why it does not work now.
+    /// The reason that the method currently doesn't work, if any.
     pub problem: Option<String>,
 }
 
-/// A time when this manager was unlocked.
+/// An entry in this manager's unlock history.
 #[derive(Clone, Debug)]
 pub struct Unlocked {
-    /// When.
+    /// The time of the unlock.
     pub at: OffsetDateTime,
-    /// The way: `operator`, `key file`, `command`, `shares` or `managers`.
+    /// The method: `operator`, `key file`, `command`, `shares`, or `managers`.
     pub way: String,
-    /// Where the key came from.
+    /// The source of the key.
     pub from: String,
 }
 
@@ -158,12 +158,12 @@ pub fn authorization_warning(plugins: &[String]) -> Option<String> {
     })
 }
 
-/// The daemon's own facts for `/info` and `/version`.
+/// Information about the daemon for `/info` and `/version`.
 #[derive(Clone, Debug)]
 pub struct DaemonInfo {
-    /// Stable id of this daemon.
+    /// The daemon's stable ID.
     pub id: String,
-    /// Host name.
+    /// The hostname.
     pub name: String,
     /// Data root path.
     pub data_root: String,
@@ -171,97 +171,97 @@ pub struct DaemonInfo {
     pub labels: Vec<String>,
     /// Generic resources (`--node-generic-resource`).
     pub generic_resources: Vec<GenericResource>,
-    /// True if debug logging is on.
+    /// True if debug logging is enabled.
     pub debug: bool,
-    /// `uname -r`.
+    /// The kernel release, as printed by `uname -r`.
     pub kernel_version: String,
-    /// From os-release.
+    /// The operating system name from os-release.
     pub operating_system: String,
-    /// `x86_64`, …
+    /// The machine architecture, such as `x86_64`.
     pub architecture: String,
-    /// Processors.
+    /// The number of CPUs.
     pub cpus: usize,
-    /// Memory, bytes.
+    /// Total memory in bytes.
     pub memory_bytes: u64,
     /// The version of the host's cgroup hierarchy: 1 or 2.
     pub cgroup_version: u8,
-    /// Start time of the daemon.
+    /// The time when the daemon started.
     pub started_at: OffsetDateTime,
 }
 
-/// `POST /swarm/init`, parsed.
+/// A parsed `POST /swarm/init` request.
 #[derive(Clone, Debug)]
 pub struct InitRequest {
-    /// The address or interface, with optional port, as sent.
+    /// The listen address or interface, with an optional port, as sent by the client.
     pub listen_addr: String,
-    /// As sent; if empty, the daemon chooses.
+    /// The advertised address as sent by the client. If empty, the daemon chooses one.
     pub advertise_addr: String,
-    /// The address or interface that containers' traffic between hosts uses, as sent; if empty, the
-    /// advertised one.
+    /// The address or interface for container traffic between hosts, as sent by the client. If
+    /// empty, the advertised address is used.
     pub data_path_addr: String,
-    /// Restarts this node's data as a cluster of one manager.
+    /// Whether to recreate the cluster from this node's state, with a single manager.
     pub force_new_cluster: bool,
-    /// The settings, validated and merged with the defaults.
+    /// The cluster settings, validated and merged with the defaults.
     pub spec: ClusterSpec,
     /// True if managers lock when they restart.
     pub auto_lock_managers: bool,
     /// Availability of the first node.
     pub availability: waxseal_cluster::objects::Availability,
-    /// Pools that overlay networks get their subnets from; empty for the default.
+    /// Address pools for overlay network subnets, or empty for the default.
     pub default_addr_pool: Vec<String>,
-    /// Prefix length of these subnets.
+    /// The prefix length of subnets allocated from the pools.
     pub subnet_size: u32,
-    /// The port of VXLAN.
+    /// The VXLAN port.
     pub data_path_port: u32,
 }
 
-/// `POST /swarm/join`, parsed.
+/// A parsed `POST /swarm/join` request.
 pub struct JoinRequest {
-    /// As sent.
+    /// The listen address as sent by the client.
     pub listen_addr: String,
-    /// As sent; if empty, the daemon chooses.
+    /// The advertised address as sent by the client. If empty, the daemon chooses one.
     pub advertise_addr: String,
-    /// The address or interface that containers' traffic between hosts uses, as sent; if empty, the
-    /// advertised one.
+    /// The address or interface for container traffic between hosts, as sent by the client. If
+    /// empty, the advertised address is used.
     pub data_path_addr: String,
-    /// At least one, port filled in.
+    /// One or more manager addresses, each with a port.
     pub remote_addrs: Vec<String>,
-    /// The token text.
+    /// The join token.
     pub join_token: Zeroizing<String>,
     /// The requested availability.
     pub availability: waxseal_cluster::objects::Availability,
 }
 
-/// `POST /waxseal/v1/restore`, parsed.
+/// A parsed `POST /waxseal/v1/restore` request.
 pub struct RestoreRequest {
-    /// As sent.
+    /// The listen address as sent by the client.
     pub listen_addr: String,
-    /// As sent; if empty, the daemon chooses.
+    /// The advertised address as sent by the client. If empty, the daemon chooses one.
     pub advertise_addr: String,
-    /// Keeps the root certificate.
+    /// Whether to keep the root certificate.
     pub keep_root: bool,
-    /// Lets all former workers back in without an operator's approval.
+    /// Whether all previous workers may rejoin without an operator's approval.
     pub approve_nodes: bool,
-    /// The key of the backup's content.
+    /// The key that decrypts the backup.
     pub file_key: FileKey,
-    /// The sealed content.
+    /// The encrypted backup content.
     pub content: BoxStream<'static, std::io::Result<Bytes>>,
 }
 
-/// A cluster that was restored.
+/// The result of restoring a cluster.
 #[derive(Clone, Debug)]
 pub struct Restored {
-    /// The new manager.
+    /// The node ID of the new manager.
     pub node_id: String,
-    /// When the backup was made.
+    /// The time when the backup was created.
     pub backup_at: Option<OffsetDateTime>,
-    /// The host names of the former managers, which have to join again.
+    /// The hostnames of the previous managers, which must join again.
     pub former_managers: Vec<String>,
-    /// The number of workers on record.
+    /// The number of workers in the restored state.
     pub workers: usize,
-    /// The number of those that wait for approval.
+    /// The number of workers that are waiting for approval.
     pub waiting: usize,
-    /// `kept`, `rotating`, or `replaced` by one that no node trusts yet.
+    /// The root CA's status: `kept`, `rotating`, or `replaced` (by a root that no node trusts yet).
     pub root: &'static str,
     /// True if there is a new unlock key.
     pub autolock: bool,
@@ -269,16 +269,15 @@ pub struct Restored {
     pub changes: Vec<String>,
 }
 
-/// The Raft group as a manager sees it.
+/// A manager's view of the Raft group.
 #[derive(Clone, Debug, Default)]
 pub struct ManagerGroup {
-    /// The members in the log, including learners. Only the leader knows which of them are
-    /// reachable.
+    /// The members in the Raft log, including learners. Only the leader tracks reachability.
     pub members: Vec<MemberView>,
-    /// The leader's node id, as far as this manager knows it.
+    /// The leader's node ID, if known.
     pub leader: Option<String>,
-    /// The number of log entries that are not applied yet, if it is known.
+    /// The number of log entries that have not been applied yet, if known.
     pub lag: Option<u64>,
-    /// Problems with the logs and disks of managers, each with advice.
+    /// Warnings about the managers' Raft logs and disks, each with a suggested fix.
     pub warnings: Vec<Warning>,
 }

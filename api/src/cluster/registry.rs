@@ -15,7 +15,7 @@ use crate::json::{
     decode::{DecodeError, Rest, decode},
 };
 
-/// Clients write the header with and without padding.
+/// Clients encode the header both with and without padding.
 const LENIENT: GeneralPurposeConfig =
     GeneralPurposeConfig::new().with_decode_padding_mode(DecodePaddingMode::Indifferent);
 const URL_SAFE: GeneralPurpose = GeneralPurpose::new(&alphabet::URL_SAFE, LENIENT);
@@ -24,7 +24,7 @@ const STANDARD: GeneralPurpose = GeneralPurpose::new(&alphabet::STANDARD, LENIEN
 /// Queries image registries.
 #[async_trait]
 pub trait Registry: Send + Sync {
-    /// The description of an image in its registry.
+    /// Looks up an image in its registry.
     async fn describe_image(
         &self,
         image: String,
@@ -35,29 +35,29 @@ pub trait Registry: Send + Sync {
     async fn log_in(&self, credentials: RegistryCredentials) -> Result<String, RegistryError>;
 }
 
-/// Why JSON was not taken. What stands in it is not repeated: it may be a password.
+/// A JSON parse error. It never quotes the input, which may contain a password.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum JsonError {
-    /// It has nothing but white space.
+    /// The input is empty or only whitespace.
     #[error("it is empty")]
     Empty,
-    /// Not JSON.
-    #[error("line {line} is no JSON")]
+    /// The input is not valid JSON.
+    #[error("invalid JSON on line {line}")]
     Syntax {
-        /// Which, from 1.
+        /// The line number, starting at 1.
         line: usize,
     },
-    /// A value of another kind than expected, in the words of Docker's programs.
+    /// A value has the wrong type. The message matches Docker's.
     #[error("{0}")]
     Kind(String),
 }
 
-/// Reads JSON as Docker's programs do: names of fields match without regard to case, and `null`
-/// leaves a field as it is by default.
+/// Parses JSON the way Docker does: field names are case-insensitive, and `null` leaves a field at
+/// its default.
 ///
 /// # Errors
-/// [`JsonError`].
+/// Returns a [`JsonError`] if the input is empty, malformed, or has a value of the wrong type.
 pub fn read_json<'de, T: Deserialize<'de>>(text: &'de [u8]) -> Result<T, JsonError> {
     decode(text, Rest::Ignored).map_err(|error| {
         if error == DecodeError::Empty {
@@ -71,22 +71,22 @@ pub fn read_json<'de, T: Deserialize<'de>>(text: &'de [u8]) -> Result<T, JsonErr
     })
 }
 
-/// A user of a registry, as `docker login` sends it (`AuthConfig`). The process's allocator
-/// wipes what is freed.
+/// Registry credentials, as sent by `docker login` (`AuthConfig`). The process's allocator wipes
+/// them when they are freed.
 #[derive(Default, Deserialize, JsonSchema)]
 #[serde(default, rename_all = "lowercase")]
 pub struct RegistryCredentials {
-    /// Name of the user.
+    /// The username.
     pub username: String,
     /// The password.
     pub password: String,
-    /// `user:password` in base64, where old clients put it.
+    /// `user:password` in base64, as sent by older clients.
     auth: String,
-    /// Stands for user and password; a registry gives it at the login.
+    /// A token that the registry issues at login to replace the username and password.
     pub identitytoken: String,
-    /// A token for the registry itself, sent as it is.
+    /// A bearer token that is sent to the registry unchanged.
     pub registrytoken: String,
-    /// `host[:port]` or an old URL; empty means Docker Hub.
+    /// `host[:port]` or a legacy URL. Empty means Docker Hub.
     pub serveraddress: String,
 }
 
@@ -99,8 +99,8 @@ impl std::fmt::Debug for RegistryCredentials {
 }
 
 impl RegistryCredentials {
-    /// Those of the header `X-Registry-Auth`: JSON in base64. What cannot be read counts as
-    /// none, as it does for a Docker Engine.
+    /// Parses the `X-Registry-Auth` header, which is base64-encoded JSON. As in Docker Engine, a
+    /// malformed header is treated as no credentials.
     #[must_use]
     pub fn from_header(text: &str) -> RegistryCredentials {
         let decoded = URL_SAFE.decode(text).or_else(|_| STANDARD.decode(text));
@@ -109,7 +109,7 @@ impl RegistryCredentials {
         credentials.unwrap_or_default().normalized()
     }
 
-    /// Takes user and password out of the combined field if they stand there alone.
+    /// Extracts the username and password from `auth` if they aren't set separately.
     pub(crate) fn normalized(mut self) -> RegistryCredentials {
         if self.username.is_empty() && !self.auth.is_empty() {
             let joined = Zeroizing::new(self.auth.replace(LINE_ENDS, ""));
@@ -127,21 +127,21 @@ impl RegistryCredentials {
         self
     }
 
-    /// Whether they name nobody.
+    /// Returns true if there is no username or token.
     #[must_use]
     pub fn is_anonymous(&self) -> bool {
         self.username.is_empty() && self.identitytoken.is_empty() && self.registrytoken.is_empty()
     }
 }
 
-/// What an image's name stands for (`DistributionInspect`).
+/// The result of resolving an image name (`DistributionInspect`).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(rename_all = "PascalCase")]
 #[schemars(rename = "Distribution")]
 pub struct ImageDescription {
-    /// The manifest.
+    /// The manifest's descriptor.
     pub descriptor: ImageDescriptor,
-    /// What it runs on; `null` if the registry does not say.
+    /// The supported platforms, or `null` if the registry doesn't report them.
     pub platforms: Option<Vec<Platform>>,
 }
 
@@ -149,11 +149,11 @@ pub struct ImageDescription {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct ImageDescriptor {
-    /// Media type of the manifest.
+    /// The manifest's media type.
     pub media_type: String,
-    /// Its digest, `sha256:…`.
+    /// The manifest's digest, such as `sha256:…`.
     pub digest: String,
-    /// Its length in bytes.
+    /// The manifest's size in bytes.
     pub size: u64,
 }
 
@@ -162,39 +162,38 @@ pub struct ImageDescriptor {
 #[serde(default)]
 #[schemars(rename = "ImagePlatform")]
 pub struct Platform {
-    /// `amd64`, …
+    /// The CPU architecture, such as `amd64`.
     pub architecture: String,
-    /// `linux`, …
+    /// The operating system, such as `linux`.
     pub os: String,
-    /// Version of the system, for Windows.
+    /// The operating system version, used for Windows.
     #[serde(rename = "os.version", skip_serializing_if = "String::is_empty")]
     pub os_version: String,
-    /// What the system has to offer, for Windows.
+    /// The required operating system features, used for Windows.
     #[serde(rename = "os.features", skip_serializing_if = "Vec::is_empty")]
     pub os_features: Vec<String>,
-    /// `v7`, …
+    /// The CPU variant, such as `v7`.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub variant: String,
 }
 
-/// Why a registry did not answer as asked. The texts are for the client and hold no
-/// credentials.
+/// Error from a registry request. The messages are meant for the client and contain no credentials.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum RegistryError {
-    /// There is no such image.
+    /// The image doesn't exist.
     #[error("{0}")]
     NotFound(String),
     /// The credentials are wrong or missing.
     #[error("{0}")]
     Unauthorized(String),
-    /// The user may not do that.
+    /// The user doesn't have permission.
     #[error("{0}")]
     Denied(String),
-    /// The registry's limit is reached.
+    /// The registry's rate limit was reached.
     #[error("{0}")]
     TooManyRequests(String),
-    /// It could not be reached, or its answer is not understood.
+    /// The registry is unreachable or sent an invalid response.
     #[error("{0}")]
     Failed(String),
 }
@@ -226,7 +225,7 @@ mod tests {
             let read = RegistryCredentials::from_header(&text);
             assert_eq!((&*read.username, &*read.password), ("u", "p>?"), "{text}");
         }
-        // docker-py writes the names that credential helpers use.
+        // docker-py uses the same field names as credential helpers.
         for text in [
             r#"{"ServerAddress":"r","Username":"u","Password":"p>?"}"#,
             r#"{"username":"u","password":"p>?","identitytoken":null,"email":null,"auth":null}"#,

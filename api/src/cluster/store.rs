@@ -21,12 +21,12 @@ pub type StateReader<'a> = &'a mut (dyn FnMut(&State) + Send);
 /// Reads and changes the replicated state through this node's manager.
 #[async_trait]
 pub trait Store: Send + Sync {
-    /// Reads the state, which includes everything that was acknowledged before the call.
+    /// Reads the cluster state, including every change acknowledged before the call.
     async fn with_state(&self, read: StateReader<'_>) -> Result<(), ClusterError>;
     /// Reads this manager's own copy of the state without contacting the leader. Returns false
     /// without calling `read` if that copy hasn't reached `version`.
     fn with_applied_state(&self, version: u64, read: StateReader<'_>) -> bool;
-    /// The cluster object as this node's manager has it, even without a leader. It may be outdated.
+    /// Returns this manager's copy of the cluster object, which may be stale. Needs no leader.
     fn local_cluster_object(&self) -> Option<Arc<ClusterObject>>;
     /// Makes a command durable on a quorum and applies it.
     async fn propose(&self, actor: Actor, op: Op) -> Result<Applied, ClusterError>;
@@ -38,9 +38,9 @@ pub trait Store: Send + Sync {
         cluster: ClusterObject,
         expected_version: u64,
     ) -> Result<Applied, ClusterError>;
-    /// All changes from now on. A receiver that falls behind gets an error that says so.
+    /// Subscribes to all future changes. A receiver that falls behind gets a lag error.
     fn changes(&self) -> broadcast::Receiver<ChangeRecord>;
-    /// Log lines; the stream ends when all tasks have answered, or never with `follow`.
+    /// Streams log lines. Without `follow`, the stream ends when all tasks have responded.
     async fn logs(
         &self,
         request: LogRequest,
@@ -60,39 +60,39 @@ impl dyn Store + '_ {
     }
 }
 
-/// The log lines that a client asks for.
+/// A client's request for log lines.
 #[derive(Clone, Debug)]
 pub struct LogRequest {
-    /// Services (ids).
+    /// The IDs of the services to read logs from.
     pub service_ids: Vec<String>,
-    /// Tasks (ids).
+    /// The IDs of the tasks to read logs from.
     pub task_ids: Vec<String>,
-    /// Standard output.
+    /// Whether to include standard output.
     pub stdout: bool,
-    /// Standard error.
+    /// Whether to include standard error.
     pub stderr: bool,
-    /// Continues with new lines.
+    /// Whether to keep streaming new lines.
     pub follow: bool,
-    /// The number of last lines of each task; `None` means all.
+    /// The number of lines to return from the end of each task's log, or `None` for all.
     pub tail: Option<u64>,
-    /// The time of the earliest line.
+    /// The earliest timestamp to include.
     pub since: Option<OffsetDateTime>,
 }
 
 /// One line of a task's output.
 #[derive(Clone, Debug)]
 pub struct LogLine {
-    /// The node that it came from.
+    /// The ID of the node that sent the line.
     pub node_id: String,
-    /// Its service.
+    /// The ID of the task's service.
     pub service_id: String,
-    /// Its task.
+    /// The ID of the task that wrote the line.
     pub task_id: String,
-    /// The time when it was written.
+    /// The time when the line was written.
     pub time: OffsetDateTime,
     /// True for standard error, false for standard output.
     pub stderr: bool,
-    /// The line with its newline.
+    /// The line, including its newline.
     pub data: Bytes,
     /// Keys and values that the log driver adds, such as those named by `--log-opt env=…`.
     pub attributes: Vec<(String, String)>,

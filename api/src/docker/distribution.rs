@@ -1,8 +1,8 @@
-//! Registry requests of the CLI: the description of an image before it creates or updates a
-//! service, and the check of a login.
+//! Registry requests from the CLI: image lookups before a service is created or updated, and
+//! logins.
 //!
-//! The reserved image `host` of native tasks is in no registry. It has a fixed descriptor, so that
-//! the CLI continues without a warning.
+//! Native tasks use the reserved image `host`, which is not in any registry. It has a fixed
+//! descriptor so that the CLI continues without a warning.
 
 use axum::{
     extract::{FromRequestParts, Path, State},
@@ -28,22 +28,21 @@ use crate::{
     },
 };
 
-/// The header with registry credentials, which are base64url JSON and stored unchanged.
+/// The registry credentials header. Its value is base64url-encoded JSON and is stored unchanged.
 const REGISTRY_AUTH: &str = "x-registry-auth";
-/// The end of a lookup's path; the name before it may have slashes.
+/// The suffix of a lookup path. The image name before it may contain slashes.
 const SUFFIX: &str = "/json";
-/// SHA-256 of the four bytes `host`; the image `host` with this digest is still `host`.
+/// SHA-256 of the four bytes `host`. Pinned to this digest, the image is still treated as `host`.
 const HOST_DIGEST: &str = "sha256:4740ae6347b0172c01254ff55bae5aff5199f4446e7f6d643d40185b3f475145";
-/// The number of these bytes.
+/// The length of the content behind that digest.
 const HOST_BYTES: u64 = 4;
-/// The media type that clients expect; there is no such manifest to pull.
+/// The media type that clients expect. There is no actual manifest to pull.
 const MEDIA_TYPE: &str = "application/vnd.oci.image.manifest.v1+json";
-/// The first version in which clients look up digests themselves.
+/// The first API version in which clients look up digests themselves.
 const CLIENTS_PIN_SINCE: ApiVersion = ApiVersion::new(30);
-/// Hexadecimal digits of an image's id.
+/// The number of hex digits in an image ID.
 const ID_DIGITS: usize = 64;
 
-/// The routes of this module.
 pub(crate) fn routes() -> Routes {
     Routes::new()
         .get(
@@ -58,7 +57,7 @@ pub(crate) fn routes() -> Routes {
         )
 }
 
-/// The credentials that came with the request, if any.
+/// The registry credentials in the request, if any.
 pub(crate) struct RegistryAuth(pub(crate) Option<Zeroizing<String>>);
 
 impl<S: Send + Sync> FromRequestParts<S> for RegistryAuth {
@@ -69,11 +68,14 @@ impl<S: Send + Sync> FromRequestParts<S> for RegistryAuth {
             return Ok(RegistryAuth(None));
         };
         let text = value.to_str().map_err(|_| {
-            ApiError::bad_request("invalid X-Registry-Auth header: not printable text")
+            ApiError::bad_request(
+                "invalid X-Registry-Auth header: the value contains unprintable characters",
+            )
         })?;
         if text.len() > MAX_REGISTRY_AUTH_BYTES {
             return Err(ApiError::bad_request(format!(
-                "X-Registry-Auth has {} bytes, at most {MAX_REGISTRY_AUTH_BYTES} are allowed",
+                "the X-Registry-Auth header is {} bytes long, but the maximum is \
+                 {MAX_REGISTRY_AUTH_BYTES}",
                 text.len()
             )));
         }
@@ -108,8 +110,8 @@ async fn inspect(
     respond::ok(&described.await.map_err(refused)?)
 }
 
-/// Adds the digest of an image for clients of older versions, which do not look it up themselves.
-/// Returns a warning if the registry does not report it, because each node then pulls by itself.
+/// Pins the image to its digest for older clients, which don't look it up themselves. Returns a
+/// warning if the lookup fails, because each node then resolves the image independently.
 pub(crate) async fn pin_image(
     registry: &dyn Registry,
     version: ApiVersion,
@@ -136,7 +138,7 @@ pub(crate) async fn pin_image(
     }
 }
 
-/// The texts are the Docker Engine's.
+/// Validates an image reference. The error messages match Docker Engine's.
 fn check_reference(image: &str) -> Result<(), ApiError> {
     if ImageReference::parse(image).is_some() {
         return Ok(());
@@ -151,8 +153,8 @@ fn check_reference(image: &str) -> Result<(), ApiError> {
     }))
 }
 
-/// The list of platforms is empty, because clients turn platforms into placement rules and native
-/// tasks run on any node.
+/// Describes the `host` image. It lists no platforms, because clients turn platforms into placement
+/// constraints and native tasks can run on any node.
 fn host() -> ImageDescription {
     ImageDescription {
         descriptor: ImageDescriptor {

@@ -1,4 +1,4 @@
-//! `GET /info`: the daemon, and the state of its node in the swarm.
+//! `GET /info`: information about the daemon and its node's swarm state.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -23,11 +23,11 @@ use crate::{
     services::{GenericResourceJson, generic},
 };
 
-/// Everybody who can write to the socket has these rights.
-const SOCKET_WARNING: &str = "WARNING: who can write to the API socket is root on this host and can read every secret by running a service; give it to root and people you trust only";
+const SOCKET_WARNING: &str = "WARNING: anyone who can write to the API socket has root access to this host and can read \
+     every secret by running a service; give access only to root and users you trust";
 const TWO_MANAGERS: &str = "WARNING: Running Swarm in a two-manager configuration. This configuration provides\n         no fault tolerance, and poses a high risk to lose control over the cluster.\n         Refer to https://docs.docker.com/engine/swarm/admin_guide/ to configure the\n         Swarm for fault-tolerance.";
 
-/// Fields that a version removed. They are kept for clients that name no version.
+/// Fields and the API version that removed each. Unversioned requests still get them.
 const REMOVED_FIELDS: [(ApiVersion, &str); 4] = [
     (ApiVersion::new(50), "BridgeNfIptables"),
     (ApiVersion::new(50), "BridgeNfIp6tables"),
@@ -70,7 +70,7 @@ pub(crate) struct SystemInfo<'a> {
     generic_resources: Option<Vec<GenericResourceJson>>,
     swarm: Option<SwarmInfo<'a>>,
     warnings: Vec<String>,
-    // Fields about containers, of which there are none.
+    // Returns the container fields, which are all empty or zero.
     containers: u64,
     containers_running: u64,
     containers_paused: u64,
@@ -85,14 +85,13 @@ pub(crate) struct SystemInfo<'a> {
     security_options: Vec<String>,
     #[serde(rename = "CDISpecDirs")]
     cdi_spec_dirs: Vec<String>,
-    // Fields about registries, which only matter for images.
+    // Returns the registry fields, which only matter for images.
     index_server_address: &'a str,
     registry_config: Option<Map<String, Value>>,
     http_proxy: &'a str,
     https_proxy: &'a str,
     no_proxy: &'a str,
-    // Fields about kernel features for containers. All are true, as clients print a warning for each
-    // that is false.
+    // Returns the kernel feature fields. All are true, since clients warn about any that are false.
     cgroup_driver: &'a str,
     cgroup_version: String,
     memory_limit: bool,
@@ -165,14 +164,14 @@ struct RemoteManager<'a> {
     addr: &'a str,
 }
 
-/// A manager's knowledge beyond its own node.
+/// Cluster-wide information that only a manager has.
 struct ManagerView {
     nodes: usize,
     managers: usize,
     cluster: Option<Arc<objects::Cluster>>,
 }
 
-/// `GET /info`; works in every state.
+/// Handles `GET /info`, which works in every node state.
 pub(crate) async fn info(
     State(api): State<Shared>,
     NamedVersion(version): NamedVersion,
@@ -190,7 +189,7 @@ pub(crate) async fn info(
     } else if local.control_available {
         match view_of(&*api.store).await {
             Ok(seen) => view = Some(seen),
-            // The node may have been demoted meanwhile, or the swarm has no leader.
+            // The node may have just been demoted, or the swarm may have no leader.
             Err(error) => local.error = ApiError::from(error).message,
         }
     }
@@ -211,7 +210,7 @@ pub(crate) async fn info(
     );
     warnings.extend(local.unlock_ways.iter().map(|way| {
         let (from, protection) = (&way.from, way.protection);
-        format!("WARNING: a locked manager here opens with {from}, too: {protection}")
+        format!("WARNING: this manager can also be unlocked with {from}: {protection}")
     }));
     warnings.extend(swarm.warnings.iter().map(|&text| text.to_owned()));
     warnings.extend(view.as_ref().and_then(signer_warning));
@@ -233,12 +232,12 @@ pub(crate) async fn info(
     respond::ok(&answer)
 }
 
-/// A warning that certificates wait for an external CA.
+/// Returns a warning if certificates are waiting on a failing external CA.
 fn signer_warning(view: &ManagerView) -> Option<String> {
     let trouble = view.cluster.as_ref()?.signer_trouble.as_ref()?;
     Some(format!(
-        "WARNING: no certificates are signed since {}: {}; nodes go on with what they have, and the \
-         external CA is asked again",
+        "WARNING: no certificates have been signed since {}: {}; nodes keep using their current \
+         certificates while the external CA is retried",
         Time::of(trouble.since.as_ref()),
         trouble.error
     ))
@@ -250,7 +249,7 @@ async fn view_of(store: &dyn Store) -> Result<ManagerView, ClusterError> {
             nodes: state.nodes().count(),
             managers: state
                 .nodes()
-                // As the engine does, count members of the Raft group.
+                // Count Raft members, as Docker Engine does.
                 .filter(|node| node.manager_status.is_some())
                 .count(),
             cluster: state.cluster().cloned(),
@@ -292,7 +291,7 @@ fn swarm_info<'a>(
     }
 }
 
-/// The name of a state in the Engine API.
+/// Returns the Engine API name of a state.
 pub(crate) fn state_word(state: LocalNodeState) -> &'static str {
     match state {
         LocalNodeState::Inactive => "inactive",
@@ -303,11 +302,11 @@ pub(crate) fn state_word(state: LocalNodeState) -> &'static str {
     }
 }
 
-/// The fields that are not about the swarm. Everything that an engine answers is included, since
-/// clients print what they find; fields that only apply to engines are empty.
+/// Returns the fields that are unrelated to the swarm. Every field that Docker Engine returns is
+/// included, since clients print whatever they find. Engine-only fields are empty.
 fn engine_facts<'a>(daemon: &'a DaemonInfo, hub: &Hub, now: Time) -> SystemInfo<'a> {
     let offers: Vec<_> = daemon.generic_resources.iter().map(generic).collect();
-    // An engine without generic resources answers `null`.
+    // Docker Engine returns `null` if there are no generic resources.
     let offers = (!offers.is_empty()).then_some(offers);
     SystemInfo {
         id: &daemon.id,

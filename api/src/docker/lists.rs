@@ -1,8 +1,8 @@
-//! Empty lists of the objects that only container engines have: containers, images, volumes,
+//! Empty lists for objects that only a container engine has: containers, images, volumes, and
 //! plugins.
 //!
-//! `docker ps` works with them, and so do tools that look around first. `http::fallback` refuses
-//! all other requests about such objects.
+//! These keep `docker ps` working, along with tools that list objects at startup. `http::fallback`
+//! rejects all other requests for these objects.
 
 use axum::response::Response;
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
@@ -38,52 +38,51 @@ const IMAGE_FILTERS: &[&str] = &["before", "dangling", "label", "reference", "si
 const VOLUME_FILTERS: &[&str] = &["dangling", "driver", "label", "name"];
 const PLUGIN_FILTERS: &[&str] = &["capability", "enabled"];
 
-/// The types of disk usage, each with the names of its list and of its sums.
+/// Disk usage types, each with the names of its list field and its summary field.
 const DISK_USAGE_TYPES: [(&str, &str, &str); 4] = [
     ("image", "Images", "ImageUsage"),
     ("container", "Containers", "ContainerUsage"),
     ("volume", "Volumes", "VolumeUsage"),
     ("build-cache", "BuildCache", "BuildCacheUsage"),
 ];
-/// The first version in which clients can ask for some of the types.
+/// The first API version in which clients can select types.
 const TYPES_SINCE: ApiVersion = ApiVersion::new(42);
-/// The first version with sums.
+/// The first API version with usage summaries.
 const SUMS_SINCE: ApiVersion = ApiVersion::new(52);
 
-/// The routes of this module.
 pub(crate) fn routes() -> Routes {
     Routes::new()
         .get(
             "/containers/json",
-            doc("List containers: there are none")
+            doc("List containers (always empty)")
                 .query(&["filters"])
                 .lists::<Value>(),
             async |params: Params| none(&params, CONTAINER_FILTERS),
         )
         .get(
             "/images/json",
-            doc("List images: there are none")
+            doc("List images (always empty)")
                 .query(&["filters"])
                 .lists::<Value>(),
             async |params: Params| none(&params, IMAGE_FILTERS),
         )
         .get(
             "/plugins",
-            doc("List plugins: there are none")
+            doc("List plugins (always empty)")
                 .query(&["filters"])
                 .lists::<Value>(),
             async |params: Params| none(&params, PLUGIN_FILTERS),
         )
         .get(
             "/volumes",
-            doc("List volumes: there are none")
+            doc("List volumes (always empty)")
                 .query(&["filters"])
                 .answers::<Volumes>(),
             volumes,
         )
         .get(
             "/system/df",
-            doc("Show disk usage: always empty, as this node has no images")
+            doc("Show disk usage (always empty, because this node has no images)")
                 .query(&["type", "verbose"])
                 .answers_with(disk_usage_schema),
             disk_usage,
@@ -130,7 +129,7 @@ async fn disk_usage(version: ApiVersion, params: Params) -> Result<Response, Api
         )));
     }
     let has_sums = version >= SUMS_SINCE;
-    // A client that asks for the new form in detail does not read the old one.
+    // A client that requests the new verbose format doesn't read the old one.
     let has_lists = !has_sums || !params.loose("verbose");
     let mut usage = Map::new();
     for (_, list, sums) in DISK_USAGE_TYPES

@@ -1,8 +1,8 @@
-//! Logs of services and tasks.
+//! Service and task logs.
 //!
-//! Without a terminal each line is a frame: a header of 8 bytes (stream number, three zeros, length
-//! as u32 big endian), then the line with its newline. One frame holds one line, which the CLI
-//! relies on. With a terminal the lines are sent without frames.
+//! Without a TTY, each line is sent as a frame: an 8-byte header (the stream number, three zero
+//! bytes, and the length as a big-endian u32), then the line and its newline. The CLI relies on
+//! each frame holding exactly one line. With a TTY, lines are sent unframed.
 
 use std::{fmt::Write as _, time::Duration};
 
@@ -31,32 +31,30 @@ use crate::{
     },
 };
 
-/// Content type of frames, from 1.42 on.
+/// Content type for framed lines, since API 1.42.
 const FRAMES: HeaderValue = HeaderValue::from_static("application/vnd.docker.multiplexed-stream");
-/// Content type of bare lines, from 1.42 on.
+/// Content type for unframed lines, since API 1.42.
 const RAW: HeaderValue = HeaderValue::from_static("application/vnd.docker.raw-stream");
-/// Bytes before a frame's payload.
 const HEADER_BYTES: usize = 8;
-/// Stream number of standard output.
+/// Stream number for standard output.
 const STDOUT: u8 = 1;
-/// Stream number of standard error.
+/// Stream number for standard error.
 const STDERR: u8 = 2;
-/// Stream number of the daemon's own errors.
+/// Stream number for the daemon's own errors.
 const SYSTEM_ERROR: u8 = 3;
-/// Lines that are available at once are sent together, up to this many bytes.
+/// Lines that are already available are sent in batches of about this many bytes.
 const BATCH_BYTES: usize = 16 * 1024;
 /// Enough space for a line's timestamp and the usual details.
 const DETAILS_BYTES: usize = 256;
-/// Time that live lines wait for a reader whose queue is full.
+/// How long live lines wait for a reader whose queue is full.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
-/// The error for a reader that takes nothing for longer.
-const TOO_SLOW: &str =
-    "lines came faster than they were read, and none was read for 10 s; ask again with since";
+/// The error for a reader that stalls for longer than the timeout.
+const TOO_SLOW: &str = "log lines arrived faster than they were read, and the client read nothing for 10 s; \
+     reconnect with the since parameter";
 
 /// The error that ends the stream when the daemon shuts down.
 const STOPPING: &str = "incomplete log stream: the daemon is shutting down";
 
-/// The query parameters.
 const QUERY: [&str; 8] = [
     "stdout",
     "stderr",
@@ -68,7 +66,6 @@ const QUERY: [&str; 8] = [
     "details",
 ];
 
-/// The routes of this module.
 pub(crate) fn routes() -> Routes {
     Routes::new()
         .get(
@@ -119,8 +116,8 @@ fn has_tty(spec: Option<&TaskSpec>) -> bool {
     container.is_some_and(|container| container.tty)
 }
 
-/// Requests the lines and sends them as they come. When the client disconnects, the body is dropped
-/// and the request for lines ends.
+/// Requests log lines and streams them to the client. If the client disconnects, the body is
+/// dropped, which cancels the log request.
 async fn answer(
     api: &Shared,
     version: ApiVersion,
@@ -146,13 +143,13 @@ async fn answer(
         Some(until) => Either::Left(tokio::time::sleep((until - now).unsigned_abs())),
         None => Either::Right(future::pending()),
     };
-    // The task runs even while the client reads nothing, and ends with the body.
+    // The task keeps running while the client isn't reading, and stops when the body is dropped.
     let mut tasks = JoinSet::new();
     tasks.spawn(reading.run(lines.take_until(ended).boxed()));
     let content_type = version
         .is_modern()
         .then_some(if tty { RAW } else { FRAMES });
-    // A stream that the shutdown cuts short must not look complete.
+    // A stream that is cut short by shutdown must not look complete.
     let chunks = chunks.take_until(api.stopped().boxed());
     let chunks = stream::unfold(Some(chunks), move |chunks| async move {
         let mut chunks = chunks?;
@@ -173,16 +170,16 @@ async fn answer(
 /// Formats log lines and sends them to a reader's queue.
 struct LineSender {
     form: LineFormat,
-    /// The time after which lines are left out.
+    /// Lines after this time are omitted.
     until: Option<OffsetDateTime>,
-    /// Lines newer than this are live; `None` for a reader that does not follow.
+    /// Lines newer than this are live. `None` if the reader is not following.
     live_since: Option<OffsetDateTime>,
     sender: ChunkSender,
 }
 
 impl LineSender {
-    /// Past lines wait for their reader, and so do the nodes that send them. Live lines end the
-    /// stream if the reader takes nothing for too long.
+    /// Sends the lines. Past lines wait for the reader, which applies backpressure to the nodes.
+    /// Live lines end the stream if the reader stalls for too long.
     async fn run(self, mut lines: BoxStream<'static, Result<LogLine, ClusterError>>) {
         while let Some(first) = lines.next().await {
             let (mut frames, mut is_live) = (BytesMut::new(), false);
@@ -232,17 +229,16 @@ impl LineSender {
     }
 }
 
-/// The parsed query.
 struct Query {
     request: LogRequest,
-    /// Applied after `tail`, as a Docker Engine does.
+    /// Applied after `tail`, as in Docker Engine.
     until: Option<OffsetDateTime>,
     timestamps: bool,
     details: bool,
 }
 
 impl Query {
-    /// Parses the query; statuses and texts are those of the engine.
+    /// Parses the query. Error statuses and messages match Docker Engine's.
     fn of(params: &Params) -> Result<Query, ApiError> {
         let (stdout, stderr) = (params.loose("stdout"), params.loose("stderr"));
         if !(stdout || stderr) {
@@ -275,7 +271,7 @@ impl Query {
     }
 }
 
-/// The number of last lines; empty or `all` is no limit.
+/// Parses `tail`. An empty string or `all` means no limit.
 fn tail(text: &str) -> Result<Option<u64>, ApiError> {
     if ["", "all"].contains(&text) {
         return Ok(None);
@@ -288,7 +284,7 @@ fn tail(text: &str) -> Result<Option<u64>, ApiError> {
         .map_err(|_| ApiError::internal("negative tail values not supported"))
 }
 
-/// `<unix seconds>[.<fraction>]`; empty or 0 is no limit.
+/// Parses `<unix seconds>[.<fraction>]`. An empty string or 0 means no limit.
 fn unix_time(name: &str, params: &Params) -> Result<Option<OffsetDateTime>, ApiError> {
     let text = params.text(name);
     if ["", "0"].contains(&text) {
@@ -311,12 +307,11 @@ fn unix_time(name: &str, params: &Params) -> Result<Option<OffsetDateTime>, ApiE
         .map(|time| Some(time + time::Duration::nanoseconds(nanos)))
         .map_err(|_| {
             ApiError::internal(format!(
-                "could not parse {name} timestamp: {seconds} is no time in seconds since 1970"
+                "could not parse {name} timestamp: {seconds} is out of range for a Unix timestamp"
             ))
         })
 }
 
-/// The format of the lines.
 #[derive(Clone, Copy, Debug)]
 struct LineFormat {
     tty: bool,
@@ -332,7 +327,7 @@ impl LineFormat {
         }
     }
 
-    /// Writes time, details and the line, in this order.
+    /// Writes the timestamp, the details, and the line, in that order.
     fn line(self, line: &LogLine, to: &mut BytesMut) {
         let mut prefix = String::with_capacity(if self.details { DETAILS_BYTES } else { 0 });
         if self.timestamps {
@@ -362,7 +357,7 @@ impl LineFormat {
         to.reserve(HEADER_BYTES + length);
         if !self.tty {
             to.put_slice(&[stream, 0, 0, 0]);
-            // The length fits: agents limit lines to far less.
+            // The length always fits, because agents enforce a much lower line limit.
             to.put_u32(u32::try_from(length).unwrap_or(u32::MAX));
         }
         to.put_slice(prefix);
@@ -370,8 +365,8 @@ impl LineFormat {
     }
 }
 
-/// Writes the line's IDs and attributes as `key=value` pairs, sorted by key and separated by commas.
-/// An attribute can't replace an ID.
+/// Writes the line's IDs and attributes as `key=value` pairs, sorted by key and separated by
+/// commas. An attribute can't replace an ID.
 fn write_details(line: &LogLine, to: &mut String) {
     let ids = [
         ("com.docker.swarm.node.id", line.node_id.as_str()),
@@ -414,7 +409,7 @@ fn write_escaped(text: &str, to: &mut String) {
     }
 }
 
-/// RFC 3339 in UTC with all nine fractional digits, so that lines are aligned.
+/// Formats a time as RFC 3339 in UTC, with all nine fractional digits so that lines align.
 fn fixed_time(time: OffsetDateTime) -> String {
     let time = time.to_offset(time::UtcOffset::UTC);
     let (hour, minute, second, nanos) = time.to_hms_nano();

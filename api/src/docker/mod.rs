@@ -1,4 +1,4 @@
-//! Docker's routes, except those of services.
+//! Docker API routes, except for the service routes.
 
 pub(crate) mod distribution;
 pub(crate) mod events;

@@ -1,4 +1,4 @@
-//! Routes of nodes.
+//! Node routes.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -28,11 +28,10 @@ use crate::{
 
 const KIND: &str = "node";
 const FILTERS: &[&str] = &["id", "name", "label", "node.label", "role", "membership"];
-/// Ban of a removed node that never got a certificate: the lifetime of one that may be on its way
-/// to it.
+/// How long to ban a removed node that never received a certificate. This is the lifetime of a
+/// certificate that may still be in flight.
 const UNCERTIFIED_BAN: time::Duration = time::Duration::days(91);
 
-/// The routes of this module.
 pub(crate) fn routes() -> Routes {
     Routes::new()
         .get(
@@ -78,7 +77,7 @@ async fn list(State(api): State<Shared>, params: Params) -> Result<Response, Api
     )
 }
 
-/// The message for the operator about a node's certificate.
+/// Returns the status message about a node's certificate, if any.
 fn standing(
     state: &waxseal_cluster::State,
     node: &objects::Node,
@@ -87,7 +86,7 @@ fn standing(
     reclaim::standing(node, state.cluster()?, now)
 }
 
-/// Refuses values that no node can have.
+/// Rejects invalid `role` and `membership` filter values.
 fn check_values(filters: &Filters) -> Result<(), ApiError> {
     let allowed: [(&str, &[&str]); 2] = [
         ("role", &["manager", "worker"]),
@@ -176,7 +175,7 @@ async fn remove(
     Caller(actor): Caller,
 ) -> Result<Response, ApiError> {
     let node = api.find(KIND, &id, |state, id| state.find_node(id)).await?;
-    // Uses the time of the last command, as this host's clock may be wrong.
+    // Use the time of the last command, because this host's clock may be wrong.
     let recorded = api.read(|state| state.last_time().copied()).await?;
     let recorded = recorded.as_ref().and_then(date_time);
     let ban_expires_at = node.certified_until.unwrap_or_else(|| {

@@ -1,4 +1,4 @@
-//! Routes of secrets and configs, the payloads that managers keep for tasks.
+//! Routes for secrets and configs, the payloads that managers store for tasks.
 
 use std::sync::Arc;
 
@@ -32,10 +32,9 @@ use crate::{
     },
 };
 
-/// The first version in which clients may ask for templates.
+/// The first API version that supports templating.
 const TEMPLATING_SINCE: ApiVersion = ApiVersion::new(37);
 
-/// The routes of this module.
 pub(crate) fn routes() -> Routes {
     Routes::new()
         .get(
@@ -98,18 +97,18 @@ pub(crate) fn routes() -> Routes {
         )
 }
 
-/// What differs between secrets and configs.
+/// The behavior that differs between secrets and configs.
 trait Payload: Send + Sync + Sized + 'static {
-    /// The word for one in errors.
+    /// The name of the object type in error messages.
     const KIND: &'static str;
-    /// The filters of the list.
+    /// The supported list filters.
     const FILTERS: &'static [&'static str];
-    /// The body of requests.
+    /// The request body type.
     type Spec: DeserializeOwned + JsonSchema + Default + Into<PayloadSpec> + Send;
 
     fn all(state: &ClusterState) -> impl Iterator<Item = &Arc<Self>>;
     fn find(state: &ClusterState, input: &str) -> Lookup<Self>;
-    /// The object as clients see it.
+    /// Returns the object's API representation.
     fn view(&self) -> PayloadView<'_>;
     fn create(id: String, spec: PayloadSpec) -> Result<Op, Refusal>;
     fn update(&self, expected_version: u64, spec: PayloadSpec, digest_key: Vec<u8>) -> Op;
@@ -245,7 +244,7 @@ async fn create<P: Payload>(
     match P::create(id.clone(), spec) {
         Ok(op) => drop(api.propose(actor, op).await?),
         Err(refusal) => {
-            // Errors about the state of the node come before errors in the request.
+            // Node state errors take precedence over validation errors.
             api.read(|_| ()).await?;
             return Err(refusal.into());
         }
@@ -284,10 +283,10 @@ async fn update<P: Payload>(
     Ok(respond::empty(StatusCode::OK))
 }
 
-/// Returns a new digest key if an update comes from `docker stack deploy`, and otherwise nothing.
+/// Returns a new digest key if the update comes from `docker stack deploy`, or else an empty key.
 ///
 /// The version label isn't stored. A client that sends it has copied the object from an earlier
-/// response, so its data isn't a file of the stack.
+/// response, so the data did not come from a stack file.
 fn digest_key(labels: &mut Labels) -> Result<Vec<u8>, ApiError> {
     if labels.remove(VERSION_LABEL).is_some() || !labels.contains_key(STACK_LABEL) {
         return Ok(Vec::new());

@@ -1,4 +1,4 @@
-//! Routes about the daemon itself: ping, version, info.
+//! Routes for the daemon itself: ping, version, and info.
 
 use axum::{body::Body, extract::State, response::Response};
 use http::{HeaderValue, header};
@@ -19,7 +19,6 @@ use crate::{
     json::common::Time,
 };
 
-/// The routes of this module.
 pub(crate) fn routes() -> Routes {
     Routes::new()
         .get(
@@ -30,12 +29,12 @@ pub(crate) fn routes() -> Routes {
         .head("/_ping", doc("Ping the daemon").empty(), head_ping)
         .get(
             "/version",
-            doc("Show the versions of the daemon and of the API").answers::<VersionAnswer>(),
+            doc("Show the daemon and API versions").answers::<VersionAnswer>(),
             version,
         )
         .get(
             "/info",
-            doc("Show the daemon and the state of its node").answers::<info::SystemInfo>(),
+            doc("Show information about the daemon and its node").answers::<info::SystemInfo>(),
             info::info,
         )
 }
@@ -44,7 +43,7 @@ async fn ping(State(api): State<Shared>) -> Response {
     pong(api.node.membership(), "OK")
 }
 
-/// `HEAD` answers a length of 0, not that of the body of `GET`.
+/// `HEAD` reports a content length of 0, not the length of the `GET` body.
 async fn head_ping(State(api): State<Shared>) -> Response {
     let mut response = pong(api.node.membership(), "");
     response
@@ -69,7 +68,7 @@ fn pong(local: Membership, body: &'static str) -> Response {
     response
 }
 
-/// The header by which clients decide which commands they hide.
+/// Returns the `Swarm` header, which clients use to decide which commands to hide.
 fn swarm_header(local: Membership) -> &'static str {
     match local.state {
         LocalNodeState::Active if local.control_available => "active/manager",
@@ -78,10 +77,9 @@ fn swarm_header(local: Membership) -> &'static str {
     }
 }
 
-/// This program's version.
 pub(crate) const VERSION: &str = env!("CARGO_PKG_VERSION");
 
-/// The text if the build does not set a value.
+/// The placeholder for values that the build doesn't set.
 const UNKNOWN: &str = "unknown";
 
 /// The commit that the program was built from, if the build sets it.
@@ -90,11 +88,11 @@ const COMMIT: &str = match option_env!("WAXSEAL_COMMIT") {
     None => UNKNOWN,
 };
 
-/// The compiler, in the field where an engine has its Go version.
+/// The compiler version, reported in Docker Engine's Go version field.
 const COMPILER: &str = env!("WAXSEAL_COMPILER");
 
-/// The time of the source (RFC 3339), if the build sets it. Such builds are reproducible
-/// (<https://reproducible-builds.org/specs/source-date-epoch/>).
+/// Formats the source date as RFC 3339, if the build sets it. Using it keeps builds reproducible
+/// (`https://reproducible-builds.org/specs/source-date-epoch/`).
 fn build_time(epoch: Option<&str>) -> String {
     let seconds = epoch.and_then(|epoch| epoch.parse().ok());
     match seconds.map(OffsetDateTime::from_unix_timestamp) {
@@ -162,7 +160,7 @@ async fn version(State(api): State<Shared>) -> Result<Response, ApiError> {
     respond::ok(&VersionAnswer {
         platform: Platform { name: "Waxseal" },
         components: [Component {
-            // Clients look for a component of this name.
+            // Clients look for a component with this name.
             name: "Engine",
             version: VERSION,
             details: Details {
@@ -189,7 +187,7 @@ async fn version(State(api): State<Shared>) -> Result<Response, ApiError> {
     })
 }
 
-/// Go's name of a machine, as clients of the Engine API expect it.
+/// Converts a machine architecture to the Go name that Engine API clients expect.
 fn go_arch(machine: &str) -> &str {
     match machine {
         "x86_64" => "amd64",

@@ -1,4 +1,4 @@
-//! Tasks: list and inspect.
+//! Routes that list and inspect tasks.
 
 use std::sync::Arc;
 
@@ -32,7 +32,6 @@ use crate::{
     services::{GenericResourceJson, IterationJson, PortConfigJson, TaskSpecJson, port, task_spec},
 };
 
-/// Filters of the list.
 const FILTERS: [&str; 8] = [
     "_up-to-date",
     "desired-state",
@@ -44,7 +43,6 @@ const FILTERS: [&str; 8] = [
     "service",
 ];
 
-/// The routes of this module.
 pub(crate) fn routes() -> Routes {
     Routes::new()
         .get(
@@ -84,7 +82,7 @@ struct TaskJson {
     generic_resources: Vec<GenericResourceJson>,
     #[serde(skip_serializing_if = "Option::is_none")]
     job_iteration: Option<IterationJson>,
-    /// From 1.42 on, always `null`: there are no cluster volumes.
+    /// Present since API 1.42. Always `null`, because there are no cluster volumes.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "Option<Vec<serde_json::Value>>")]
     volumes: Option<()>,
@@ -209,7 +207,7 @@ fn ipam_options(ipam: Option<&IpamOptions>) -> Option<IpamOptionsJson> {
     })
 }
 
-/// The JSON of `task` for a client of this version.
+/// Converts `task` to JSON for the given API version.
 fn task_json(networks: &NetworkTable, task: &Task, version: ApiVersion) -> TaskJson {
     TaskJson {
         id: task.id.clone(),
@@ -264,7 +262,7 @@ fn status_json(status: &TaskStatus) -> TaskStatusJson {
     }
 }
 
-/// `None` while the task waits for its address.
+/// Returns `None` while the task is waiting for an address.
 fn attachment(attachment: &NetworkAttachment) -> Option<NetworkAttachmentJson> {
     let network = attachment.network.as_ref()?;
     let has_subnets = network
@@ -275,7 +273,7 @@ fn attachment(attachment: &NetworkAttachment) -> Option<NetworkAttachmentJson> {
         return None;
     }
     let mut spec = network.spec.clone().unwrap_or_default();
-    // A stock manager puts the gateways that it chose into the spec too.
+    // A stock manager also writes the gateways that it chose into the spec.
     let asked = spec.ipam.iter_mut().flat_map(|ipam| &mut ipam.configs);
     let given = network.ipam.iter().flat_map(|ipam| &ipam.configs);
     for (asked, given) in asked.zip(given) {
@@ -320,7 +318,7 @@ async fn list(
     respond::list(tasks.iter().map(|task| task_json(&networks, task, version)))
 }
 
-/// Checks that `desired-state` has only names of states; empty means any.
+/// Checks that each `desired-state` value is a state name, or empty to match any state.
 fn check_states(filters: &Filters) -> Result<(), ApiError> {
     let is_state = |value: &str| {
         value.is_empty() || TaskState::from_json_name(&value.to_ascii_lowercase()).is_some()
@@ -334,10 +332,10 @@ fn check_states(filters: &Filters) -> Result<(), ApiError> {
     }
 }
 
-/// The tasks that match the filters.
+/// Returns the tasks that match the filters.
 ///
 /// # Errors
-/// 404 or 400 if a service or node filter matches none or several.
+/// Returns 404 if a service or node filter matches nothing, or 400 if it is ambiguous.
 fn select(state: &State, filters: &Filters) -> Result<Vec<Arc<Task>>, ApiError> {
     let services = filters
         .values("service")
@@ -367,7 +365,7 @@ fn select(state: &State, filters: &Filters) -> Result<Vec<Arc<Task>>, ApiError> 
             && is_one_of(&nodes, &task.node_id)
             && is_listed(state, task, filters)
     };
-    // Clients poll this often for a single service, so do not walk all tasks then.
+    // Clients often poll for a single service, so avoid scanning all tasks in that case.
     Ok(match services.as_slice() {
         [service] => state
             .tasks_of_service(service)
@@ -382,7 +380,7 @@ fn select(state: &State, filters: &Filters) -> Result<Vec<Arc<Task>>, ApiError> 
     })
 }
 
-/// The result of an empty filter, which is a prefix of every id.
+/// Resolves an empty filter value, which is a prefix of every ID.
 fn any_of<'a, T: 'a>(mut all: impl Iterator<Item = &'a Arc<T>>) -> Lookup<T> {
     match (all.next(), all.count()) {
         (None, _) => Lookup::NotFound,
@@ -398,7 +396,7 @@ fn is_listed(state: &State, task: &Task, filters: &Filters) -> bool {
         && filters.annotations("label", task.service_annotations.as_ref())
         && filters.any("runtime", |runtime| runtime == "container")
         && filters.word("desired-state", task.desired_state().json_name())
-        // Clients send the value `true`; an engine ignores the value.
+        // Clients send `true`, but Docker Engine ignores the value.
         && (filters.values("_up-to-date").is_empty()
             || state.service(&task.service_id).is_some_and(|service| {
                 is_current(service, task, state.node(&task.node_id).map(AsRef::as_ref))

@@ -1,4 +1,4 @@
-//! Events of the swarm and of the engine, in one stream.
+//! Merges swarm events and engine events into one stream.
 
 use std::{io, sync::Arc, time::Duration};
 
@@ -15,17 +15,17 @@ use crate::http::{extract::Params, respond::Streamed};
 /// The media type in which a separator precedes each event.
 const JSON_SEQUENCE: &str = "application/json-seq";
 const SEPARATOR: u8 = 0x1E;
-/// Most events that an engine keeps for `since`.
+/// Maximum number of events that an engine keeps for `since`.
 const MAX_PAST_EVENTS: usize = 256;
-/// The engine sends past events without a pause as long as this.
+/// A pause this long means that the engine has finished sending past events.
 const PAST_PAUSE: Duration = Duration::from_millis(100);
-/// Interval between attempts to reach an engine that is off.
+/// Interval between attempts to reach a stopped engine.
 const RETURN_INTERVAL: Duration = Duration::from_secs(1);
 
 type Lines = BoxStream<'static, Bytes>;
 
-/// The stream ends when the engine's stream ends. If the engine was off, it ends when the engine is
-/// back, or at `until`. Clients then ask again, as after every restart of an engine.
+/// Streams events until the engine's stream ends. If the engine is down, the stream ends when the
+/// engine starts or at `until`. Clients then reconnect, as they do after any engine restart.
 pub(super) async fn events(
     State(api): State<Arc<WholeApi>>,
     mut question: Question,
@@ -72,8 +72,8 @@ pub(super) async fn events(
     Response::from_parts(head, Body::from_stream(events.flatten_stream()))
 }
 
-/// Asks the swarm for the form that the engine has chosen. Engines before 29 know only one, and only
-/// the separators differ between those of newer ones.
+/// Requests swarm events in the format that the engine chose. Engines before 29 have only one
+/// format, and the newer formats differ only in their separators.
 fn write_as(engine: &HeaderMap, asked: &mut HeaderMap) {
     match engine.get(header::CONTENT_TYPE) {
         Some(media_type) if media_type == JSON_SEQUENCE => {
@@ -83,10 +83,10 @@ fn write_as(engine: &HeaderMap, asked: &mut HeaderMap) {
     }
 }
 
-/// Past events of both, by time.
+/// Collects the past events from both streams, sorted by time.
 async fn past(swarm: &mut Lines, engine: &mut Lines) -> Vec<Bytes> {
     let mut past = Vec::new();
-    // The swarm's are in memory.
+    // The swarm's past events are in memory, so they are ready immediately.
     while let Some(Some(line)) = swarm.next().now_or_never() {
         past.push(line);
     }
@@ -100,7 +100,7 @@ async fn past(swarm: &mut Lines, engine: &mut Lines) -> Vec<Bytes> {
     past
 }
 
-/// The time of an event in nanoseconds.
+/// Returns an event's timestamp in nanoseconds.
 fn time_of(line: &Bytes) -> i64 {
     #[derive(Deserialize)]
     struct Event {
@@ -119,7 +119,7 @@ fn until_one_ends(one: Lines, other: Lines) -> Lines {
         .boxed()
 }
 
-/// No lines, and the end when the engine answers again.
+/// Returns an empty stream that ends when the engine accepts connections again.
 fn returned(api: Arc<WholeApi>) -> Lines {
     let waiting = async move {
         while !api.engine.is_there().await {

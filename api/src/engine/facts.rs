@@ -1,4 +1,4 @@
-//! What is remembered of the engine, so that a ping does not wait for it.
+//! Caches the engine's headers and API versions, so that a ping doesn't wait for the engine.
 
 use std::{
     sync::atomic::{AtomicBool, Ordering},
@@ -22,7 +22,7 @@ use super::{
 use crate::http::version::{self, ApiVersion, VersionRange};
 
 const API_VERSION: HeaderName = HeaderName::from_static("api-version");
-/// The headers of the engine's ping that are passed on. `Swarm` is the cluster's.
+/// The engine's ping headers that are passed to clients. `Swarm` comes from the cluster.
 const PING_HEADERS: [HeaderName; 5] = [
     API_VERSION,
     HeaderName::from_static("builder-version"),
@@ -30,30 +30,30 @@ const PING_HEADERS: [HeaderName; 5] = [
     HeaderName::from_static("ostype"),
     header::SERVER,
 ];
-/// The headers that every answer of an engine has, and that an upgrade of the engine changes.
+/// Headers that appear in every engine response and change when the engine is upgraded.
 const VERSION_HEADERS: [HeaderName; 2] = [API_VERSION, header::SERVER];
-/// Time after the start in which pings wait for the engine's first answer.
+/// How long pings wait for the engine's first response after the daemon starts.
 const FIRST_ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
-/// Time that the first ping after a restart of the engine waits for its versions.
+/// How long the first ping after an engine restart waits for the engine's versions.
 const RESTART_TIMEOUT: Duration = Duration::from_millis(500);
-/// Interval between questions to an engine that does not answer yet.
+/// Retry interval while the engine isn't responding.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The engine's headers and versions, once it has answered.
+/// The engine's cached headers and versions.
 pub(super) struct Facts {
     headers: watch::Sender<HeaderMap>,
     pub(super) versions: Negotiation,
     /// True while `versions` describes the engine that is running.
     is_current: AtomicBool,
     is_outdated: Notify,
-    /// True from the end of an engine until the next one was asked, which may have another version.
+    /// True from an engine's exit until its successor, whose version may differ, is queried.
     has_ended: watch::Sender<bool>,
-    /// The end of [`FIRST_ANSWER_TIMEOUT`], from the first ping on.
+    /// The deadline for [`FIRST_ANSWER_TIMEOUT`], measured from the first ping.
     first_answer_until: Mutex<Option<Instant>>,
 }
 
 impl Facts {
-    /// Nothing is known yet. The `versions` become the engine's once it has answered.
+    /// Creates an empty cache. `versions` is updated once the engine responds.
     pub(super) fn new(versions: Negotiation) -> Facts {
         Facts {
             headers: watch::Sender::default(),
@@ -65,7 +65,7 @@ impl Facts {
         }
     }
 
-    /// The headers for a ping. Until the engine has responded, only the API version is known.
+    /// Returns the ping headers. Until the engine has responded, only the API version is known.
     pub(super) async fn ping_headers(&self) -> HeaderMap {
         if *self.has_ended.borrow() {
             self.is_outdated.notify_one();
@@ -81,7 +81,7 @@ impl Facts {
         if headers.borrow().is_empty() {
             let until = Instant::now() + FIRST_ANSWER_TIMEOUT;
             let until = *self.first_answer_until.lock().get_or_insert(until);
-            // Without an answer in time there are no headers, as with an engine that is off.
+            // On timeout, continue without the headers, as if the engine were down.
             let _ = timeout_at(until, headers.wait_for(|headers| !headers.is_empty())).await;
         }
         let mut known = headers.borrow().clone();
@@ -95,7 +95,7 @@ impl Facts {
     /// Changes the request's API version to one that the running engine supports, if necessary.
     ///
     /// # Errors
-    /// [`NoAnswer`] if the engine's versions are unknown and it can't be reached.
+    /// Returns [`NoAnswer`] if the engine's versions are unknown and it is unreachable.
     pub(super) async fn adapt(
         &self,
         engine: &EngineClient,
@@ -104,9 +104,9 @@ impl Facts {
     ) -> Result<(), NoAnswer> {
         let has_version = version::split(request.uri().path()).is_some();
         if has_version && !self.is_current.load(Ordering::Relaxed) {
-            // Rarely needed, and large as a future.
+            // Boxed because this future is large and rarely needed.
             Box::pin(self.ask(engine, if_down)).await?;
-            // Makes `follow` watch this engine.
+            // Wake `follow` so that it watches this engine.
             self.is_outdated.notify_one();
         }
         if let Some(uri) = self.versions.translate(request.uri()) {
@@ -115,10 +115,10 @@ impl Facts {
         Ok(())
     }
 
-    /// Sends a client's request to the engine, whose response also shows whether it has changed.
+    /// Sends a client's request to the engine and checks the response for a version change.
     ///
     /// # Errors
-    /// [`NoAnswer`] if the engine can't be reached or closes the connection.
+    /// Returns [`NoAnswer`] if the engine is unreachable or closes the connection.
     pub(super) async fn send(
         &self,
         engine: &EngineClient,
@@ -131,7 +131,7 @@ impl Facts {
         Ok(answer)
     }
 
-    /// Compares an answer with what is remembered: the engine may have been upgraded.
+    /// Marks the cache as outdated if a response shows that the engine's version changed.
     fn compare(&self, answer: &HeaderMap) {
         let known = self.headers.borrow();
         let differs = |name| answer.contains_key(name) && answer.get(name) != known.get(name);
@@ -140,11 +140,12 @@ impl Facts {
         }
     }
 
-    /// Asks the engine now and whenever it has changed, for as long as it is polled.
+    /// Queries the engine now and again whenever it changes. Never returns.
     pub(super) async fn follow(&self, engine: &EngineClient) {
         loop {
             let asked = self.ask(engine, IfDown::Fail).await;
-            let asked = asked.inspect_err(|error| debug!(%error, "the engine was not asked"));
+            let asked =
+                asked.inspect_err(|error| debug!(%error, "failed to query the Docker Engine"));
             let has_answered = asked.unwrap_or(false);
             self.is_current.store(has_answered, Ordering::Relaxed);
             self.has_ended.send_replace(false);
@@ -155,7 +156,7 @@ impl Facts {
             tokio::select! {
                 () = self.is_outdated.notified() => {}
                 () = engine.ended() => {
-                    // It is not asked before a client comes: systemd would start it again for that.
+                    // Wait for a client first, since a query would make systemd start the engine.
                     self.is_current.store(false, Ordering::Relaxed);
                     self.has_ended.send_replace(true);
                     self.is_outdated.notified().await;
@@ -172,7 +173,7 @@ impl Facts {
             engine.send(request, if_down)
         };
         let ping = get("/_ping").await?.0.into_parts().0;
-        // An authorization plugin may deny this request, but every response has the newest version.
+        // An authorization plugin may deny the ping, but every response has the newest version.
         let in_header = ping.headers.get(API_VERSION).and_then(|newest| {
             Some(VersionRange {
                 oldest: ApiVersion::MIN,

@@ -12,7 +12,7 @@ use crate::http::{
     socket::{CONNECTION_WINDOW_BYTES, STREAM_WINDOW_BYTES},
 };
 
-/// Returns true if an engine would give this request to its gRPC server instead of its API routes.
+/// Returns true if an engine would route this request to its gRPC server instead of its API.
 pub(super) fn is_grpc(request: &Request) -> bool {
     let media_type = request.headers().get(header::CONTENT_TYPE);
     request.version() == Version::HTTP_2

@@ -1,4 +1,4 @@
-//! Answers that are read as a whole, to be merged.
+//! JSON responses that are buffered so that they can be merged.
 
 use axum::{
     body::{Body, to_bytes},
@@ -9,24 +9,23 @@ use serde_json::Value;
 
 use crate::http::error::ApiError;
 
-/// Largest answer that is merged. The list of ten thousand networks has about 10 MB.
+/// Maximum size of a response to merge. A list of 10,000 networks is about 10 MB.
 const MAX_ANSWER_BYTES: usize = 64 << 20;
 
-/// An answer with JSON.
 pub(super) struct JsonAnswer {
     head: Parts,
     pub(super) value: Value,
 }
 
 impl JsonAnswer {
-    /// Reads a JSON answer. An answer that is an error or not JSON is returned as `Err`.
+    /// Reads a JSON response. Returns `Err` if the response is an error or is not JSON.
     pub(super) async fn read(answer: Response) -> Result<JsonAnswer, Response> {
         if !answer.status().is_success() {
             return Err(answer);
         }
         let (head, body) = answer.into_parts();
         let broken = |error: &dyn std::fmt::Display| {
-            let text = format!("an answer could not be read: {error}");
+            let text = format!("failed to read a response: {error}");
             ApiError::new(StatusCode::BAD_GATEWAY, text).into_response()
         };
         let bytes = to_bytes(body, MAX_ANSWER_BYTES).await;
@@ -57,7 +56,7 @@ pub(super) fn list_or_null(items: Vec<Value>) -> Value {
 impl IntoResponse for JsonAnswer {
     fn into_response(self) -> Response {
         let mut head = self.head;
-        // Both described the former text.
+        // These headers described the original body.
         head.headers.remove(header::CONTENT_LENGTH);
         head.headers.remove(header::TRANSFER_ENCODING);
         Response::from_parts(head, Body::from(format!("{}\n", self.value)))

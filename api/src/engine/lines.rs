@@ -1,14 +1,14 @@
-//! The lines of an answer that may never end.
+//! Splits a possibly endless response into lines.
 
 use axum::body::Body;
 use bytes::{Bytes, BytesMut};
 use futures::{StreamExt, stream::BoxStream};
 
-/// Longest line; one that does not end before is taken for the end.
+/// Maximum line length. A longer line ends the stream.
 const MAX_LINE_BYTES: usize = 1 << 20;
 
-/// The lines of `body` with their ends. The stream also ends with an error, and may be polled after
-/// its end.
+/// Returns the lines of `body`, including their newlines. An error ends the stream, which is safe
+/// to poll after it has ended.
 pub(super) fn lines(body: Body) -> BoxStream<'static, Bytes> {
     let state = (body.into_data_stream(), BytesMut::new());
     futures::stream::unfold(state, async |(mut data, mut rest)| {

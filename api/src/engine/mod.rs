@@ -1,8 +1,8 @@
-//! The whole Docker Engine API on one socket: the swarm's part is answered here, all else by the
-//! Docker Engine of this host.
+//! Serves the full Docker Engine API on one socket. Waxseal handles the swarm routes, and the
+//! host's Docker Engine handles everything else.
 //!
-//! Paths that nobody here knows go to the engine, so that routes of newer engines work. A few
-//! answers are merged: those of `system`, `events` and `networks`.
+//! Unknown paths are forwarded to the engine, so that routes added by newer engines work. The
+//! `system`, `events`, and `networks` modules merge responses from both sides.
 
 mod client;
 mod events;
@@ -38,24 +38,24 @@ use waxseal_cluster::plan::is_host_image;
 use self::{client::EngineClient, facts::Facts, negotiation::Negotiation, question::Sent};
 use crate::http::{socket::raw_answer::RawAnswer, swarm_api::SwarmApi, version::unversioned};
 
-/// First segments of the paths that belong to the swarm.
+/// First path segments that the swarm handles.
 const SWARM_PATHS: [&str; 7] = [
     "configs", "nodes", "secrets", "services", "swarm", "tasks", "waxseal",
 ];
 
-/// First segments of the paths that both answer, or either one.
+/// First path segments that the swarm, the engine, or both may handle.
 const SHARED_PATHS: [&str; 5] = ["distribution", "events", "info", "networks", "version"];
 
-/// The swarm's part of the API, and the engine that answers the rest.
+/// The swarm API combined with the engine that handles all other requests.
 pub(crate) struct WholeApi {
     swarm: SwarmApi,
     engine: EngineClient,
     facts: Arc<Facts>,
-    /// True if the engine did not answer the last question of both sides in time.
+    /// True if the engine timed out on the last request that went to both sides.
     is_hung: Arc<AtomicBool>,
 }
 
-/// Decides who answers a request; cheap to clone.
+/// Routes each request to the swarm, the engine, or both. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct WholeRouter {
     api: Arc<WholeApi>,
@@ -63,7 +63,7 @@ pub(crate) struct WholeRouter {
 }
 
 impl WholeApi {
-    /// `socket` is the engine's, and `version_file` stores its API version.
+    /// `socket` is the engine's socket, and `version_file` stores the engine's API version.
     pub(crate) fn new(swarm: SwarmApi, socket: PathBuf, version_file: PathBuf) -> WholeApi {
         let versions = Negotiation::new(swarm.versions.clone(), version_file);
         WholeApi {
@@ -74,7 +74,7 @@ impl WholeApi {
         }
     }
 
-    /// Keeps up with changes of the engine for as long as it is polled.
+    /// Tracks engine restarts and upgrades. Never returns.
     pub(crate) async fn follow_engine(&self) {
         self.facts.follow(&self.engine).await;
     }
@@ -102,7 +102,7 @@ impl WholeApi {
         }
     }
 
-    /// The engine alone answers.
+    /// Forwards a request that only the engine handles.
     async fn leave_to_engine(&self, mut request: Request) -> Response {
         if grpc::is_grpc(&request) {
             // Boxed, so that the futures of other requests stay small.
@@ -119,8 +119,8 @@ impl WholeApi {
 }
 
 impl WholeRouter {
-    /// Most requests are decided by the first segment of their path, which spares them the copies that
-    /// [`Sent`] and the routes make.
+    /// Routes a request. Most requests are routed by their first path segment, which avoids the
+    /// copies that [`Sent`] and the router make.
     pub(crate) fn answer(&self, mut request: Request) -> BoxFuture<'static, Response> {
         let api = Arc::clone(&self.api);
         let path = unversioned(request.uri().path());
@@ -143,7 +143,7 @@ async fn engine(State(api): State<Arc<WholeApi>>, request: Request) -> Response 
     api.leave_to_engine(Sent::restore(request)).await
 }
 
-/// Only the image of native tasks is no registry's.
+/// Sends image lookups to the engine, except for the `host` image of native tasks.
 async fn distribution(
     State(api): State<Arc<WholeApi>>,
     Path(path): Path<String>,

@@ -1,8 +1,8 @@
-//! Keeps every API version that a client was told usable.
+//! Keeps accepting every API version that was announced to a client.
 //!
-//! Long-lived clients negotiate a version once. That can happen before the engine has started, or
-//! before it's upgraded or downgraded. If the engine doesn't support such a version, its requests
-//! are forwarded with the closest version that it does support.
+//! Long-lived clients negotiate a version once, possibly before the engine starts or before it is
+//! upgraded or downgraded. If the engine doesn't support that version, requests are forwarded with
+//! the closest version that it does support.
 
 use std::path::PathBuf;
 
@@ -12,8 +12,8 @@ use tracing::warn;
 
 use crate::http::version::{self, ApiVersion, ServedVersions, VersionRange, Versions};
 
-/// Announced until an engine has responded for the first time. Docker 25 to 29 support it, and some
-/// Docker 29 engines and clients reject anything older.
+/// The version to announce until an engine first responds. Docker 25 through 29 support it, and
+/// some Docker 29 engines and clients reject anything older.
 const FIRST_GUESS: ApiVersion = ApiVersion::new(44);
 /// Before this version, pruning volumes also deletes named volumes.
 const PRUNE_KEEPS_NAMED_VOLUMES: ApiVersion = ApiVersion::new(42);
@@ -58,14 +58,14 @@ impl Negotiation {
         negotiation
     }
 
-    /// The range to tell a client. Its newest version stays accepted from now on.
+    /// Returns the range to announce to a client, and keeps accepting its newest version.
     pub(super) fn announce(&self) -> VersionRange {
         let announced = self.served.get().announced;
         self.promise(announced.newest);
         announced
     }
 
-    /// Keeps accepting a version that a client was told.
+    /// Keeps accepting a version that was announced to a client.
     pub(super) fn promise(&self, version: ApiVersion) {
         let only = VersionRange {
             oldest: version,
@@ -87,11 +87,11 @@ impl Negotiation {
         if saved != Some(engine.newest)
             && let Err(error) = tokio::fs::write(&self.file, format!("{}\n", engine.newest)).await
         {
-            warn!(%error, path = %self.file.display(), "can't save the Docker Engine's API version");
+            warn!(%error, path = %self.file.display(), "failed to save the Docker Engine's API version");
         }
     }
 
-    /// The target to send to the engine instead of `uri`, if the version has to change.
+    /// Returns the URI to send to the engine instead of `uri`, if the version has to change.
     pub(super) fn translate(&self, uri: &Uri) -> Option<Uri> {
         let (text, path) = version::split(uri.path())?;
         let requested = ApiVersion::parse(text);
@@ -107,7 +107,7 @@ impl Negotiation {
             && closest < PRUNE_KEEPS_NAMED_VOLUMES
             && requested >= PRUNE_KEEPS_NAMED_VOLUMES;
         if would_delete_more {
-            // The engine rejects the version instead.
+            // Let the engine reject the version instead.
             return None;
         }
         version::with_path(uri, &format!("/v{closest}{path}"))
@@ -120,7 +120,7 @@ impl Known {
             oldest: ApiVersion::MIN,
             newest: self.saved.unwrap_or(FIRST_GUESS),
         });
-        // Until an engine responds, the cluster's routes have no reason to reject their versions.
+        // Until an engine responds, accept every version that the cluster's routes support.
         let accepted = self
             .engine
             .unwrap_or(announced.join(VersionRange::default()));

@@ -1,8 +1,8 @@
-//! Networks of the cluster and of the engine, under the same paths.
+//! Serves cluster networks and engine networks under the same paths.
 //!
-//! A network of the cluster that is in use on this host is in the engine as well, with the same id.
-//! The engine keeps its copy until the last container has stopped, which can be after the network
-//! was removed. These leftover copies are hidden, so that the name can be reused immediately.
+//! A cluster network that is in use on this host also exists in the engine, with the same ID. The
+//! engine keeps its copy until the last container stops, which can be after the network was
+//! removed. These leftover copies are hidden, so that the name can be reused immediately.
 
 mod find;
 
@@ -31,29 +31,28 @@ use crate::{
     json::decode::{Rest, decode},
 };
 
-/// The scope of the engine's own.
+/// The scope of the engine's own networks.
 const LOCAL: &str = "local";
-/// The driver of networks that span hosts.
+/// The driver for networks that span hosts.
 const OVERLAY: &str = "overlay";
-/// The cluster's networks alone: the filter is `{"scope":["swarm"]}`.
+/// Lists only cluster networks, using the filter `{"scope":["swarm"]}`.
 const OF_CLUSTER: &str = "/networks?filters=%7B%22scope%22:[%22swarm%22]%7D";
-/// Timeout for the cluster's networks in a list. Without a leader the list has the engine's networks
-/// only, which is enough for containers of this host.
+/// Timeout for listing cluster networks. Without a leader, the list contains only the engine's
+/// networks, which is enough for this host's containers.
 const CLUSTER_TIMEOUT: Duration = Duration::from_secs(2);
-/// A part of an engine's refusal of a network whose driver, a plugin's, spans hosts.
+/// Part of the engine's error when it rejects a network whose plugin driver spans hosts.
 const MULTI_HOST: &str = "multi-host network";
 
 /// Length of the IDs that `docker network ls` prints. Shorter input could just as well be a name.
 const SHORT_ID_LENGTH: usize = 12;
 
-/// The networks of the cluster and of the engine.
 struct Networks {
     /// `None` on a worker, and on a manager that can't read the cluster's state.
     cluster: Option<Vec<Network>>,
     engine: Result<Vec<Network>, NoAnswer>,
 }
 
-/// A network that a client named.
+/// The network that a client's name or ID resolved to.
 struct Named {
     id: String,
     is_in_cluster: bool,
@@ -63,7 +62,7 @@ struct Named {
 }
 
 impl WholeApi {
-    /// The cluster's networks, as the question asks for them; `None` if they are unavailable.
+    /// Lists the cluster networks that match the request, or `None` if they are unavailable.
     async fn cluster_networks(&self, question: &Question) -> Result<Option<Vec<Value>>, Response> {
         let answer = timeout(CLUSTER_TIMEOUT, self.swarm.answer(question.request()));
         let Ok(answer) = answer.await else {
@@ -71,7 +70,7 @@ impl WholeApi {
         };
         let is_complete = answer.extensions().get::<CompleteList>().is_some();
         let mut networks = list_of(JsonAnswer::read(answer).await?.value);
-        // The others stand for an engine's own, which is here.
+        // Drop the placeholders for the engine's networks, since the real engine lists them.
         networks.retain(|network| network["Scope"] == SWARM);
         Ok(is_complete.then_some(networks))
     }
@@ -104,7 +103,7 @@ impl Networks {
         let engine = engine.filter(|network| network.id == input || !is_leftover(network));
         let engine: Vec<Network> = engine.cloned().collect();
         let found = find(&engine, cluster, input, purpose).map_err(|error| match &self.engine {
-            // It may be one of the engine's.
+            // The network may exist in the unreachable engine.
             Err(no_answer) if error.status == StatusCode::NOT_FOUND => no_answer.clone().into(),
             _ => error,
         })?;
@@ -122,7 +121,7 @@ fn identified(networks: Vec<Value>) -> Vec<Network> {
     networks.filter_map(Result::ok).collect()
 }
 
-/// The cluster's networks, then those that only the engine has.
+/// Lists the cluster networks, followed by the networks that only the engine has.
 pub(super) async fn list(
     State(api): State<Arc<WholeApi>>,
     question: Question,
@@ -136,7 +135,7 @@ pub(super) async fn list(
     let known: HashSet<String> = networks.iter().map(id).collect();
     let mut of_engine = list_of(answer.value.take());
     of_engine.retain(|network| !known.contains(&id(network)));
-    // A filter can match differently on the two sides, so leftovers are found without it.
+    // A filter can match differently on each side, so detect leftovers without the filter.
     if of_engine.iter().any(|network| network["Scope"] == SWARM)
         && let Some(all) = api.cluster_networks(&question.get(OF_CLUSTER)).await?
     {
@@ -148,7 +147,7 @@ pub(super) async fn list(
     Ok(answer.into_response())
 }
 
-/// A network that is in use on this host is described by the engine, which knows its containers.
+/// Inspects a network. If it is in use on this host, the engine responds and adds its containers.
 pub(super) async fn inspect(
     State(api): State<Arc<WholeApi>>,
     question: Question,
@@ -156,8 +155,8 @@ pub(super) async fn inspect(
     params: Params,
 ) -> Result<Response, Response> {
     let scope = params.text("scope");
-    // Clients ask so before they attach a service, which needs no engine. The predefined networks
-    // are in both scopes.
+    // Clients send this request before attaching a service, which doesn't need the engine. The
+    // predefined networks exist in both scopes.
     if scope == SWARM && !params.loose("verbose") {
         let answer = api.swarm.answer(question.request()).await;
         if answer.status() != StatusCode::NOT_FOUND {
@@ -175,7 +174,7 @@ pub(super) async fn inspect(
     if !named.is_in_cluster {
         return Ok(answer);
     }
-    // Only the managers know how many addresses are in use.
+    // Only the managers track how many addresses are in use.
     let mut answer = JsonAnswer::read(answer).await?;
     if let Ok(swarm) = timeout(CLUSTER_TIMEOUT, api.swarm.answer(question.request())).await
         && let Ok(mut swarm) = JsonAnswer::read(swarm).await
@@ -187,7 +186,7 @@ pub(super) async fn inspect(
     Ok(answer.into_response())
 }
 
-/// A short ID prefix is used only if neither side can have a network with that name.
+/// Removes a network. A short ID prefix is accepted only if it can't be a name on either side.
 pub(super) async fn remove(
     State(api): State<Arc<WholeApi>>,
     question: Question,
@@ -201,7 +200,7 @@ pub(super) async fn remove(
         return Err(ApiError::from(no_answer.clone()).into_response());
     }
     if networks.cluster.is_none() && !named.as_ref().is_ok_and(|named| named.is_certain) {
-        // A worker responds with 404. A manager reports why it can't tell, or was only slow.
+        // A worker responds with 404. A manager either returns an error or was just slow.
         let probe = question.get(&format!("{}?scope={SWARM}", question.path()));
         match JsonAnswer::read(api.swarm.answer(probe.request()).await).await {
             Ok(found) if found.value["Name"] == input || found.value["Id"] == input => {
@@ -222,7 +221,7 @@ pub(super) async fn remove(
     }
 }
 
-/// What decides about who creates a network.
+/// The request fields that decide whether the cluster or the engine creates a network.
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 struct Wanted {
@@ -232,7 +231,7 @@ struct Wanted {
     ingress: bool,
 }
 
-/// The cluster creates networks that span hosts or are for services, the engine all others.
+/// Creates multi-host and service networks in the cluster, and all others in the engine.
 pub(super) async fn create(
     State(api): State<Arc<WholeApi>>,
     question: Question,
@@ -240,7 +239,7 @@ pub(super) async fn create(
 ) -> Result<Response, Response> {
     let body = to_bytes(request.into_body(), MAX_BODY_BYTES).await;
     let body = body.map_err(|error| ApiError::bad_request(error.to_string()).into_response())?;
-    // What cannot be read is refused by the engine.
+    // Let the engine reject a malformed body.
     let wanted = decode::<Wanted>(&body, Rest::Ignored).unwrap_or_default();
     let is_taken = |networks: Vec<Value>, scope: &str| {
         let mut networks = identified(networks).into_iter();
@@ -264,7 +263,7 @@ pub(super) async fn create(
     if answer.status() != StatusCode::FORBIDDEN {
         return Ok(answer);
     }
-    // Only the engine knows whether the networks of a plugin's driver span hosts.
+    // Only the engine can determine whether a plugin driver's networks span hosts.
     let (head, text) = answer.into_parts();
     let text = to_bytes(text, MAX_BODY_BYTES).await.unwrap_or_default();
     match String::from_utf8_lossy(&text).contains(MULTI_HOST) {
@@ -273,14 +272,14 @@ pub(super) async fn create(
     }
 }
 
-/// Both remove what nobody uses.
+/// Removes unused networks from both the cluster and the engine.
 pub(super) async fn prune(
     State(api): State<Arc<WholeApi>>,
     question: Question,
 ) -> Result<Response, Response> {
     const REMOVED: &str = "NetworksDeleted";
     let mut swarm = JsonAnswer::read(api.swarm.answer(question.request()).await).await?;
-    // Without a timeout, which would cancel it: an engine needs long to remove many networks.
+    // A timeout would cancel the prune, and removing many networks takes the engine a while.
     let pruning = api
         .facts
         .send(&api.engine, question.request(), IfDown::Fail);
@@ -298,14 +297,15 @@ pub(super) async fn prune(
     Ok(engine.into_response())
 }
 
-/// The engine's error for a prune that has already removed networks from the cluster.
+/// Builds the error for a prune that removed cluster networks but failed in the engine.
 async fn partly_pruned(removed: &[Value], error: Response) -> ApiError {
     let status = error.status();
     let body = to_bytes(error.into_body(), MAX_BODY_BYTES).await;
     let body: Value = serde_json::from_slice(&body.unwrap_or_default()).unwrap_or_default();
     let names: Vec<_> = removed.iter().filter_map(Value::as_str).collect();
     let text = format!(
-        "the cluster's unused networks were removed ({}), but the Docker Engine didn't prune its own: {}",
+        "the cluster's unused networks were removed ({}), but the Docker Engine didn't prune its \
+         own: {}",
         names.join(", "),
         body["message"].as_str().unwrap_or(status.as_str())
     );

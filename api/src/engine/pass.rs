@@ -1,4 +1,4 @@
-//! Requests that the engine answers alone.
+//! Forwards requests that only the engine handles.
 
 use axum::{body::Body, response::Response};
 use http::{Request, StatusCode, Version, header};
@@ -17,12 +17,12 @@ use crate::http::{
 };
 
 impl WholeApi {
-    /// Passes a request on, and its answer back, while they are still being sent.
+    /// Forwards a request and its response, streaming both.
     pub(super) async fn pass(&self, mut request: Request<Body>) -> Result<Response, ApiError> {
         let after_upgrade = request.extensions_mut().remove::<AfterUpgrade>();
         let client = match request.headers().contains_key(header::UPGRADE) {
             true => Some(hyper::upgrade::on(&mut request)),
-            // Whether a connection is kept is between its two ends.
+            // `Connection` is a hop-by-hop header.
             false => {
                 request.headers_mut().remove(header::CONNECTION);
                 None
@@ -41,8 +41,8 @@ impl WholeApi {
         {
             answer.extensions_mut().insert(Streamed);
             if !answer.headers().contains_key(header::TRANSFER_ENCODING) {
-                // The raw output of a container, for clients that do not know of upgrades. It ends
-                // with the connection, as in HTTP 1.0.
+                // This is raw container output for a client that doesn't support upgrades. It ends
+                // when the connection closes, as in HTTP/1.0.
                 *answer.version_mut() = Version::HTTP_10;
             }
         }
@@ -50,7 +50,7 @@ impl WholeApi {
     }
 }
 
-/// Connects client and engine once both connections are upgraded.
+/// Connects the client to the engine once both connections are upgraded.
 async fn copy_both(client: OnUpgrade, engine: OnUpgrade, _connection: Connection) {
     let copied = async {
         let client = client.await.map_err(std::io::Error::other)?;
@@ -58,6 +58,6 @@ async fn copy_both(client: OnUpgrade, engine: OnUpgrade, _connection: Connection
         tunnel(TokioIo::new(client), TokioIo::new(engine)).await
     };
     if let Err(error) = copied.await {
-        debug!(%error, "a connection to the engine ended early");
+        debug!(%error, "a connection to the Docker Engine closed unexpectedly");
     }
 }

@@ -1,4 +1,4 @@
-//! Requests as the client sent them, and those that are derived from them.
+//! Original client requests, and the requests derived from them.
 
 use std::convert::Infallible;
 
@@ -15,8 +15,8 @@ use http::{
 
 use crate::http::version;
 
-/// A request's target and extensions before it was routed here. Routes match the path without its
-/// version, and what they add would confuse those of the swarm.
+/// A request's original URI and extensions. The local router matches the path without its version,
+/// and the extensions that it adds would confuse the swarm's router.
 #[derive(Clone)]
 pub(super) struct Sent {
     uri: Uri,
@@ -24,7 +24,7 @@ pub(super) struct Sent {
 }
 
 impl Sent {
-    /// Removes the version from the path for the routes, and keeps what was sent.
+    /// Saves the original request, then strips the version from the path for routing.
     pub(super) fn keep(request: &mut Request) {
         let sent = Sent {
             uri: request.uri().clone(),
@@ -38,7 +38,7 @@ impl Sent {
         request.extensions_mut().insert(sent);
     }
 
-    /// The request as it was sent.
+    /// Restores the request to its original form.
     pub(super) fn restore(mut request: Request) -> Request {
         if let Some(sent) = request.extensions_mut().remove::<Sent>() {
             *request.uri_mut() = sent.uri;
@@ -48,11 +48,11 @@ impl Sent {
     }
 }
 
-/// A request without its body, which both sides can be asked.
+/// A request without its body, which can be sent to both the swarm and the engine.
 #[derive(Clone)]
 pub(super) struct Question {
     parts: Parts,
-    /// `/v1.41`, or nothing.
+    /// The version prefix, such as `/v1.41`, or an empty string.
     prefix: String,
 }
 
@@ -74,22 +74,22 @@ impl<S: Send + Sync> FromRequestParts<S> for Question {
 }
 
 impl Question {
-    /// The request with `body`, which is empty or as it was sent.
+    /// Builds the request with `body`, which must be empty or the original body.
     pub(super) fn with_body(&self, body: impl Into<Body>) -> Request {
         Request::from_parts(self.parts.clone(), body.into())
     }
 
-    /// The request, which had no body.
+    /// Builds the request with an empty body.
     pub(super) fn request(&self) -> Request {
         self.with_body(Body::empty())
     }
 
-    /// The path without its version.
+    /// Returns the path without its version prefix.
     pub(super) fn path(&self) -> &str {
         version::unversioned(self.parts.uri.path())
     }
 
-    /// `GET` of `target`, a path with its query, in the same version.
+    /// Derives a `GET` request for `target` (a path and query) with the same API version.
     pub(super) fn get(&self, target: &str) -> Question {
         let mut question = self.clone();
         question.parts.method = Method::GET;
@@ -100,7 +100,7 @@ impl Question {
         question
     }
 
-    /// The same method and query for another path.
+    /// Derives a request for another path with the same method and query.
     pub(super) fn with_path(&self, path: &str) -> Question {
         let mut question = self.clone();
         match self.parts.uri.query() {
@@ -112,7 +112,7 @@ impl Question {
 
     fn set_target(&mut self, target: &str) {
         let target = PathAndQuery::try_from(format!("{}{target}", self.prefix));
-        // What cannot be in a path is no id, and nothing is found.
+        // Input that is invalid in a path can't be an ID, so let the lookup fail.
         self.parts.uri = target.map_or_else(|_| Uri::default(), Uri::from);
     }
 

@@ -1,5 +1,5 @@
-//! Requests whose answers pass to the client without being parsed: images and files, for speed, and
-//! `attach` and `exec` without an `Upgrade` header, where the engine leaves HTTP all the same.
+//! Requests whose responses are forwarded without parsing: image and file downloads, for speed, and
+//! `attach` and `exec` without an `Upgrade` header, since the engine still stops speaking HTTP.
 
 use axum::{body::to_bytes, extract::Request, response::Response};
 use bytes::{BufMut, BytesMut};
@@ -13,10 +13,10 @@ use crate::http::{
     version::unversioned,
 };
 
-/// Largest body of such a request. Only `exec` has one, with a few options.
+/// Maximum body size for these requests. Only `exec` has a body, with a few options.
 const MAX_BODY_BYTES: usize = 4 << 10;
 
-/// What follows a request; `None` if it is not one of these.
+/// Returns the kind of traffic that follows a request, or `None` if it isn't a raw request.
 pub(super) fn traffic(request: &Request) -> Option<Traffic> {
     let path = unversioned(request.uri().path());
     let (kind, action) = (path.split('/').nth(1)?, path.rsplit('/').next()?);
@@ -35,7 +35,7 @@ pub(super) fn traffic(request: &Request) -> Option<Traffic> {
 }
 
 impl WholeApi {
-    /// Lets the engine answer on the client's connection, which then ends.
+    /// Lets the engine respond directly on the client's connection, which is then closed.
     pub(super) async fn pass_raw(
         &self,
         mut request: Request,
@@ -48,7 +48,8 @@ impl WholeApi {
         let (mut head, body) = request.into_parts();
         let body = to_bytes(body, MAX_BODY_BYTES).await;
         let body = body.map_err(|error| ApiError::bad_request(error.to_string()))?;
-        // Else the engine would also answer the client's next request, which may be about the swarm.
+        // Otherwise the engine would also get the client's next request, which may be for the
+        // swarm.
         let close = HeaderValue::from_static("close");
         head.headers.insert(header::CONNECTION, close);
         let host = head.headers.entry(header::HOST);
@@ -58,7 +59,7 @@ impl WholeApi {
     }
 }
 
-/// A request as it is sent.
+/// Serializes a request for the wire.
 fn encode(head: &Parts, body: &[u8]) -> BytesMut {
     let mut request = BytesMut::new();
     let target = head.uri.path_and_query();

@@ -1,4 +1,4 @@
-//! Ping, versions and `docker info`: the engine's answers, with the state of the swarm in them.
+//! Ping, version, and `docker info`: adds the swarm's state to the engine's responses.
 
 use std::{
     sync::{Arc, atomic::Ordering},
@@ -21,14 +21,14 @@ use super::{
 };
 use crate::{cluster::authorization_warning, http::version::ApiVersion};
 
-/// Time for the engine's part of an answer.
+/// Timeout for the engine's part of a response.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
-/// The same for an engine that has not answered in time before, so that a hung engine does not delay
-/// each command about the swarm.
+/// A shorter timeout for an engine that has already timed out, so that a hung engine doesn't delay
+/// every swarm command.
 const HUNG_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl WholeApi {
-    /// Clients ping before each command, so this does not wait for the engine.
+    /// Responds to a ping without waiting for the engine, since clients ping before every command.
     pub(super) async fn ping(&self, request: Request) -> Response {
         let mut answer = self.swarm.answer(request).await;
         if answer.status().is_success() {
@@ -37,8 +37,8 @@ impl WholeApi {
         answer
     }
 
-    /// The engine's answer to a question that the swarm answers too. It does not wait for an engine
-    /// that is off.
+    /// Sends the engine a request that the swarm also handles. Fails immediately if the engine is
+    /// not running.
     pub(super) async fn ask_engine(&self, question: &Question) -> Result<Response, NoAnswer> {
         let limit = match self.is_hung.load(Ordering::Relaxed) {
             true => HUNG_TIMEOUT,
@@ -52,7 +52,8 @@ impl WholeApi {
         if let Ok(answer) = answer {
             return Ok(answer?.0);
         }
-        // An engine that is only busy would never meet the short timeout, so a late answer counts too.
+        // A busy engine would never meet the short timeout, so a late response also clears the
+        // flag.
         let is_hung = Arc::clone(&self.is_hung);
         tokio::spawn(async move {
             if timeout(ANSWER_TIMEOUT - limit, asking).await.is_ok() {
@@ -61,10 +62,10 @@ impl WholeApi {
         });
         Err(self
             .engine
-            .no_answer("it accepts requests but does not reply"))
+            .no_answer("it accepted the request but did not respond in time"))
     }
 
-    /// Both answers. If one side refuses, its answer is the client's.
+    /// Sends a request to both sides. If either rejects it, that response goes to the client.
     async fn ask_both(
         &self,
         question: &Question,
@@ -79,7 +80,7 @@ impl WholeApi {
     }
 }
 
-/// The engine's versions with one more component.
+/// Returns the engine's version information with Waxseal added as a component.
 pub(super) async fn version(
     State(api): State<Arc<WholeApi>>,
     question: Question,
@@ -107,7 +108,7 @@ pub(super) async fn version(
     Ok(engine.into_response())
 }
 
-/// The engine's facts with the state of the swarm, and the warnings of both.
+/// Returns the engine's info with the swarm state and the warnings from both sides.
 pub(super) async fn info(
     State(api): State<Arc<WholeApi>>,
     question: Question,
@@ -122,7 +123,7 @@ pub(super) async fn info(
         }
     };
     let mut all = take_list(&mut answer.value, "Warnings");
-    // The cluster's warnings have this one too, but only after the daemon has checked the engine.
+    // The cluster reports this warning too, but only after the daemon has checked the engine.
     let plugins = Vec::<String>::deserialize(&answer.value["Plugins"]["Authorization"]);
     let bypassed = authorization_warning(&plugins.unwrap_or_default());
     let bypassed = bypassed.map(|text| json!(format!("WARNING: {text}")));

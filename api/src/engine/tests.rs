@@ -1,4 +1,4 @@
-//! The server before a small engine on a unix socket.
+//! Tests the server in front of a fake engine on a Unix socket.
 
 mod fake;
 mod http2;
@@ -39,7 +39,7 @@ use crate::{
 
 const SOON: Duration = Duration::from_secs(5);
 
-/// The server of a manager before this engine.
+/// Starts a manager's server in front of `engine`.
 async fn before(engine: &FakeEngine) -> Running {
     serve(FakeCluster::manager().await, engine)
 }
@@ -68,7 +68,7 @@ async fn got(server: &Running, path: &str) -> (String, Value) {
     asked(server, "GET", path, "").await
 }
 
-/// Adds to `seen` what comes, until `text` is in it.
+/// Reads from the stream into `seen` until it contains `text`.
 async fn read_until(stream: &mut UnixStream, seen: &mut String, text: &str) {
     while !seen.contains(text) {
         let mut room = [0; 4096];
@@ -111,7 +111,7 @@ async fn the_engines_versions_hold_for_the_swarm_too() {
     assert_eq!(answer["message"], text);
     let (head, _) = got(&server, "/v1.12/nodes").await;
     assert!(head.starts_with("http/1.1 200"), "{head}");
-    // The engine is upgraded, which its next answer shows.
+    // Upgrade the engine. Its next response reveals the new version.
     engine.upgrade("1.60");
     got(&server, "/v1.41/containers/json").await;
     let nodes = async || got(&server, "/v1.60/nodes").await.0;
@@ -127,7 +127,7 @@ async fn the_first_ping_after_an_upgrade_has_the_new_version() {
     let server = before(&engine).await;
     assert!(got(&server, "/_ping").await.0.contains("api-version: 1.41"));
     engine.stop().await;
-    // No engine restarts faster.
+    // A real engine never restarts faster than this.
     sleep(Duration::from_millis(100)).await;
     let mut engine = FakeEngine::start("upgrade", Router::new());
     engine.upgrade("1.52");
@@ -161,7 +161,7 @@ async fn versions_and_facts_are_the_engines_with_the_state_of_the_swarm() {
         info.get("KernelMemory").is_none(),
         "absent fields stay absent"
     );
-    // Without the engine, what is known of the swarm is still shown.
+    // The swarm information is still shown while the engine is down.
     engine.stop().await;
     let (_, info) = got(&server, "/info").await;
     assert_eq!(info["Swarm"]["ControlAvailable"], true);
@@ -197,7 +197,7 @@ async fn a_connection_is_used_again_only_after_a_whole_answer() {
         got(&server, path).await;
         assert_ne!(number().await, kept, "{path}");
     }
-    // Those of an engine that has ended fail no request.
+    // Stale connections to a stopped engine don't cause requests to fail.
     engine.stop().await;
     let mut engine = FakeEngine::start("reuse", routes);
     number().await;
@@ -205,7 +205,7 @@ async fn a_connection_is_used_again_only_after_a_whole_answer() {
     engine.stop().await;
 }
 
-/// Sends each part back as soon as it has come.
+/// Echoes each chunk as soon as it arrives.
 async fn echo(request: Request) -> Response {
     Response::new(Body::from_stream(request.into_body().into_data_stream()))
 }
@@ -231,7 +231,7 @@ async fn bodies_pass_both_ways_while_they_are_sent() {
     engine.stop().await;
 }
 
-/// The trailers of the request as those of the answer.
+/// Returns the request's trailers as the response's trailers.
 async fn trailers(request: Request) -> Response {
     let auth = request.headers()["x-registry-auth"].clone();
     let body = request.into_body().collect().await.unwrap();
@@ -280,7 +280,7 @@ async fn a_hung_engine_delays_the_swarm_only_once() {
 
 #[tokio::test(start_paused = true)]
 async fn a_busy_engine_is_not_left_out() {
-    // The paused clock leaps to the next timer, also while bytes are on their way.
+    // The paused clock jumps to the next timer even while bytes are in flight.
     let _small_steps = AbortOnDropHandle::new(tokio::spawn(async {
         loop {
             sleep(Duration::from_millis(10)).await;
@@ -301,7 +301,7 @@ async fn a_busy_engine_is_not_left_out() {
         .route("/networks/prune", post(prune));
     let mut engine = FakeEngine::start("busy", routes);
     let server = before(&engine).await;
-    // It hangs, then it answers too late, then it is waited for again.
+    // The engine hangs, then responds too late, and then the server waits for it again.
     for is_listed in [false, false, true] {
         let (_, networks) = got(&server, "/networks").await;
         assert_eq!(networks[1]["Name"] == "own", is_listed, "{networks}");
@@ -513,7 +513,7 @@ async fn networks_of_both_are_under_one_path() {
     let mut engine = FakeEngine::start("networks", routes);
     let server = before(&engine).await;
     let create = async |body: &str| asked(&server, "POST", "/networks/create", body).await;
-    // 1. The cluster creates what spans hosts.
+    // 1. The cluster creates networks that span hosts.
     let (_, created) = create(r#"{"Name":"web","Driver":"overlay"}"#).await;
     let id = created["Id"].as_str().unwrap();
     assert_eq!(id.len(), 25, "{id}");
@@ -526,10 +526,10 @@ async fn networks_of_both_are_under_one_path() {
         let (head, _) = create(taken).await;
         assert!(head.starts_with("http/1.1 409"), "{taken}: {head}");
     }
-    // The engine alone knows drivers of plugins. The cluster has none of them.
+    // Plugin drivers exist only in the engine, not in the cluster.
     let (_, refused) = create(r#"{"Name":"more","Driver":"weave"}"#).await;
     assert_eq!(refused["message"], "plugin \"weave\" not found");
-    // 2. Once a network of the cluster is in use here, the engine describes it.
+    // 2. Once a cluster network is in use on this host, the engine describes it.
     let names = async || {
         let (_, all) = got(&server, "/networks").await;
         let all = all.as_array().unwrap().iter();
@@ -553,7 +553,7 @@ async fn networks_of_both_are_under_one_path() {
     assert_eq!(host["Scope"], "swarm");
     let (head, _) = got(&server, "/networks/none?scope=local").await;
     assert!(head.starts_with("http/1.1 404"), "{head}");
-    // 3. Whoever has it removes it.
+    // 3. A network is removed by the side that owns it.
     let (head, _) = asked(&server, "DELETE", "/networks/own", "").await;
     assert!(head.starts_with("http/1.1 204"), "{head}");
     let (_, removed) = asked(&server, "POST", "/networks/prune", "").await;
@@ -591,7 +591,7 @@ async fn events_of_both_are_in_one_stream() {
     read_until(&mut stream, &mut seen, "\"name\":\"new\"").await;
     let places = ["container", "image", "secret"].map(|kind| seen.find(kind).unwrap());
     assert!(places.is_sorted(), "{seen}");
-    // It ends with the engine, so that the client looks again at what it follows.
+    // The stream ends when the engine stops, so that the client refreshes what it is watching.
     engine.stop().await;
     read_until(&mut stream, &mut seen, "\r\n0\r\n\r\n").await;
     server.stop().await;

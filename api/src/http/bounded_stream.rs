@@ -1,4 +1,4 @@
-//! A queue with a limit in bytes, for clients that read events or logs.
+//! A queue with a byte limit, for clients that stream events or logs.
 
 use std::{
     pin::Pin,
@@ -10,10 +10,10 @@ use bytes::Bytes;
 use futures::Stream;
 use tokio::sync::{Semaphore, TryAcquireError, mpsc};
 
-/// Most bytes that wait for one reader.
+/// Maximum number of bytes queued for one reader.
 pub(crate) const READER_BYTES: usize = 1 << 20;
 
-/// Creates a queue that holds [`READER_BYTES`].
+/// Creates a queue that holds up to [`READER_BYTES`].
 pub(crate) fn queue() -> (ChunkSender, ChunkReceiver) {
     let (tx, chunks) = mpsc::unbounded_channel();
     let room = Arc::new(Semaphore::new(READER_BYTES));
@@ -24,24 +24,21 @@ pub(crate) fn queue() -> (ChunkSender, ChunkReceiver) {
     (sender, ChunkReceiver { chunks, room })
 }
 
-/// The sending side of the queue.
 pub(crate) struct ChunkSender {
     chunks: mpsc::UnboundedSender<Bytes>,
-    /// One permit for each byte that may be added.
+    /// One permit for each byte of free space.
     room: Arc<Semaphore>,
 }
 
-/// The reason why a chunk was not added.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum TrySendError {
-    /// The queue is full.
     Full,
-    /// The reader is gone.
+    /// The receiver was dropped.
     Gone,
 }
 
 impl ChunkSender {
-    /// Adds a chunk if there is room.
+    /// Adds a chunk if there is space.
     pub(crate) fn try_send(&self, chunk: Bytes) -> Result<(), TrySendError> {
         let permit = self.room.try_acquire_many(cost(&chunk));
         permit
@@ -53,7 +50,7 @@ impl ChunkSender {
         self.chunks.send(chunk).map_err(|_| TrySendError::Gone)
     }
 
-    /// Adds a chunk once there is room; `false` if the reader is gone.
+    /// Waits for space and adds a chunk. Returns false if the receiver was dropped.
     pub(crate) async fn send(&self, chunk: Bytes) -> bool {
         match self.room.acquire_many(cost(&chunk)).await {
             Ok(permit) => {
@@ -64,19 +61,18 @@ impl ChunkSender {
         }
     }
 
-    /// Adds the last chunk, even if the queue is full.
+    /// Adds the final chunk, even if the queue is full.
     pub(crate) fn send_last(&self, chunk: Bytes) {
-        // The reader may be gone already.
+        // The receiver may have been dropped already.
         let _ = self.chunks.send(chunk);
     }
 
-    /// Returns true if the reader is gone.
     pub(crate) fn is_closed(&self) -> bool {
         self.chunks.is_closed()
     }
 }
 
-/// The reading side of the queue; it ends when its [`ChunkSender`] is dropped.
+/// The receiving half of the queue. The stream ends when its [`ChunkSender`] is dropped.
 pub(crate) struct ChunkReceiver {
     chunks: mpsc::UnboundedReceiver<Bytes>,
     room: Arc<Semaphore>,
@@ -100,7 +96,7 @@ impl Drop for ChunkReceiver {
     }
 }
 
-/// A chunk larger than the whole queue waits until the queue is empty.
+/// Caps the cost so that an oversized chunk can be sent once the queue is empty.
 fn cost(chunk: &Bytes) -> u32 {
     u32::try_from(chunk.len().min(READER_BYTES)).unwrap_or(u32::MAX)
 }

@@ -1,8 +1,9 @@
 //! Keeps a request from reporting a committed change as rejected.
 //!
-//! Every request records its last committed change here. From then on, its reads use this manager's
-//! own state, which doesn't need a leader. If a later step fails anyway, the error says that the
-//! change took effect. Handlers get both by using the methods of [`Api`](super::shared::Api).
+//! Every request records its last committed change here. After that, its reads use this manager's
+//! own state, which doesn't need a leader. If a later step still fails, the error states that the
+//! change took effect. Handlers get both behaviors by using the methods of
+//! [`Api`](super::shared::Api).
 
 use std::cell::Cell;
 
@@ -11,16 +12,16 @@ use waxseal_cluster::Applied;
 use crate::http::error::ApiError;
 
 tokio::task_local! {
-    /// The state's version after the last change that the current request committed.
+    /// The state version after the last change that the current request committed.
     static COMMITTED: Cell<Option<u64>>;
 }
 
-/// Runs the handler of one request.
+/// Runs a request handler with commit tracking.
 pub(crate) fn track<F: Future>(handler: F) -> impl Future<Output = F::Output> {
     COMMITTED.scope(Cell::new(None), handler)
 }
 
-/// The state version that contains the current request's changes, if it has made any.
+/// Returns the state version that contains the current request's changes, if it made any.
 pub(super) fn version() -> Option<u64> {
     COMMITTED.try_with(Cell::get).ok().flatten()
 }
@@ -33,15 +34,15 @@ pub(super) fn record(outcome: Result<Applied, ApiError>) -> Result<Applied, ApiE
     Ok(applied)
 }
 
-/// The error to report for a failed read. After a commit, it omits the cause, which clients know as
-/// the text of a rejection.
+/// Returns the error for a failed read. After a commit, the cause is omitted, because clients would
+/// interpret its text as a rejection.
 pub(super) fn read_error(error: ApiError) -> ApiError {
     if version().is_none() {
         return error;
     }
     ApiError::unavailable(
-        "the change took effect, but this manager lost contact with the others before it could read \
-         the result; don't repeat the change, and run `waxseal status` to check the managers",
+        "the change took effect, but this manager lost contact with the others before it could \
+         read the result; don't repeat the change, and run `waxseal status` to check the managers",
     )
 }
 

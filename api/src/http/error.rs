@@ -1,8 +1,8 @@
-//! Errors of the Engine API: a status and `{"message": …}`.
+//! Engine API errors, which consist of a status and `{"message": …}`.
 //!
-//! Only this module turns a [`ClusterError`] or a [`Refusal`] into a status code and the text for
-//! the client, both as the Docker Engine has them. Under `/waxseal/v1/` the same error is a problem
-//! document (RFC 9457).
+//! This is the only module that converts a [`ClusterError`] or a [`Refusal`] to a status code and a
+//! message, both of which match Docker Engine's. Under `/waxseal/v1/`, the same error is sent as a
+//! problem document (RFC 9457).
 
 use axum::{
     body::Body,
@@ -16,44 +16,34 @@ use waxseal_cluster::{Lookup, Refusal};
 
 use crate::{cluster::ClusterError, http::APPLICATION_JSON};
 
-/// A manager-only call on a node that is in no swarm (or in state error).
+/// A manager-only call on a node that is not in a swarm or is in the error state.
 pub(crate) const NOT_A_MANAGER: &str = "This node is not a swarm manager. Use \"docker swarm init\" or \"docker swarm join\" to connect this node to swarm and try again.";
 /// A manager-only call on a worker.
 const WORKER: &str = "This node is not a swarm manager. Worker nodes can't be used to view or modify cluster state. Please run this command on a manager node or promote the current node to a manager.";
 /// A manager-only call on a manager that is starting.
 const PREPARING: &str = "This node is not a swarm manager. Manager is being prepared or has trouble connecting to the cluster.";
-/// Any call while locked.
+/// Any call on a locked node.
 pub(crate) const LOCKED: &str = "Swarm is encrypted and needs to be unlocked before it can be used. Please use \"docker swarm unlock\" to unlock it.";
-/// The certificates expired while the node was away.
+/// The certificates expired while the node was offline.
 const EXPIRED: &str =
     "Swarm certificates have expired. To replace them, leave the swarm and join again.";
-/// Init or join on a node that is in a swarm.
+/// Init or join on a node that is already in a swarm.
 const ALREADY_PART: &str = "This node is already part of a swarm. Use \"docker swarm leave\" to leave this swarm and join another one.";
-/// Leave of a node that is in no swarm.
+/// Leave on a node that is not in a swarm.
 pub(crate) const NOT_PART: &str = "This node is not part of a swarm";
-/// The join timed out and continues in the background.
 const JOIN_TIMEOUT: &str = "Timeout was reached before node joined. The attempt to join the swarm will continue in the background. Use the \"docker info\" command to see the current swarm status of your node.";
-/// No quorum.
 const NO_LEADER: &str = "The swarm does not have a leader. It's possible that too few managers are online. Make sure more than half of the managers are online.";
 
-/// The gRPC codes whose names appear in the Engine's texts.
+/// The gRPC codes whose names appear in Docker Engine's error messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Code {
-    /// 400.
     InvalidArgument,
-    /// 409.
     AlreadyExists,
-    /// 403.
     PermissionDenied,
-    /// 400.
     FailedPrecondition,
-    /// 501.
     Unimplemented,
-    /// 500.
     DeadlineExceeded,
-    /// 500.
     Unknown,
-    /// 500.
     Internal,
 }
 
@@ -84,65 +74,62 @@ impl Code {
     }
 }
 
-/// Marks a response that belongs to no route and therefore has no API headers.
+/// Marks a response that matched no route and therefore has no API headers.
 #[derive(Clone, Copy)]
 pub(crate) struct PageNotFound;
 
 const PAGE_NOT_FOUND: &str = "page not found";
 
-/// An error for the client: a status code and a text without secrets.
+/// An error for the client: a status code and a message that contains no secrets.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ApiError {
-    /// The status code.
     pub(crate) status: StatusCode,
-    /// The text.
     pub(crate) message: String,
 }
 
 impl ApiError {
-    /// A status and a text.
     pub(crate) fn new(status: StatusCode, message: impl Into<String>) -> ApiError {
         ApiError {
             status,
             message: message.into(),
         }
     }
-    /// 400 without the RPC wrapper, for errors of the HTTP layer.
+    /// Returns a 400 error without the RPC wrapper, for errors in the HTTP layer.
     pub(crate) fn bad_request(message: impl Into<String>) -> ApiError {
         ApiError::new(StatusCode::BAD_REQUEST, message)
     }
-    /// 500 without the RPC wrapper.
+    /// Returns a 500 error without the RPC wrapper.
     pub(crate) fn internal(message: impl Into<String>) -> ApiError {
         ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, message)
     }
-    /// 501 without the RPC wrapper.
+    /// Returns a 501 error without the RPC wrapper.
     pub(crate) fn not_implemented(message: impl Into<String>) -> ApiError {
         ApiError::new(StatusCode::NOT_IMPLEMENTED, message)
     }
-    /// 503 without the RPC wrapper.
+    /// Returns a 503 error without the RPC wrapper.
     pub(crate) fn unavailable(message: impl Into<String>) -> ApiError {
         ApiError::new(StatusCode::SERVICE_UNAVAILABLE, message)
     }
-    /// `rpc error: code = <code> desc = <text>` with the code's status.
+    /// Returns `rpc error: code = <code> desc = <text>` with the code's HTTP status.
     pub(crate) fn rpc(code: Code, text: impl std::fmt::Display) -> ApiError {
         ApiError::new(
             code.status(),
             format!("rpc error: code = {} desc = {text}", code.name()),
         )
     }
-    /// 400 `rpc error: code = InvalidArgument desc = …`.
+    /// Returns a 400 error with `rpc error: code = InvalidArgument desc = …`.
     pub(crate) fn invalid_argument(text: impl std::fmt::Display) -> ApiError {
         ApiError::rpc(Code::InvalidArgument, text)
     }
-    /// 404 `<kind> <input> not found`.
+    /// Returns a 404 error with `<kind> <input> not found`.
     pub(crate) fn not_found(kind: &str, input: &str) -> ApiError {
         ApiError::new(StatusCode::NOT_FOUND, format!("{kind} {input} not found"))
     }
-    /// 404 `page not found`, which has no API headers.
+    /// Returns a 404 error with `page not found`, which is sent without API headers.
     pub(crate) fn page_not_found() -> ApiError {
         ApiError::new(StatusCode::NOT_FOUND, PAGE_NOT_FOUND)
     }
-    /// This error as a problem document (RFC 9457), for `/waxseal/v1/`.
+    /// Converts this error to a problem document (RFC 9457) for `/waxseal/v1/`.
     pub(crate) fn into_problem(self) -> Response {
         problem(self.status, &self.message, &())
     }
@@ -163,7 +150,7 @@ impl IntoResponse for Problem {
     }
 }
 
-/// A problem document (RFC 9457) with `members` beside its own.
+/// Builds a problem document (RFC 9457) with `members` added to the standard fields.
 pub(crate) fn problem<M: Serialize>(status: StatusCode, detail: &str, members: &M) -> Response {
     let mut body = json!(ProblemDetails {
         r#type: "about:blank".to_owned(),
@@ -184,7 +171,7 @@ pub(crate) fn problem<M: Serialize>(status: StatusCode, detail: &str, members: &
     response
 }
 
-/// The object that a lookup found, or 404, or 400 if it is ambiguous.
+/// Returns the object from a lookup. Fails with 404 if it is missing or 400 if it is ambiguous.
 pub(crate) fn found<T>(
     lookup: Lookup<T>,
     kind: &str,
@@ -233,7 +220,7 @@ impl From<Refusal> for ApiError {
             Refusal::NotFound { .. } => {
                 return ApiError::new(StatusCode::NOT_FOUND, refusal.to_string());
             }
-            // An engine compares names of networks itself, without a call to the cluster.
+            // Docker Engine checks network names itself, so this error has no RPC wrapper.
             Refusal::NameTaken {
                 kind: "network", ..
             } => return ApiError::new(StatusCode::CONFLICT, refusal.to_string()),
@@ -248,7 +235,7 @@ impl From<Refusal> for ApiError {
             }
             Refusal::Unimplemented { .. } => Code::Unimplemented,
             Refusal::TooNew { .. } => return ApiError::internal(refusal.to_string()),
-            // The enum may grow in its crate; an unknown variant is an error of this program.
+            // The other crate may add variants. An unhandled one is a bug here.
             _ => Code::Unknown,
         };
         ApiError::rpc(code, refusal)

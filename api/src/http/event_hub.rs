@@ -1,4 +1,4 @@
-//! The hub of events, which keeps the last ones and sends new ones to readers.
+//! The event hub, which buffers recent events and sends new ones to subscribers.
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
@@ -19,14 +19,14 @@ use crate::{
     },
 };
 
-/// Events kept for `since` (the Docker Engine's number).
+/// The number of events buffered for `since`, the same as in Docker Engine.
 const MAX_RECENT_EVENTS: usize = 256;
-/// The last line for a reader whose queue is full, in the form of errors in an engine's streams.
+/// The final line sent to a reader whose queue is full, in Docker Engine's stream error format.
 const TOO_SLOW: &[u8] = b"{\"errorDetail\":{\"message\":\"events came faster than they were read; ask again with since\"},\"error\":\"events came faster than they were read; ask again with since\"}\n";
-/// Delay before following the cluster again after its stream of changes ended.
+/// Delay before resubscribing after the cluster's change stream closes.
 const FOLLOW_RETRY_DELAY: Duration = Duration::from_secs(1);
-/// Filter keys that are compared with the start of an object's id or name, whatever its kind: an
-/// engine ignores the kind too.
+/// Filter keys that match a prefix of an object's ID or name. As in Docker Engine, the object's
+/// type is ignored.
 const NAMES: &[&str] = &[
     "secret",
     "config",
@@ -39,7 +39,7 @@ const NAMES: &[&str] = &[
     "daemon",
 ];
 
-/// The last events and the readers of new ones.
+/// Recent events and the current subscribers.
 #[derive(Default)]
 pub(crate) struct Hub {
     inner: Mutex<Inner>,
@@ -57,7 +57,7 @@ struct Reader {
 }
 
 impl Hub {
-    /// Turns changes into events, for as long as it is polled.
+    /// Converts cluster changes into events. Never returns.
     pub(crate) async fn follow(&self, store: &dyn Store) {
         loop {
             let mut changes = store.changes();
@@ -67,7 +67,7 @@ impl Hub {
                     Err(RecvError::Lagged(records)) => {
                         warn!(
                             records,
-                            "events were lost: changes came faster than they were read"
+                            "dropped events because changes arrived faster than they were read"
                         );
                     }
                     Err(RecvError::Closed) => break,
@@ -77,25 +77,25 @@ impl Hub {
         }
     }
 
-    /// Drops the kept events, because the node has left their cluster.
+    /// Clears the buffered events after the node leaves its cluster.
     pub(crate) fn forget(&self) {
         self.inner.lock().recent.clear();
     }
 
-    /// The number of readers.
+    /// Returns the number of connected readers.
     pub(crate) fn listeners(&self) -> usize {
         let mut inner = self.inner.lock();
         inner.readers.retain(|reader| !reader.lines.is_closed());
         inner.readers.len()
     }
 
-    /// The kept events that match a reader's filter.
+    /// Returns the buffered events that match a filter.
     pub(crate) fn recent(&self, wanted: &EventFilter) -> Vec<Bytes> {
         self.inner.lock().recent(wanted)
     }
 
-    /// The kept events and all new ones, as lines, without a gap between them. The stream ends if
-    /// it is read too slowly.
+    /// Returns the buffered events and a stream of new ones, with no gap in between. The stream
+    /// ends if it is read too slowly.
     pub(crate) fn subscribe(&self, wanted: Arc<EventFilter>) -> (Vec<Bytes>, ChunkReceiver) {
         let mut inner = self.inner.lock();
         inner.readers.retain(|reader| !reader.lines.is_closed());
@@ -113,7 +113,6 @@ impl Hub {
     }
 }
 
-/// The events that a reader asks for.
 #[derive(Debug)]
 pub(crate) struct EventFilter {
     pub(crate) since: Option<OffsetDateTime>,
@@ -122,7 +121,7 @@ pub(crate) struct EventFilter {
 }
 
 impl EventFilter {
-    /// Returns true if past events are asked for.
+    /// Returns true if the client requested past events.
     fn past(&self) -> bool {
         self.since.is_some() || self.until.is_some()
     }
@@ -205,7 +204,7 @@ struct Actor<'a> {
     attributes: &'a std::collections::BTreeMap<String, String>,
 }
 
-/// The event as the Engine API shows it, with a newline.
+/// Serializes an event in the Engine API format, followed by a newline.
 fn line(event: &Event) -> Bytes {
     let time = event.time;
     let shown = Line {
@@ -277,7 +276,7 @@ mod tests {
             assert!(quick.next().await.is_some());
         }
         assert_eq!(hub.listeners(), 1);
-        // Lines from before the limit still arrive, then the reason for the end.
+        // Lines queued before the limit was hit still arrive, followed by the error.
         let mut lines: Vec<_> = slow.collect().await;
         assert_eq!(lines.pop().as_deref(), Some(TOO_SLOW));
         let why: serde_json::Value = serde_json::from_slice(TOO_SLOW).unwrap();

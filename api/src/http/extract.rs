@@ -1,4 +1,4 @@
-//! Extractors for handlers: id, query, caller, version, body.
+//! Request extractors for the ID, query, caller, API version, and body.
 
 use std::time::Duration;
 
@@ -32,29 +32,29 @@ use crate::{
     json::decode::{DecodeError, Rest, decode},
 };
 
-/// Time for a whole body, because it holds a part of the budget that others wait for.
+/// Timeout for an entire body, since it holds part of a budget that other requests wait for.
 const BODY_TIMEOUT: Duration = Duration::from_secs(60);
-/// Longest pause within a body.
+/// Maximum pause between parts of a body.
 const BODY_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
-const BODY_TOO_LATE: &str = "the request body did not come in time; send it without pauses";
+const BODY_TOO_LATE: &str = "timed out waiting for the request body; send it without long pauses";
 
-/// Facts about a request from the transport; the server puts them into its extensions.
+/// Transport information that the server stores in a request's extensions.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct RequestInfo {
-    /// The version in the path prefix, or the newest without one.
+    /// The version in the path prefix, or the newest version if there is no prefix.
     pub(crate) version: ApiVersion,
     /// True if the path has a version prefix.
     pub(crate) names_version: bool,
-    /// The caller; `None` for calls within the process.
+    /// The caller, or `None` for in-process calls.
     pub(crate) peer: Option<Peer>,
 }
 
 /// The caller at the other end of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Peer {
-    /// The user of a process on this host.
+    /// The user ID of a local process.
     Uid(u32),
-    /// A client certificate, by the first bytes of its SHA-256.
+    /// A client certificate, identified by the first bytes of its SHA-256 hash.
     Certificate([u8; 8]),
 }
 
@@ -72,7 +72,7 @@ impl RequestInfo {
     }
 }
 
-/// The one path parameter `{id}`, decoded.
+/// The decoded `{id}` path parameter.
 pub(crate) struct Id(pub(crate) String);
 
 impl<S: Send + Sync> FromRequestParts<S> for Id {
@@ -94,7 +94,7 @@ impl<S: Send + Sync> FromRequestParts<S> for ApiVersion {
     }
 }
 
-/// The version, if the path names one.
+/// The API version, if the path specifies one.
 pub(crate) struct NamedVersion(pub(crate) Option<ApiVersion>);
 
 impl<S: Send + Sync> FromRequestParts<S> for NamedVersion {
@@ -106,7 +106,7 @@ impl<S: Send + Sync> FromRequestParts<S> for NamedVersion {
     }
 }
 
-/// The caller as the actor of commands: the peer of the API socket.
+/// The peer of the API socket, as the actor to record in commands.
 pub(crate) struct Caller(pub(crate) Actor);
 
 impl<S: Send + Sync> FromRequestParts<S> for Caller {
@@ -125,7 +125,7 @@ impl<S: Send + Sync> FromRequestParts<S> for Caller {
     }
 }
 
-/// The decoded query. Of repeated keys the first value is used.
+/// The decoded query parameters. If a key is repeated, its first value is used.
 #[derive(Debug, Default)]
 pub(crate) struct Params {
     pairs: Vec<(String, String)>,
@@ -143,10 +143,10 @@ impl<S: Send + Sync> FromRequestParts<S> for Params {
 }
 
 impl Params {
-    /// Reads `a=1&b=2`.
+    /// Parses a query such as `a=1&b=2`.
     ///
     /// # Errors
-    /// 400 for an invalid escape.
+    /// Returns 400 for an invalid escape.
     pub(crate) fn parse(query: &str) -> Result<Params, ApiError> {
         let mut pairs = Vec::new();
         for pair in query.split('&').filter(|pair| !pair.is_empty()) {
@@ -159,7 +159,6 @@ impl Params {
         })
     }
 
-    /// The value of `key`, if it is there.
     pub(crate) fn get(&self, key: &str) -> Option<&str> {
         self.pairs
             .iter()
@@ -167,19 +166,18 @@ impl Params {
             .map(|(_, value)| value.as_str())
     }
 
-    /// All values of `key`.
     pub(crate) fn all(&self, key: &str) -> impl Iterator<Item = &str> {
         let pairs = self.pairs.iter().filter(move |(name, _)| name == key);
         pairs.map(|(_, value)| value.as_str())
     }
 
-    /// The value of `key`, or an empty text.
+    /// Returns the value of `key`, or an empty string if it is absent.
     pub(crate) fn text(&self, key: &str) -> &str {
         self.get(key).unwrap_or("")
     }
 
-    /// A loose boolean (`force`, `stdout`, `follow`, …): false when empty, `0`,
-    /// `no`, `false`, `none` in any case, true for anything else.
+    /// Parses a lenient boolean, such as `force`, `stdout`, or `follow`. An empty value, `0`, `no`,
+    /// `false`, and `none` are false (ignoring case), and everything else is true.
     pub(crate) fn loose(&self, key: &str) -> bool {
         let value = self.text(key).trim();
         !["", "0", "no", "false", "none"]
@@ -187,11 +185,11 @@ impl Params {
             .any(|no| value.eq_ignore_ascii_case(no))
     }
 
-    /// A strict boolean (`rotateWorkerToken`, `insertDefaults`, `status`): only
-    /// the spellings that Go's parser takes; false when empty or absent.
+    /// Parses a strict boolean, such as `rotateWorkerToken`, `insertDefaults`, or `status`. Only
+    /// the spellings that Go accepts are valid. An empty or absent value is false.
     ///
     /// # Errors
-    /// Any other value, so that the caller can write its own error.
+    /// Returns the invalid value, so that the caller can build its own error.
     pub(crate) fn strict(&self, key: &str) -> Result<bool, &str> {
         match self.text(key) {
             "1" | "t" | "T" | "TRUE" | "true" | "True" => Ok(true),
@@ -200,22 +198,23 @@ impl Params {
         }
     }
 
-    /// A strict boolean of the query.
+    /// Parses a strict boolean.
     ///
     /// # Errors
-    /// 400 with the engine's text.
+    /// Returns 400 with Docker Engine's message.
     pub(crate) fn flag(&self, key: &str) -> Result<bool, ApiError> {
         self.strict(key).map_err(|value| {
             ApiError::bad_request(format!(
-                "invalid value for {key}: {value}: strconv.ParseBool: parsing \"{value}\": invalid syntax"
+                "invalid value for {key}: {value}: strconv.ParseBool: parsing \"{value}\": \
+                 invalid syntax"
             ))
         })
     }
 
-    /// The object version `?version=`, required.
+    /// Parses the required object version, `?version=`.
     ///
     /// # Errors
-    /// 400 `invalid <noun> version '<raw>': strconv.ParseUint: …`.
+    /// Returns 400 with `invalid <noun> version '<raw>': strconv.ParseUint: …`.
     pub(crate) fn version(&self, noun: &str) -> Result<u64, ApiError> {
         let raw = self.text("version");
         if !raw.is_empty() && raw.bytes().all(|byte| byte.is_ascii_digit()) {
@@ -230,19 +229,19 @@ impl Params {
         })
     }
 
-    /// The object version `?version=`, required, with the short error.
+    /// Parses the required object version, `?version=`, with a shorter error message.
     ///
     /// # Errors
-    /// 400 `invalid <noun> version`.
+    /// Returns 400 with `invalid <noun> version`.
     pub(crate) fn version_plain(&self, noun: &str) -> Result<u64, ApiError> {
         self.version(noun)
             .map_err(|_| ApiError::bad_request(format!("invalid {noun} version")))
     }
 
-    /// The filters `?filters=`, of which only `accepted` keys are allowed.
+    /// Parses `?filters=`, allowing only the `accepted` keys.
     ///
     /// # Errors
-    /// Malformed filters and unknown keys, with the texts of the requested version.
+    /// Fails for malformed filters and unknown keys, with the requested API version's messages.
     pub(crate) fn filters(&self, accepted: &[&str]) -> Result<Filters, ApiError> {
         Filters::parse(
             self.text("filters"),
@@ -252,7 +251,7 @@ impl Params {
     }
 }
 
-/// Decodes `%41` and `+` in a query.
+/// Decodes percent escapes and `+` in a query.
 fn unescape(text: &str) -> Result<String, ApiError> {
     if !text.contains(['%', '+']) {
         return Ok(text.to_owned());
@@ -278,11 +277,11 @@ fn unescape(text: &str) -> Result<String, ApiError> {
             other => out.push(other),
         }
     }
-    String::from_utf8(out).map_err(|_| ApiError::bad_request("query is not UTF-8"))
+    String::from_utf8(out).map_err(|_| ApiError::bad_request("the query is not valid UTF-8"))
 }
 
-/// A JSON body that is read completely, decoded and then wiped, as any body may contain a secret, a
-/// token or a key.
+/// A decoded JSON body. The raw bytes are wiped afterward, because any body may contain a secret,
+/// token, or key.
 pub(crate) struct Json<T>(pub(crate) T);
 
 impl<T: DeserializeOwned + Default> FromRequest<Shared> for Json<T> {
@@ -332,7 +331,7 @@ fn content_length(headers: &HeaderMap) -> Option<usize> {
     headers.get(CONTENT_LENGTH)?.to_str().ok()?.parse().ok()
 }
 
-/// As in Docker 28.x, a body must have the content type of JSON.
+/// Requires a JSON content type for any body, as Docker 28.x does.
 fn check_content_type(headers: &HeaderMap, has_body: bool) -> Result<(), ApiError> {
     let value = headers.get(CONTENT_TYPE).map_or(&[][..], |v| v.as_bytes());
     if value == b"application/json" || (value.is_empty() && !has_body) {
@@ -353,7 +352,7 @@ fn check_content_type(headers: &HeaderMap, has_body: bool) -> Result<(), ApiErro
     )))
 }
 
-/// The whole body, without a copy if it arrived in one piece.
+/// Reads the entire body, without copying if it arrived in one piece.
 async fn read_body(mut body: Body, length: Option<usize>) -> Result<Bytes, ApiError> {
     let too_large = || {
         ApiError::new(
@@ -377,8 +376,7 @@ async fn read_body(mut body: Body, length: Option<usize>) -> Result<Bytes, ApiEr
                 return Err(too_late());
             }
         };
-        let frame =
-            frame.map_err(|_| ApiError::bad_request("request body ended before its length"))?;
+        let frame = frame.map_err(|_| ApiError::bad_request("the request body is incomplete"))?;
         let Ok(data) = frame.into_data() else {
             continue;
         };
@@ -397,8 +395,8 @@ async fn read_body(mut body: Body, length: Option<usize>) -> Result<Bytes, ApiEr
     Ok(gathered.unwrap_or_default().freeze())
 }
 
-/// Wipes a buffer unless it is a part of the connection's own. That one is wiped when it is freed, as
-/// all memory of the process.
+/// Wipes a buffer unless it is shared with the connection's buffer, which is wiped when it is
+/// freed, like all of the process's memory.
 fn wipe(bytes: Bytes) {
     if let Ok(mut bytes) = bytes.try_into_mut() {
         bytes.zeroize();

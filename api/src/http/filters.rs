@@ -1,4 +1,4 @@
-//! The `filters` query value.
+//! Parses and applies the `filters` query parameter.
 
 use std::collections::BTreeMap;
 
@@ -8,19 +8,19 @@ use waxseal_cluster::objects::Annotations;
 
 use crate::http::{error::ApiError, version::ApiVersion};
 
-/// Filters by key. One value of a key must match (of labels all), and all keys must match.
+/// Filter values by key. Every key must match on one of its values, or on all of them for labels.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Filters(BTreeMap<String, Vec<String>>);
 
-/// Go's name of the type that filters are first decoded as.
+/// The name of the Go type that Docker first decodes filters into.
 const GO_TYPE: &str = "map[string]map[string]bool";
 
 impl Filters {
-    /// Reads `{"name":{"a":true}}` or `{"name":["a"]}`; empty is no filter.
+    /// Parses `{"name":{"a":true}}` or `{"name":["a"]}`. An empty string means no filters.
     ///
     /// # Errors
-    /// 400 or 500 for a malformed text, 400 for a key that is not in `accepted`, with the texts of
-    /// Docker 28.x from 1.42 on and of 20.10 below.
+    /// Returns 400 or 500 for malformed input, and 400 for a key that is not in `accepted`. The
+    /// messages match Docker 28.x for API 1.42 and later, and Docker 20.10 before that.
     pub(crate) fn parse(
         text: &str,
         accepted: &[&str],
@@ -49,12 +49,11 @@ impl Filters {
         }
     }
 
-    /// Returns true if there are no filters.
     pub(crate) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// The values of a key; empty if the key is not there.
+    /// Returns a key's values, or an empty slice if the key is absent.
     pub(crate) fn values(&self, key: &str) -> &[String] {
         self.0.get(key).map_or(&[], Vec::as_slice)
     }
@@ -82,14 +81,14 @@ impl Filters {
         })
     }
 
-    /// Returns true if `actual` is one of the key's words, in any case. Empty words are ignored.
+    /// Returns true if `actual` equals one of the key's nonempty values, ignoring case.
     pub(crate) fn word(&self, key: &str, actual: &str) -> bool {
         let words = || self.values(key).iter().filter(|word| !word.is_empty());
         words().next().is_none() || words().any(|word| word.eq_ignore_ascii_case(actual))
     }
 
-    /// Like [`Filters::labels`], but an empty value only asks for the label. Docker does this for
-    /// objects of the cluster, unlike events and networks.
+    /// Like [`Filters::labels`], but an empty value only requires that the label exists. Docker
+    /// does this for cluster objects, but not for events and networks.
     pub(crate) fn stored_labels(&self, key: &str, labels: &BTreeMap<String, String>) -> bool {
         self.values(key).iter().all(|wanted| {
             let (name, value) = wanted.split_once('=').unwrap_or((wanted, ""));
@@ -99,7 +98,7 @@ impl Filters {
         })
     }
 
-    /// [`Filters::stored_labels`] for the labels of an object's annotations.
+    /// Applies [`Filters::stored_labels`] to the labels in an object's annotations.
     pub(crate) fn annotations(&self, key: &str, annotations: Option<&Annotations>) -> bool {
         match annotations {
             Some(annotations) => self.stored_labels(key, &annotations.labels),
@@ -107,7 +106,7 @@ impl Filters {
         }
     }
 
-    /// Returns true if `labels` has everything that the key's values (`k` or `k=v`) ask for.
+    /// Returns true if `labels` matches all of the key's values (`k` or `k=v`).
     pub(crate) fn labels(&self, key: &str, labels: &BTreeMap<String, String>) -> bool {
         self.values(key).iter().all(|wanted| {
             let (name, value) = match wanted.split_once('=') {
@@ -121,7 +120,7 @@ impl Filters {
     }
 }
 
-/// Reads both forms; the text of the error is what 20.10 answers.
+/// Parses either filter format. Error messages match Docker 20.10's.
 fn read(text: &str) -> Result<Filters, String> {
     let value: Value = serde_json::from_str(text).map_err(|error| {
         if error.is_eof() {

@@ -1,4 +1,4 @@
-//! The transport: listeners, requests, responses, errors, and the table of routes with its OpenAPI
+//! The HTTP transport: listeners, requests, responses, errors, and the route table with its OpenAPI
 //! description.
 
 pub(crate) mod bounded_stream;

@@ -24,7 +24,6 @@ use crate::{
 /// Prefix of Waxseal's own paths, whose errors are problem documents (RFC 9457).
 const WAXSEAL_PREFIX: &str = "/waxseal/";
 
-/// The routes of this module.
 pub(crate) fn routes() -> Routes {
     Routes::new().get(
         "/waxseal/v1/openapi.json",
@@ -50,7 +49,7 @@ pub(crate) fn build(operations: &[Operation]) -> Value {
         let methods = paths.entry(path).or_insert_with(|| json!({}));
         methods[operation.method.as_str().to_lowercase()] = describe(operation, &mut generator);
     }
-    let error = |media_type: &str, schema: Schema| json!({"description": "Why it was not done", "content": {media_type: {"schema": schema}}});
+    let error = |media_type: &str, schema: Schema| json!({"description": "The reason that the request failed", "content": {media_type: {"schema": schema}}});
     let message = json_schema!({
         "type": "object",
         "properties": {"message": {"type": "string"}},
@@ -63,7 +62,7 @@ pub(crate) fn build(operations: &[Operation]) -> Value {
         "info": {
             "title": "Waxseal",
             "version": VERSION,
-            "description": "The swarm part of the Docker Engine API, and what is Waxseal's own.",
+            "description": "The swarm routes of the Docker Engine API, plus Waxseal's extensions.",
         },
         "servers": [
             {"url": format!("/v{}", ApiVersion::MAX)},

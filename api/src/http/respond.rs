@@ -1,4 +1,4 @@
-//! Responses: JSON, empty, streams.
+//! Builders for JSON, empty, and streaming responses.
 
 use axum::{body::Body, response::Response};
 use bytes::Bytes;
@@ -8,16 +8,16 @@ use serde::{Serialize, Serializer as _};
 
 use crate::http::{APPLICATION_JSON, error::ApiError};
 
-/// Initial size of a buffer, which most objects fit into after growing once or twice.
+/// Initial buffer size. Most objects fit after it grows once or twice.
 const USUAL_BYTES: usize = 512;
 
-/// `value` as JSON with a newline at the end, as the engine writes it.
+/// Responds with `value` as JSON followed by a newline, as Docker Engine does.
 pub(crate) fn json<T: Serialize>(status: StatusCode, value: &T) -> Result<Response, ApiError> {
     rendered(status, |serializer| value.serialize(serializer))
 }
 
-/// 200 with a list of `values`. Each is created, written and dropped before the next, so that a
-/// list of ten thousand services needs memory only for its text.
+/// Responds with 200 and a JSON list. Each value is created, written, and dropped in turn, so a
+/// list of 10,000 services needs memory only for the serialized text.
 pub(crate) fn list<T: Serialize>(
     values: impl IntoIterator<Item = T>,
 ) -> Result<Response, ApiError> {
@@ -29,8 +29,9 @@ fn rendered(
     write: impl FnOnce(&mut serde_json::Serializer<&mut Vec<u8>>) -> serde_json::Result<()>,
 ) -> Result<Response, ApiError> {
     let mut body = Vec::with_capacity(USUAL_BYTES);
-    write(&mut serde_json::Serializer::new(&mut body))
-        .map_err(|error| ApiError::internal(format!("answer cannot be rendered: {error}")))?;
+    write(&mut serde_json::Serializer::new(&mut body)).map_err(|error| {
+        ApiError::internal(format!("failed to serialize the response: {error}"))
+    })?;
     body.push(b'\n');
     let mut response = Response::new(Body::from(body));
     *response.status_mut() = status;
@@ -40,19 +41,17 @@ fn rendered(
     Ok(response)
 }
 
-/// 200 with `value`.
 pub(crate) fn ok<T: Serialize>(value: &T) -> Result<Response, ApiError> {
     json(StatusCode::OK, value)
 }
 
-/// `status` with no body.
 pub(crate) fn empty(status: StatusCode) -> Response {
     let mut response = Response::new(Body::empty());
     *response.status_mut() = status;
     response
 }
 
-/// Marks a response that may never end by itself.
+/// Marks a response that may stream indefinitely.
 #[derive(Clone, Copy)]
 pub(crate) struct Streamed;
 

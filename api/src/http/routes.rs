@@ -1,8 +1,8 @@
-//! The table of routes, from which both the router and its OpenAPI description are made.
+//! The route table, from which both the router and the OpenAPI description are built.
 //!
-//! The parameters of a handler are derived from its extractors, so that a body's description always
-//! matches the type that is decoded. Names of query parameters, the status of success and a summary
-//! are part of the entry.
+//! A handler's inputs are derived from its extractors, so a body's schema always matches the type
+//! that is decoded. Each table entry adds the query parameter names, the success status, and a
+//! summary.
 
 use std::sync::Arc;
 
@@ -32,46 +32,44 @@ pub(crate) struct Routes {
     operations: Vec<Operation>,
 }
 
-/// One method of one path.
+/// One method on one path.
 #[derive(Clone, Debug)]
 pub(crate) struct Operation {
-    /// The method.
     pub(crate) method: Method,
     /// The path, with `{name}` for a variable segment.
     pub(crate) path: &'static str,
-    /// Its description.
     pub(crate) doc: Doc,
-    /// The parameters of its handler.
+    /// The inputs that the handler reads.
     pub(crate) takes: Takes,
 }
 
 /// The description of an operation.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Doc {
-    /// A line about what it does.
+    /// A one-line summary.
     pub(crate) summary: &'static str,
-    /// Names of query parameters.
+    /// The query parameter names.
     pub(crate) query: &'static [&'static str],
-    /// Status of success.
+    /// The status code on success.
     pub(crate) success: StatusCode,
-    /// Media type of the answer, if there is one.
+    /// The response's media type, if it has a body.
     pub(crate) media_type: Option<&'static str>,
     /// Schema of a JSON response.
     pub(crate) answer: Option<DeriveSchema>,
 }
 
-/// The parameters that a handler reads from a request.
+/// The inputs that a handler reads from a request.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Takes {
-    /// True if it reads the query.
+    /// True if the handler reads the query.
     pub(crate) query: bool,
-    /// Names of headers.
+    /// The names of the headers that the handler reads.
     pub(crate) headers: Vec<&'static str>,
     /// The body's schema.
     pub(crate) body: Option<DeriveSchema>,
 }
 
-/// The description of an operation that answers 200 with JSON by default.
+/// Starts describing an operation. The default response is 200 with a JSON body.
 pub(crate) const fn doc(summary: &'static str) -> Doc {
     Doc {
         summary,
@@ -83,13 +81,11 @@ pub(crate) const fn doc(summary: &'static str) -> Doc {
 }
 
 impl Doc {
-    /// Sets the names of query parameters.
     pub(crate) const fn query(mut self, names: &'static [&'static str]) -> Doc {
         self.query = names;
         self
     }
 
-    /// Sets the status of success.
     pub(crate) const fn success(mut self, status: StatusCode) -> Doc {
         self.success = status;
         self
@@ -106,28 +102,28 @@ impl Doc {
         self
     }
 
-    /// Sets the type of the answer to a list of this type.
+    /// Sets the response to a list of the named type.
     pub(crate) const fn lists<T: JsonSchema>(self) -> Doc {
         self.answers::<Vec<T>>()
     }
 
-    /// The answer has no content.
+    /// Marks the response as having no body.
     pub(crate) const fn empty(mut self) -> Doc {
         self.media_type = None;
         self
     }
 
-    /// The answer is 201 with this type.
+    /// Sets the response to 201 with the named type.
     pub(crate) const fn creates<T: JsonSchema>(self) -> Doc {
         self.success(StatusCode::CREATED).answers::<T>()
     }
 
-    /// The answer is 204.
+    /// Sets the response to 204.
     pub(crate) const fn no_content(self) -> Doc {
         self.success(StatusCode::NO_CONTENT).empty()
     }
 
-    /// The answer is 202 without content.
+    /// Sets the response to 202 with no body.
     pub(crate) const fn accepts(self) -> Doc {
         self.success(StatusCode::ACCEPTED).empty()
     }
@@ -198,7 +194,6 @@ impl Routes {
         self
     }
 
-    /// The router and the operations that it routes.
     pub(crate) fn into_parts(self) -> (Router<Shared>, Vec<Operation>) {
         (self.router, self.operations)
     }
@@ -233,9 +228,9 @@ impl Handler<(), Shared> for BoxedHandler {
     }
 }
 
-/// The parameters of a handler: an extractor, or a tuple of them.
+/// A handler's parameters: an extractor or a tuple of extractors.
 pub(crate) trait Extracted {
-    /// Adds its part of the request to the description.
+    /// Adds the inputs that this extractor reads to the description.
     fn describe(_: &mut Takes) {}
 }
 
@@ -246,7 +241,7 @@ impl Extracted for NamedVersion {}
 impl Extracted for Caller {}
 impl Extracted for Id {}
 impl Extracted for Uri {}
-/// A body that is read as it comes.
+/// A streaming body.
 impl Extracted for Request {}
 
 impl Extracted for Params {

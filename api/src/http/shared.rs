@@ -17,35 +17,34 @@ use crate::{
     },
 };
 
-/// Largest request body. The CLI sends up to twice the size limit of a config
-/// in base64 (2.7 MB) and leaves the refusal to the daemon.
+/// Maximum request body size. The CLI sends up to twice the config size limit, which is 2.7 MB in
+/// base64, and leaves it to the daemon to reject oversized data.
 pub(crate) const MAX_BODY_BYTES: usize = 4 << 20;
-/// Bodies up to this size do not count towards the budget.
+/// Bodies up to this size don't count toward the budget.
 const SMALL_BODY_BYTES: usize = 64 << 10;
-/// Budget for larger bodies of all requests together, in KiB.
+/// Total budget for the larger bodies of all concurrent requests, in KiB.
 const BODY_BUDGET_KIB: usize = 64 << 10;
-/// Attempts at a command for an object that managers change at the same time.
+/// Maximum attempts to update an object that managers are modifying concurrently.
 const REPLACE_ATTEMPTS: usize = 10;
-/// Most clients that read events or logs at once.
+/// Maximum number of clients that can stream events or logs concurrently.
 const MAX_READERS: usize = 256;
-/// The timeout of a control call.
+/// Returns the timeout for control API calls.
 const CONTROL_TIMEOUT: Duration = Duration::from_secs(20);
 /// Docker's error text for a call that timed out.
 const READ_TIMED_OUT: &str = "context deadline exceeded";
 /// A proposal that timed out may still be committed.
-const PROPOSAL_TIMED_OUT: &str = "context deadline exceeded, so this may or may not have taken effect; check whether it did before you try again";
+const PROPOSAL_TIMED_OUT: &str = "context deadline exceeded, so the change may or may not have taken effect; check before you \
+     try again";
 
-/// The state shared by all handlers.
 pub(crate) type Shared = Arc<Api>;
 
-/// The cluster behind the API, and limits on what clients use at once.
+/// The cluster behind the API, and the limits on clients' concurrent resource use.
 pub(crate) struct Api {
     pub(crate) store: Arc<dyn Store>,
     pub(crate) node: Arc<dyn NodeControl>,
     pub(crate) registry: Arc<dyn Registry>,
-    /// Recent events, and the readers of new ones.
+    /// Recent events and their subscribers.
     pub(crate) hub: Hub,
-    /// The OpenAPI document.
     pub(crate) openapi: bytes::Bytes,
     bodies: Semaphore,
     readers: Arc<Semaphore>,
@@ -53,7 +52,6 @@ pub(crate) struct Api {
 }
 
 impl Api {
-    /// The state of a server with this OpenAPI document.
     pub(crate) fn new(cluster: Cluster, openapi: bytes::Bytes) -> Api {
         Api {
             store: cluster.store,
@@ -67,12 +65,12 @@ impl Api {
         }
     }
 
-    /// Completes all calls of [`Api::stopped`].
+    /// Wakes everything that is waiting on [`Api::stopped`].
     pub(crate) fn stop(&self) {
         self.stop.send_replace(true);
     }
 
-    /// Waits until the budget allows a body of this length (unknown: the largest).
+    /// Reserves budget for a body of this length, assuming the maximum if it is unknown.
     pub(crate) async fn reserve_body(&self, length: Option<usize>) -> Option<SemaphorePermit<'_>> {
         let bytes = length.unwrap_or(MAX_BODY_BYTES).min(MAX_BODY_BYTES);
         if bytes <= SMALL_BODY_BYTES {
@@ -82,21 +80,22 @@ impl Api {
         self.bodies.acquire_many(kib).await.ok()
     }
 
-    /// A permit for a client that reads events or logs, to be held while it does.
+    /// Reserves a permit for a client to hold while it streams events or logs.
     ///
     /// # Errors
-    /// 503 if there are too many readers.
+    /// Returns 503 if there are too many readers.
     pub(crate) fn reserve_reader(&self) -> Result<OwnedSemaphorePermit, ApiError> {
         let place = Arc::clone(&self.readers).try_acquire_owned();
         place.map_err(|_| {
             ApiError::unavailable(format!(
-                "{MAX_READERS} clients read events or logs already; end one of them and try again"
+                "{MAX_READERS} clients are already reading events or logs; disconnect one and try \
+                 again"
             ))
         })
     }
 
-    /// Reads the state, within the timeout of control calls. After the request has committed a
-    /// change, this doesn't need a leader (see [`commit`]).
+    /// Reads the state, with the control API timeout. Once the request has committed a change, this
+    /// doesn't need a leader (see [`commit`]).
     pub(crate) async fn read<R: Send>(
         &self,
         read: impl FnOnce(&State) -> R + Send,
@@ -116,16 +115,16 @@ impl Api {
         reading.await.map_err(commit::read_error)
     }
 
-    /// The cluster object as it is now.
+    /// Reads the current cluster object.
     pub(crate) async fn cluster_object(&self) -> Result<Arc<ClusterObject>, ApiError> {
         let cluster = self.read(|state| state.cluster().cloned()).await?;
         cluster.ok_or_else(|| ClusterError::Preparing.into())
     }
 
-    /// Looks up an object of this kind by the name or id that a client gave.
+    /// Looks up an object by the name or ID that a client provided.
     ///
     /// # Errors
-    /// 404 if no object matches, 400 if several ids start with `input`.
+    /// Returns 404 if no object matches, or 400 if several IDs start with `input`.
     pub(crate) async fn find<T: Send + Sync + 'static>(
         &self,
         kind: &str,
@@ -136,7 +135,7 @@ impl Api {
         found(lookup, kind, input)
     }
 
-    /// Makes a command durable, within the timeout of control calls.
+    /// Commits a command, with the control API timeout.
     pub(crate) async fn propose(&self, actor: Actor, op: Op) -> Result<Applied, ApiError> {
         let proposing = self.store.propose(actor, op);
         commit::record(with_timeout(proposing, PROPOSAL_TIMED_OUT).await)
@@ -153,9 +152,9 @@ impl Api {
         commit::record(updating.await.map_err(ApiError::from)).map(drop)
     }
 
-    /// Replaces the spec of an object that the client read at version `read`, unless the spec
-    /// changed since. `present` is the object's version if it did not, and `op` is the command for
-    /// that version.
+    /// Replaces the spec of an object that the client read at version `read`, unless the spec has
+    /// changed since. `present` returns the object's current version if the spec is unchanged, and
+    /// `op` builds the command for that version.
     pub(crate) async fn replace_spec(
         &self,
         actor: Actor,
@@ -166,26 +165,26 @@ impl Api {
         let replacing = async {
             for _ in 0..REPLACE_ATTEMPTS {
                 let version = self.store.read(|state| present(state, read)).await?;
-                // The state itself says why it is refused.
+                // Fall through, so that the state machine reports the reason.
                 let Some(version) = version else { break };
                 match self.store.propose(actor.clone(), op(version)).await {
-                    // Something else of it changed in between.
+                    // Another part of the object changed in the meantime, so retry.
                     Err(ClusterError::Refused(Refusal::Stale)) => {}
                     outcome => return outcome,
                 }
             }
-            // For commands, 0 stands for any version.
+            // In a command, 0 would match any version.
             let read = if read == 0 { u64::MAX } else { read };
             self.store.propose(actor, op(read)).await
         };
         commit::record(with_timeout(replacing, PROPOSAL_TIMED_OUT).await).map(drop)
     }
 
-    /// Completes when the server is told to stop; for responses that never end by themselves.
+    /// Completes when the server begins shutting down. Used to end streaming responses.
     pub(crate) fn stopped(&self) -> impl Future<Output = ()> + Send + use<> {
         let mut stop = self.stop.subscribe();
         async move {
-            // An error means that the server is gone, which counts as a stop.
+            // An error means that the server was dropped, so treat it as a shutdown.
             let _ = stop.wait_for(|stop| *stop).await;
         }
     }

@@ -8,24 +8,22 @@ use parking_lot::RwLock;
 /// A version of the Engine API, as in the path prefix `/v1.55`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct ApiVersion {
-    /// First number.
     pub(crate) major: u32,
-    /// Second number.
     pub(crate) minor: u32,
 }
 
 impl ApiVersion {
-    /// The newest version that the routes of the swarm know.
+    /// The newest version that the swarm routes support.
     pub(crate) const MAX: ApiVersion = ApiVersion::new(55);
-    /// The oldest one.
+    /// The oldest version that the swarm routes support.
     pub(crate) const MIN: ApiVersion = ApiVersion::new(24);
 
-    /// Version 1.`minor`.
+    /// Returns version 1.`minor`.
     pub(crate) const fn new(minor: u32) -> ApiVersion {
         ApiVersion { major: 1, minor }
     }
 
-    /// Reads `1.41`. Numbers that are missing are 0, and those that do not fit are the largest.
+    /// Parses a version such as `1.41`. Missing numbers are 0, and numbers that overflow saturate.
     pub(crate) fn parse(text: &str) -> ApiVersion {
         let mut numbers = text.split('.').map(number);
         ApiVersion {
@@ -34,8 +32,8 @@ impl ApiVersion {
         }
     }
 
-    /// Returns true if requests are handled as Docker 28.x does (body and filter checks, log
-    /// content types) and not as 20.10: from 1.42 on.
+    /// Returns true for 1.42 and later, where requests are handled as in Docker 28.x rather than
+    /// 20.10. This affects body checks, filter checks, and log content types.
     pub(crate) fn is_modern(self) -> bool {
         self >= ApiVersion::new(42)
     }
@@ -47,7 +45,7 @@ impl fmt::Display for ApiVersion {
     }
 }
 
-/// A range of versions, including both ends.
+/// An inclusive range of versions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct VersionRange {
     pub(crate) oldest: ApiVersion,
@@ -64,7 +62,7 @@ impl Default for VersionRange {
 }
 
 impl VersionRange {
-    /// The smallest range that contains this one and `other`.
+    /// Returns the smallest range that contains both this range and `other`.
     pub(crate) fn join(self, other: VersionRange) -> VersionRange {
         VersionRange {
             oldest: self.oldest.min(other.oldest),
@@ -77,17 +75,17 @@ impl VersionRange {
     }
 }
 
-/// The versions that are served at one time.
+/// A snapshot of the versions being served.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Versions {
-    /// The range that clients are told, which is the engine's if there is one. Versions newer than
-    /// [`ApiVersion::MAX`] get the cluster's responses for that version.
+    /// The range announced to clients, which is the engine's if there is an engine. For versions
+    /// above [`ApiVersion::MAX`], the cluster responds as it does for that maximum.
     pub(crate) announced: VersionRange,
     /// The range that requests may use. It includes versions that clients negotiated earlier.
     pub(crate) accepted: VersionRange,
 }
 
-/// The current [`Versions`]; clones share them.
+/// The current [`Versions`], shared between clones.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ServedVersions(Arc<RwLock<Versions>>);
 
@@ -106,15 +104,14 @@ impl ServedVersions {
 pub(crate) enum Prefix<'a> {
     /// No version prefix.
     None,
-    /// A version that is served, and the path after it.
+    /// A supported version and the rest of the path.
     Served(ApiVersion, &'a str),
-    /// A version above those served, as written.
+    /// A version that is too new, as written in the path.
     TooNew(&'a str),
-    /// A version below those served, as written.
+    /// A version that is too old, as written in the path.
     TooOld(&'a str),
 }
 
-/// Reads the version prefix of `path`.
 pub(crate) fn prefix(path: &str, versions: VersionRange) -> Prefix<'_> {
     let Some((text, rest)) = split(path) else {
         return Prefix::None;
@@ -126,7 +123,7 @@ pub(crate) fn prefix(path: &str, versions: VersionRange) -> Prefix<'_> {
     }
 }
 
-/// The version in a path, `/v`, digits and dots, `/`, and the path after it.
+/// Splits a path that starts with `/v`, digits and dots, and `/` into the version and the rest.
 pub(crate) fn split(path: &str) -> Option<(&str, &str)> {
     let tail = path.strip_prefix("/v")?;
     let (text, rest) = tail.split_at(tail.find('/')?);
@@ -134,12 +131,12 @@ pub(crate) fn split(path: &str) -> Option<(&str, &str)> {
     is_version.then_some((text, rest))
 }
 
-/// A path without its API version.
+/// Strips the API version from a path.
 pub(crate) fn unversioned(path: &str) -> &str {
     split(path).map_or(path, |(_, rest)| rest)
 }
 
-/// `uri` with `rest` as its path.
+/// Returns `uri` with its path replaced by `rest`.
 pub(crate) fn with_path(uri: &Uri, rest: &str) -> Option<Uri> {
     let whole = uri.path_and_query()?.as_str();
     let query = whole.get(uri.path().len()..)?;
@@ -147,7 +144,7 @@ pub(crate) fn with_path(uri: &Uri, rest: &str) -> Option<Uri> {
     Some(Uri::from(rest))
 }
 
-/// Parses digits; an empty text is 0, and a number that does not fit is the largest one.
+/// Parses digits. An empty string is 0, and a number that overflows saturates.
 fn number(digits: &str) -> u32 {
     if digits.is_empty() {
         0

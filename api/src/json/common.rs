@@ -1,4 +1,4 @@
-//! Parts that several objects share: version, times, labels, drivers, bytes.
+//! JSON types shared by several objects: versions, times, labels, drivers, and bytes.
 
 use std::{collections::BTreeMap, fmt};
 
@@ -26,16 +26,13 @@ pub(crate) struct Version {
 #[derive(Clone, Debug, Default, Serialize, JsonSchema)]
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct Meta {
-    /// The object's version.
     pub(crate) version: Version,
-    /// RFC 3339.
     pub(crate) created_at: Time,
-    /// RFC 3339.
     pub(crate) updated_at: Time,
 }
 
 impl Meta {
-    /// Converts an object's meta; missing parts are zero.
+    /// Converts an object's metadata, using zero values for missing parts.
     pub(crate) fn of(meta: Option<&objects::Meta>) -> Meta {
         let Some(meta) = meta else {
             return Meta::default();
@@ -57,7 +54,7 @@ impl Meta {
 pub(crate) struct Time(#[schemars(with = "DateTime")] pub(crate) Option<OffsetDateTime>);
 
 impl Time {
-    /// Converts a timestamp; one that is absent or outside the years 1 to 9999 is `None`.
+    /// Converts a timestamp, using `None` if it is absent or outside the years 1 to 9999.
     pub(crate) fn of(timestamp: Option<&Timestamp>) -> Time {
         Time(timestamp.and_then(|timestamp| {
             let nanos = i128::from(timestamp.seconds) * 1_000_000_000 + i128::from(timestamp.nanos);
@@ -81,7 +78,7 @@ impl fmt::Display for Time {
         let time = time.to_offset(time::UtcOffset::UTC);
         let (hour, minute, second, nanos) = time.to_hms_nano();
         let mut text = *b"0000-00-00T00:00:00.000000000";
-        // Format macros took a tenth of the time for a list of ten thousand objects.
+        // With format macros, this took 10% of the time to list 10,000 objects.
         put(&mut text[..4], time.year().unsigned_abs());
         put(&mut text[5..7], u8::from(time.month()).into());
         put(&mut text[8..10], time.day().into());
@@ -95,7 +92,7 @@ impl fmt::Display for Time {
     }
 }
 
-/// Writes the last digits of `number`, as many as fit.
+/// Fills `digits` with the least significant decimal digits of `number`.
 fn put(digits: &mut [u8], mut number: u32) {
     for digit in digits.iter_mut().rev() {
         *digit = b'0' + (number % 10) as u8;
@@ -119,15 +116,15 @@ pub(crate) fn timestamp_text(timestamp: Option<&Timestamp>) -> DateTime {
     DateTime(Time::of(timestamp).to_string())
 }
 
-/// Returns true if a value is its type's default, for fields that are omitted then.
+/// Returns true if a value is its type's default. Used to omit fields when serializing.
 pub(crate) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
 
-/// Labels: `{}` when there are none; `null` is read as none.
+/// Labels. An empty set is serialized as `{}`, and `null` is parsed as empty.
 pub(crate) type Labels = BTreeMap<String, String>;
 
-/// The labels of an object that has none.
+/// Returns a reference to an empty set of labels.
 pub(crate) fn no_labels<'a>() -> &'a Labels {
     static NONE: Labels = Labels::new();
     &NONE
@@ -137,10 +134,8 @@ pub(crate) fn no_labels<'a>() -> &'a Labels {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, rename_all = "PascalCase")]
 pub(crate) struct Driver {
-    /// Driver name.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub(crate) name: String,
-    /// Its options.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) options: BTreeMap<String, String>,
 }
@@ -174,7 +169,7 @@ impl Serialize for AsBase64<'_> {
     }
 }
 
-/// Lower-case hexadecimal digits.
+/// Formats bytes as lowercase hex.
 pub(crate) fn hex(bytes: &[u8]) -> String {
     use std::fmt::Write as _;
     bytes.iter().fold(String::new(), |mut text, byte| {
@@ -184,7 +179,7 @@ pub(crate) fn hex(bytes: &[u8]) -> String {
     })
 }
 
-/// Nanoseconds of a duration object; absent is 0.
+/// Converts a protobuf duration to nanoseconds, using 0 if it is absent.
 pub(crate) fn nanos(duration: Option<&prost_types::Duration>) -> i64 {
     duration.map_or(0, |duration| {
         duration
@@ -194,7 +189,7 @@ pub(crate) fn nanos(duration: Option<&prost_types::Duration>) -> i64 {
     })
 }
 
-/// The duration object for a number of nanoseconds.
+/// Converts nanoseconds to a protobuf duration.
 pub(crate) fn duration(nanos: i64) -> prost_types::Duration {
     prost_types::Duration {
         seconds: nanos / 1_000_000_000,
@@ -202,32 +197,34 @@ pub(crate) fn duration(nanos: i64) -> prost_types::Duration {
     }
 }
 
-/// The duration of a field where 0 means that it is not set.
+/// Converts a duration field in which 0 means unset.
 pub(crate) fn duration_unless_zero(nanos: i64) -> Option<prost_types::Duration> {
     (nanos != 0).then(|| duration(nanos))
 }
 
-/// Annotations with a name and labels.
 pub(crate) fn annotations(name: String, labels: Labels) -> objects::Annotations {
     objects::Annotations { name, labels }
 }
 
-/// A new object id.
+/// Generates a new object ID.
 ///
 /// # Errors
-/// 500 if the system provides no random bytes.
+/// Returns 500 if the system's random number generator fails.
 pub(crate) fn new_id() -> Result<String, ApiError> {
     random_bytes().map(waxseal_cluster::new_id)
 }
 
-/// Random bytes.
+/// Generates random bytes.
 ///
 /// # Errors
-/// 500 if the system provides none.
+/// Returns 500 if the system's random number generator fails.
 pub(crate) fn random_bytes<const N: usize>() -> Result<[u8; N], ApiError> {
     let mut random = [0; N];
-    getrandom::fill(&mut random)
-        .map_err(|error| ApiError::internal(format!("no random bytes from the system: {error}")))?;
+    getrandom::fill(&mut random).map_err(|error| {
+        ApiError::internal(format!(
+            "failed to get random bytes from the system: {error}"
+        ))
+    })?;
     Ok(random)
 }
 
@@ -252,7 +249,7 @@ mod tests {
     fn missing_times_are_gos_zero_time() {
         assert_eq!(Time::default().to_string(), "0001-01-01T00:00:00Z");
         assert_eq!(time(i64::MAX, 0), "0001-01-01T00:00:00Z");
-        // The year before the first.
+        // One second before year 1.
         assert_eq!(time(-62_135_596_801, 0), "0001-01-01T00:00:00Z");
         assert_eq!(time(-62_135_596_800, 1), "0001-01-01T00:00:00.000000001Z");
         assert_eq!(time(253_402_300_799, 0), "9999-12-31T23:59:59Z");

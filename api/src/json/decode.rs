@@ -1,13 +1,13 @@
-//! Decoding of JSON as the Docker Engine does it.
+//! Decodes JSON the way Docker Engine does.
 //!
-//! In addition to `serde_json`, field names match in any case, `null` leaves a field at its zero
-//! value, and a value of the wrong kind is refused with the engine's text (`json: cannot unmarshal
-//! number into Go struct field SecretSpec.Name of type string`). Decoding streams: only values that
-//! end up in the target are copied.
+//! Unlike with plain `serde_json`, field names are case-insensitive, `null` leaves a field at its
+//! zero value, and a value of the wrong type is rejected with Docker Engine's message (`json:
+//! cannot unmarshal number into Go struct field SecretSpec.Name of type string`). Decoding is
+//! streaming, so only values that end up in the target are copied.
 //!
-//! A target derives `Deserialize` with `#[serde(default, rename_all = "PascalCase")]` and zero
-//! values as defaults, and has strings for enumerations. A repeated field is refused, where the
-//! engine uses the last one.
+//! A target type derives `Deserialize` with `#[serde(default, rename_all = "PascalCase")]`, uses
+//! zero values as defaults, and uses strings for enums. A duplicate field is rejected, whereas
+//! Docker Engine uses the last value.
 
 use std::fmt;
 
@@ -16,16 +16,16 @@ use serde::{
     de::{self, DeserializeSeed, MapAccess, SeqAccess, Visitor, value::StrDeserializer},
 };
 
-/// The error of a malformed body, with the engine's text.
+/// Error for a malformed body. The messages match Docker Engine's.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum DecodeError {
-    /// No JSON value at all.
+    /// The body contains no JSON value.
     Empty,
     /// The value is incomplete.
     UnexpectedEof,
-    /// Bytes after the value.
+    /// Extra bytes follow the value.
     Trailing,
-    /// Not JSON, or a value of the wrong kind.
+    /// Invalid JSON, or a value of the wrong type.
     Text(String),
 }
 
@@ -40,12 +40,12 @@ impl fmt::Display for DecodeError {
     }
 }
 
-/// The treatment of bytes after the value.
+/// How to handle bytes after the JSON value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Rest {
-    /// They are ignored (20.10).
+    /// Ignore them, as Docker 20.10 does.
     Ignored,
-    /// Only white space is accepted (28.x).
+    /// Reject anything but whitespace, as Docker 28.x does.
     Refused,
 }
 
@@ -72,14 +72,14 @@ pub(crate) fn decode<'de, T: Deserialize<'de>>(
     }
 }
 
-/// The engine's text for an error of `serde_json`.
+/// Converts a `serde_json` error to Docker Engine's message.
 fn decode_error(error: &serde_json::Error, body: &[u8]) -> DecodeError {
     if error.is_eof() {
         return DecodeError::UnexpectedEof;
     }
     let text = error.to_string();
     if error.is_data() {
-        // Texts of this module, without the position that serde_json appends.
+        // This is one of this module's messages, so strip the position that serde_json appends.
         let text = text
             .rsplit_once(" at line ")
             .map_or(text.as_str(), |(text, _)| text);
@@ -99,7 +99,7 @@ fn decode_error(error: &serde_json::Error, body: &[u8]) -> DecodeError {
     })
 }
 
-/// The path to a value: fields from the outermost struct inwards.
+/// The path of fields from the outermost struct to a value.
 #[derive(Clone, Copy)]
 struct Place<'p> {
     outer: Option<&'p Place<'p>>,
@@ -117,7 +117,7 @@ impl Place<'_> {
     }
 }
 
-/// The type that the target asks for, with Go's name for it.
+/// The type that the target expects, with its Go name.
 #[derive(Clone, Copy)]
 enum Want {
     Any,
@@ -147,7 +147,7 @@ impl Want {
     }
 }
 
-/// A deserializer that follows the engine's rules.
+/// A deserializer that follows Docker Engine's rules.
 struct Lenient<'p, D> {
     inner: D,
     at: Option<&'p Place<'p>>,
@@ -280,7 +280,7 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for Lenient<'_, D> {
     }
 }
 
-/// Accepts values of the wanted kind and `null` as zero, and refuses others.
+/// Accepts values of the expected type, treats `null` as zero, and rejects everything else.
 struct Checked<'p, V> {
     visitor: V,
     want: Want,
@@ -295,7 +295,8 @@ impl<V> Checked<'_, V> {
                 let mut path = String::new();
                 place.path(&mut path);
                 format!(
-                    "json: cannot unmarshal {found} into Go struct field {}.{path} of type {wanted}",
+                    "json: cannot unmarshal {found} into Go struct field {}.{path} of type \
+                     {wanted}",
                     place.structure
                 )
             }
@@ -394,7 +395,7 @@ impl<'de, V: Visitor<'de>> Visitor<'de> for Checked<'_, V> {
     }
 }
 
-/// `null` is `None`; anything else is read leniently.
+/// Decodes `null` as `None`, and anything else leniently.
 struct Optional<'p, V> {
     visitor: V,
     at: Option<&'p Place<'p>>,
@@ -417,7 +418,6 @@ impl<'de, V: Visitor<'de>> Visitor<'de> for Optional<'_, V> {
     }
 }
 
-/// The items of an array.
 struct Items<'p, A> {
     inner: A,
     at: Option<&'p Place<'p>>,
@@ -434,7 +434,7 @@ impl<'de, A: SeqAccess<'de>> SeqAccess<'de> for Items<'_, A> {
     }
 }
 
-/// The entries of an object; of a struct, keys are matched to its fields.
+/// The entries of an object. For a struct, keys are matched to field names.
 struct Entries<'p, A> {
     inner: A,
     outer: Option<&'p Place<'p>>,
@@ -458,7 +458,7 @@ impl<'de, A: MapAccess<'de>> MapAccess<'de> for Entries<'_, A> {
             return Ok(None);
         };
         self.field = field;
-        // No field has the empty name, so an unknown key is ignored.
+        // No field has an empty name, so an unknown key is ignored.
         seed.deserialize(StrDeserializer::new(field.unwrap_or("")))
             .map(Some)
     }
@@ -484,7 +484,7 @@ impl<'de, A: MapAccess<'de>> MapAccess<'de> for Entries<'_, A> {
     }
 }
 
-/// Reads a key as one of the fields, exact first, then in any case.
+/// Matches a key to a field name, first exactly and then ignoring case.
 struct FieldName(&'static [&'static str]);
 
 impl<'de> DeserializeSeed<'de> for FieldName {
@@ -525,7 +525,7 @@ impl<'de, S: DeserializeSeed<'de>> DeserializeSeed<'de> for Seed<'_, S> {
     }
 }
 
-/// An empty array or object, which `null` stands for.
+/// The empty array or object that `null` decodes to.
 struct Nothing<E>(std::marker::PhantomData<E>);
 
 impl<'de, E: de::Error> SeqAccess<'de> for Nothing<E> {
@@ -546,7 +546,7 @@ impl<'de, E: de::Error> MapAccess<'de> for Nothing<E> {
         Ok(None)
     }
     fn next_value_seed<T: DeserializeSeed<'de>>(&mut self, _seed: T) -> Result<T::Value, E> {
-        Err(E::custom("an object without content has no value"))
+        Err(E::custom("an empty object has no values"))
     }
 }
 

@@ -1,4 +1,4 @@
-//! The Engine's JSON types, and conversions from and to the objects.
+//! Engine API JSON types, and conversions to and from cluster objects.
 
 pub(crate) mod common;
 pub(crate) mod decode;

@@ -1,4 +1,4 @@
-//! Nodes as JSON.
+//! JSON representation of nodes.
 
 use std::borrow::Cow;
 
@@ -16,7 +16,6 @@ use crate::{
     services::{GenericResourceJson, generic},
 };
 
-/// A node.
 #[derive(Serialize, JsonSchema)]
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct Node<'a> {
@@ -27,10 +26,10 @@ pub(crate) struct Node<'a> {
     spec: ShownSpec<'a>,
     description: Description<'a>,
     status: Status<'a>,
-    /// Its presence tells clients that the node is a manager.
+    /// Clients treat a node as a manager if this field is present.
     #[serde(skip_serializing_if = "Option::is_none")]
     manager_status: Option<ManagerStatus<'a>>,
-    /// Waxseal's own field. Absent while it is not known.
+    /// A Waxseal extension, omitted if the clock offset is unknown.
     #[serde(skip_serializing_if = "Option::is_none")]
     clock: Option<Clock>,
 }
@@ -39,7 +38,7 @@ pub(crate) struct Node<'a> {
 #[derive(Serialize, JsonSchema)]
 #[serde(rename_all = "PascalCase")]
 struct Clock {
-    /// Negative: behind.
+    /// Negative if the node's clock is behind.
     ahead_millis: i64,
     #[serde(skip_serializing_if = "Option::is_none")]
     measured_at: Option<Time>,
@@ -231,7 +230,7 @@ impl<'a> From<&'a objects::NodeDescription> for Description<'a> {
     }
 }
 
-/// A generic resource with names that a node chose; tasks have them too.
+/// Converts a generic resource of a node or task, sanitizing the names that the node chose.
 pub(crate) fn node_generic(resource: &objects::GenericResource) -> GenericResourceJson {
     let mut shown = generic(resource);
     if let Some(named) = &mut shown.named_resource_spec {
@@ -269,25 +268,25 @@ impl<'a> From<Option<&'a objects::NodeStatus>> for Status<'a> {
     }
 }
 
-/// A node's spec as a client sends it, always complete.
+/// A node spec as sent by a client, which always sends the complete spec.
 #[derive(Debug, Default, Deserialize, JsonSchema)]
 #[serde(default, rename_all = "PascalCase")]
 pub(crate) struct NodeSpec {
-    /// Only shown, not used for lookups.
+    /// For display only. It is not used in lookups.
     pub(crate) name: String,
-    /// The manager's labels.
+    /// The node labels, which are set through a manager.
     pub(crate) labels: Labels,
-    /// `worker` or `manager`, required.
+    /// `worker` or `manager` (required).
     pub(crate) role: String,
-    /// `active`, `pause` or `drain`, required.
+    /// `active`, `pause`, or `drain` (required).
     pub(crate) availability: String,
 }
 
 impl NodeSpec {
-    /// Converts the spec to the object. The membership is missing, because clients do not set it.
+    /// Converts the spec to a cluster object, omitting the membership, which clients don't set.
     ///
     /// # Errors
-    /// 400 for an unknown role or availability.
+    /// Returns 400 for an unknown role or availability.
     pub(crate) fn into_object(self) -> Result<objects::NodeSpec, ApiError> {
         let invalid = |what, name| ApiError::bad_request(format!("invalid {what}: \"{name}\""));
         let role =

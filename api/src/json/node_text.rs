@@ -1,7 +1,7 @@
-//! Text that nodes report about themselves, made safe for clients that print it unchanged.
+//! Sanitizes text that nodes report about themselves.
 //!
-//! A node chooses its hostname and the text of its errors, and Docker's clients write these to the
-//! operator's terminal as they are.
+//! A node controls its hostname and error messages, and Docker clients write these to the
+//! operator's terminal unchanged.
 
 use std::borrow::Cow;
 
@@ -9,13 +9,13 @@ use waxseal_cluster::is_harmless;
 
 use super::common::Labels;
 
-/// Most bytes of a name that are shown: a domain name has at most 253 (RFC 1035 section 2.3.4, as
-/// text).
+/// Maximum displayed length of a name. A domain name has at most 253 bytes in text form (RFC 1035,
+/// section 2.3.4).
 const MAX_NAME_BYTES: usize = 253;
 
-/// `text` in one line, with control and invisible characters escaped.
+/// Returns `text` as a single line, with control and invisible characters escaped.
 ///
-/// Line ends and tabs become spaces, as Docker's clients show them.
+/// Line breaks and tabs become spaces, which is how Docker clients show them.
 pub(crate) fn node_text(text: &str) -> Cow<'_, str> {
     if text.chars().all(is_harmless) {
         return Cow::Borrowed(text);
@@ -31,12 +31,12 @@ pub(crate) fn node_text(text: &str) -> Cow<'_, str> {
     Cow::Owned(shown)
 }
 
-/// Like [`node_text`], cut to the longest possible name.
+/// Like [`node_text`], but truncates to the maximum name length.
 pub(crate) fn node_name(text: &str) -> Cow<'_, str> {
     node_text(&text[..text.floor_char_boundary(MAX_NAME_BYTES)])
 }
 
-/// Like [`node_text`], for keys and values.
+/// Applies [`node_text`] to label keys and values.
 pub(crate) fn node_labels(labels: &Labels) -> Cow<'_, Labels> {
     let is_clean = |text: &String| text.chars().all(is_harmless);
     if labels

@@ -8,7 +8,7 @@ use waxseal_cluster::objects;
 
 use super::common::{AsBase64, Base64, Driver, Labels, Meta, annotations, no_labels};
 
-/// The label in which clients see the present version of a secret or config whose data was changed.
+/// The label that shows the current version of a secret or config whose data has changed.
 pub(crate) const VERSION_LABEL: &str = "waxseal.version";
 
 /// The fields of a stored secret or config that clients may see.
@@ -104,15 +104,14 @@ struct ShownSpec<'a> {
 #[derive(Debug, Default, Deserialize, JsonSchema)]
 #[serde(default, rename = "SecretSpec", rename_all = "PascalCase")]
 pub(crate) struct PayloadSpec {
-    /// Unique without regard to case.
+    /// Must be unique, ignoring case.
     pub(crate) name: String,
     /// The only field that an update may change.
     pub(crate) labels: Labels,
-    /// The payload.
     pub(crate) data: Base64,
-    /// A plugin that would deliver the payload.
+    /// A plugin that would provide the data.
     pub(crate) driver: Option<Driver>,
-    /// A template driver.
+    /// The templating driver.
     pub(crate) templating: Option<Driver>,
 }
 
@@ -161,6 +160,6 @@ impl From<PayloadSpec> for objects::ConfigSpec {
 }
 
 fn template_driver(driver: Option<Driver>) -> Option<objects::Driver> {
-    // For clients an empty driver means none; engines would fail the tasks.
+    // Clients use an empty driver to mean none, but engines would fail the tasks.
     driver.filter(|it| !it.name.is_empty()).map(Into::into)
 }

@@ -1,4 +1,4 @@
-//! JSON of the cluster object and of requests about it.
+//! JSON representation of the cluster object and of the `/swarm` requests.
 
 use std::{collections::BTreeMap, fmt};
 
@@ -13,7 +13,7 @@ use super::common::{
 
 pub(crate) use waxseal_api_types::Concealed;
 
-/// The cluster, with join tokens only in `GET /swarm`.
+/// The cluster object. Join tokens are included only in `GET /swarm`.
 #[derive(Serialize, JsonSchema)]
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct Swarm<'a> {
@@ -30,12 +30,12 @@ pub(crate) struct Swarm<'a> {
     data_path_port: u32,
     #[serde(skip_serializing_if = "Option::is_none")]
     join_tokens: Option<JoinTokens<'a>>,
-    /// Waxseal's own field: the error that keeps the external CA from signing.
+    /// A Waxseal extension: the error that prevents the external CA from signing.
     #[serde(skip_serializing_if = "Option::is_none")]
     signer_trouble: Option<SignerTrouble<'a>>,
 }
 
-/// The error of the external CA and its time.
+/// An external CA error and the time when it began.
 #[derive(Serialize, JsonSchema)]
 #[serde(rename_all = "PascalCase")]
 struct SignerTrouble<'a> {
@@ -43,7 +43,6 @@ struct SignerTrouble<'a> {
     error: &'a str,
 }
 
-/// The join tokens.
 #[derive(Serialize, JsonSchema)]
 #[serde(rename_all = "PascalCase")]
 struct JoinTokens<'a> {
@@ -52,8 +51,8 @@ struct JoinTokens<'a> {
 }
 
 impl<'a> Swarm<'a> {
-    /// The cluster as in `GET /info`: without join tokens, and without credentials in the URLs of
-    /// external CAs.
+    /// Converts the cluster for `GET /info`, omitting the join tokens and any credentials in
+    /// external CA URLs.
     pub(crate) fn without_tokens(cluster: &'a objects::Cluster, now: OffsetDateTime) -> Swarm<'a> {
         let root_ca = cluster.root_ca.as_ref();
         let pool = &cluster.default_addr_pool;
@@ -81,8 +80,8 @@ impl<'a> Swarm<'a> {
         }
     }
 
-    /// The cluster as in `GET /swarm`. URLs of external CAs are unchanged, because clients send the
-    /// settings back as a whole.
+    /// Converts the cluster for `GET /swarm`. External CA URLs are left intact, because clients
+    /// send the complete settings back in an update.
     pub(crate) fn with_tokens(cluster: &'a objects::Cluster, now: OffsetDateTime) -> Swarm<'a> {
         let tokens = cluster
             .root_ca
@@ -119,8 +118,8 @@ impl<'a> ClusterTlsInfo<'a> {
     fn of(cluster: &'a objects::Cluster, now: OffsetDateTime) -> ClusterTlsInfo<'a> {
         let root = cluster.root_ca.as_ref();
         let ca_cert: &[u8] = root.map_or(&[], |root| &root.ca_cert);
-        // While the root rotates, the new one signs and the old one is trusted. An expired root
-        // still shows its text, but the other fields stay empty.
+        // During a root rotation, the new root signs while the old one is still trusted. If the
+        // root has expired, its PEM is still shown, but the other fields are empty.
         let issuer = signing_issuer(cluster, now);
         let (subject, key) = match issuer {
             Some(issuer) => (Some(issuer.subject_der), Some(issuer.public_key_der)),
@@ -134,26 +133,21 @@ impl<'a> ClusterTlsInfo<'a> {
     }
 }
 
-/// The settings of a cluster, which clients read and write as a whole.
+/// The cluster settings, which clients always read and write in full.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default, rename_all = "PascalCase")]
 pub(crate) struct Spec {
     /// Always `default`.
     pub(crate) name: String,
-    /// Any labels.
     pub(crate) labels: Labels,
-    /// The number of finished tasks that are kept.
     pub(crate) orchestration: OrchestrationConfig,
-    /// Stored for clients but without effect on the log.
+    /// Stored for clients, but has no effect on the Raft log.
     pub(crate) raft: RaftConfig,
-    /// Heartbeats.
     pub(crate) dispatcher: DispatcherConfig,
-    /// Certificates.
     #[serde(rename = "CAConfig")]
     pub(crate) ca_config: CaConfig,
-    /// Defaults for services.
+    /// Default settings for services.
     pub(crate) task_defaults: TaskDefaults,
-    /// True if managers lock when they restart.
     pub(crate) encryption_config: EncryptionConfig,
 }
 
@@ -161,7 +155,7 @@ pub(crate) struct Spec {
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default, rename_all = "PascalCase")]
 pub(crate) struct OrchestrationConfig {
-    /// Finished tasks kept per slot; negative: all.
+    /// The number of finished tasks to keep per slot. A negative value keeps all of them.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) task_history_retention_limit: Option<i64>,
 }
@@ -184,28 +178,27 @@ pub(crate) struct RaftConfig {
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default, rename_all = "PascalCase")]
 pub(crate) struct DispatcherConfig {
-    /// Nanoseconds.
+    /// In nanoseconds.
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) heartbeat_period: i64,
 }
 
-/// Part of [`Spec`]. Signing certificate and key are never shown.
+/// Part of [`Spec`]. The signing certificate and key are never returned to clients.
 #[derive(Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default, rename = "CAConfig", rename_all = "PascalCase")]
 pub(crate) struct CaConfig {
-    /// Nanoseconds.
+    /// In nanoseconds.
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) node_cert_expiry: i64,
-    /// External CAs.
     #[serde(rename = "ExternalCAs", skip_serializing_if = "Vec::is_empty")]
     pub(crate) external_cas: Vec<ExternalCa>,
-    /// PEM.
+    /// The signing certificate, as PEM.
     #[serde(rename = "SigningCACert", skip_serializing)]
     pub(crate) signing_ca_cert: String,
-    /// PEM.
+    /// The signing key, as PEM.
     #[serde(rename = "SigningCAKey", skip_serializing)]
     pub(crate) signing_ca_key: Concealed,
-    /// A counter; raising it asks for a new root.
+    /// A counter that clients increment to request a new root.
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) force_rotate: u64,
 }
@@ -216,19 +209,18 @@ impl fmt::Debug for CaConfig {
     }
 }
 
-/// Part of [`CaConfig`], whose `Debug` hides it because the URL may contain a password.
+/// Part of [`CaConfig`], which omits it from `Debug` because the URL may contain a password.
 #[derive(Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default, rename = "ExternalCA", rename_all = "PascalCase")]
 pub(crate) struct ExternalCa {
-    /// `cfssl`.
+    /// Must be `cfssl`.
     pub(crate) protocol: String,
-    /// The URL.
     #[serde(rename = "URL")]
     pub(crate) url: String,
-    /// Options of the protocol.
+    /// Protocol-specific options.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) options: BTreeMap<String, String>,
-    /// PEM.
+    /// The CA certificate, as PEM.
     #[serde(rename = "CACert")]
     pub(crate) ca_cert: String,
 }
@@ -315,7 +307,7 @@ impl From<&objects::ExternalCa> for ExternalCa {
 }
 
 impl Spec {
-    /// The settings as a complete replacement: missing fields are zero.
+    /// Converts the settings to a complete replacement, in which missing fields are zero.
     pub(crate) fn replacing(self) -> objects::ClusterSpec {
         objects::ClusterSpec {
             annotations: Some(annotations(self.name, self.labels)),
@@ -349,8 +341,8 @@ impl Spec {
         }
     }
 
-    /// The settings merged into existing ones, as init does. Missing fields keep their value, and so
-    /// do zero fields, except for the two limits for which zero is meaningful.
+    /// Merges the settings into existing ones, as init does. Missing and zero fields keep their
+    /// existing values, except for the two limits where zero is meaningful.
     pub(crate) fn merged_into(self, mut spec: objects::ClusterSpec) -> objects::ClusterSpec {
         if let Some(limit) = self.orchestration.task_history_retention_limit {
             spec.orchestration
@@ -390,61 +382,59 @@ impl Spec {
     }
 }
 
-/// Takes `given` unless it is the zero value.
+/// Overwrites `kept` with `given`, unless `given` is the zero value.
 fn merge<T: Default + PartialEq>(kept: &mut T, given: T) {
     if given != T::default() {
         *kept = given;
     }
 }
 
-/// `POST /swarm/init`.
+/// The body of `POST /swarm/init`.
 #[derive(Debug, Default, Deserialize, JsonSchema)]
 #[serde(default, rename = "InitRequest", rename_all = "PascalCase")]
 pub(crate) struct InitBody {
-    /// Address or interface, with optional port.
+    /// An address or interface, with an optional port.
     pub(crate) listen_addr: String,
-    /// If empty, the daemon chooses.
+    /// If empty, the daemon chooses an address.
     pub(crate) advertise_addr: String,
-    /// Address or interface for overlay networks.
+    /// The address or interface for overlay network traffic.
     pub(crate) data_path_addr: String,
-    /// Port for overlay networks; 0 is the default.
+    /// The port for overlay network traffic, or 0 for the default.
     pub(crate) data_path_port: u32,
-    /// Address pool for overlay networks, as CIDRs.
+    /// Address pools for overlay networks, in CIDR notation.
     pub(crate) default_addr_pool: Option<Vec<String>>,
-    /// Restarts this node's data as a cluster of one manager.
+    /// Whether to recreate the cluster from this node's state, with a single manager.
     pub(crate) force_new_cluster: bool,
-    /// The settings; zero means default.
+    /// The cluster settings. Zero values select the defaults.
     pub(crate) spec: Spec,
     /// True if managers lock when they restart.
     pub(crate) auto_lock_managers: bool,
     /// The availability of the first node.
     pub(crate) availability: String,
-    /// The subnet size of networks from the pool.
+    /// The prefix length of subnets allocated from the pools.
     pub(crate) subnet_size: u32,
 }
 
-/// `POST /swarm/join`.
+/// The body of `POST /swarm/join`.
 #[derive(Debug, Default, Deserialize, JsonSchema)]
 #[serde(default, rename = "JoinRequest", rename_all = "PascalCase")]
 pub(crate) struct JoinBody {
-    /// Address or interface, with optional port.
+    /// An address or interface, with an optional port.
     pub(crate) listen_addr: String,
-    /// If empty, the daemon chooses.
+    /// If empty, the daemon chooses an address.
     pub(crate) advertise_addr: String,
-    /// Address or interface for overlay networks.
+    /// The address or interface for overlay network traffic.
     pub(crate) data_path_addr: String,
-    /// Addresses of managers.
+    /// Manager addresses.
     pub(crate) remote_addrs: Vec<String>,
-    /// The join token.
     pub(crate) join_token: Concealed,
-    /// The availability of the node.
     pub(crate) availability: String,
 }
 
-/// `POST /swarm/unlock`.
+/// The body of `POST /swarm/unlock`.
 #[derive(Debug, Default, Deserialize, JsonSchema)]
 #[serde(default, rename = "UnlockRequest", rename_all = "PascalCase")]
 pub(crate) struct UnlockBody {
-    /// `SWMKEY-1-…`.
+    /// The key in the form `SWMKEY-1-…`.
     pub(crate) unlock_key: Concealed,
 }

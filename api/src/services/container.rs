@@ -1,7 +1,7 @@
-//! The JSON of a container spec, which describes a task's process.
+//! JSON representation of a container spec, which describes a task's process.
 //!
-//! Field names, their order and the omission of empty fields are those of the Engine API. Durations
-//! are integer nanoseconds.
+//! Field names, field order, and the omission of empty fields match the Engine API. Durations are
+//! integer nanoseconds.
 
 use std::collections::BTreeMap;
 
@@ -72,7 +72,7 @@ pub(crate) struct ContainerSpecJson {
     pub(crate) oom_score_adj: i64,
 }
 
-/// `Privileges`. The first two are written even when null.
+/// `Privileges`. The first two fields are serialized even when null.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, rename = "Privileges", rename_all = "PascalCase")]
 pub(crate) struct PrivilegesJson {
@@ -86,7 +86,7 @@ pub(crate) struct PrivilegesJson {
     pub(crate) no_new_privileges: bool,
 }
 
-/// `CredentialSpec`, read only to be refused.
+/// `CredentialSpec`, which is parsed only so that it can be rejected.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, rename = "CredentialSpec", rename_all = "PascalCase")]
 pub(crate) struct CredentialSpecJson {
@@ -106,7 +106,7 @@ pub(crate) struct SeLinuxContextJson {
     pub(crate) level: String,
 }
 
-/// `SeccompOpts`; the profile is base64.
+/// `SeccompOpts`. The profile is base64-encoded.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, rename = "SeccompOpts", rename_all = "PascalCase")]
 pub(crate) struct SeccompJson {
@@ -176,7 +176,7 @@ pub(crate) struct VolumeOptionsJson {
     pub(crate) driver_config: Option<Driver>,
 }
 
-/// `TmpfsOptions`; each option is a flag or a key and a value.
+/// `TmpfsOptions`. Each option is either a flag or a key and a value.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, rename = "TmpfsOptions", rename_all = "PascalCase")]
 pub(crate) struct TmpfsOptionsJson {
@@ -218,7 +218,7 @@ pub(crate) struct DnsConfigJson {
     pub(crate) options: Vec<String>,
 }
 
-/// The file in which a secret or config appears: `File` of a reference.
+/// The `File` field of a reference, which describes the file for a secret or config.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(
     default,
@@ -231,7 +231,7 @@ pub(crate) struct FileTargetJson {
     pub(crate) uid: String,
     #[serde(rename = "GID")]
     pub(crate) gid: String,
-    /// Permission bits, decimal in JSON.
+    /// Permission bits, written as a decimal number in JSON.
     pub(crate) mode: u32,
 }
 
@@ -258,7 +258,7 @@ pub(crate) struct ConfigReferenceJson {
     pub(crate) config_name: String,
 }
 
-/// `Runtime` of a config reference: for credential specs, without fields.
+/// The empty `Runtime` field of a config reference, used for credential specs.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, rename = "ConfigReferenceRuntimeTarget")]
 pub(crate) struct RuntimeTargetJson {}

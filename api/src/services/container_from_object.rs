@@ -1,4 +1,4 @@
-//! Conversion of a container spec from the state's object to JSON.
+//! Converts a stored container spec to JSON.
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use waxseal_cluster::objects::{
@@ -14,8 +14,8 @@ use super::container::{
 };
 use crate::json::{common::nanos, enums::JsonName};
 
-/// The JSON of a container spec: everything except the pull options, which contain credentials, and
-/// the limit of processes, which is shown among the resources.
+/// Converts a container spec to JSON. Omits the pull options, which contain credentials, and the
+/// process limit, which is shown under resources.
 pub(super) fn container_spec(spec: &ContainerSpec) -> ContainerSpecJson {
     ContainerSpecJson {
         image: spec.image.clone(),
@@ -182,7 +182,7 @@ fn bind_options(options: &mount::BindOptions) -> BindOptionsJson {
     }
 }
 
-/// Options are empty if they are not a JSON list from a client's request.
+/// Converts tmpfs options, omitting any that aren't stored as a JSON list.
 fn tmpfs_options(options: &mount::TmpfsOptions) -> TmpfsOptionsJson {
     TmpfsOptionsJson {
         size_bytes: options.size_bytes,

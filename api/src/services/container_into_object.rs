@@ -1,4 +1,4 @@
-//! Conversion of a container spec from JSON to the state's object.
+//! Converts a container spec from JSON to its stored form.
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use waxseal_cluster::objects::{
@@ -19,8 +19,8 @@ use crate::{
     json::common::{duration, duration_unless_zero},
 };
 
-/// The object that `spec` describes. `pids_limit` and `pull_options` are not
-/// in this JSON; the caller fills them.
+/// Converts `spec`. The caller must fill in `pids_limit` and `pull_options`, which are not part of
+/// this JSON.
 pub(super) fn container_spec(spec: ContainerSpecJson) -> Result<ContainerSpec, ApiError> {
     Ok(ContainerSpec {
         image: spec.image,
@@ -127,7 +127,7 @@ fn config_reference(reference: ConfigReferenceJson) -> Result<ConfigReference, A
     })
 }
 
-/// Converts privileges; a credential spec was refused before.
+/// Converts privileges. Any credential spec has already been rejected.
 fn privileges(privileges: PrivilegesJson) -> Result<Privileges, ApiError> {
     Ok(Privileges {
         credential_spec: None,
@@ -183,7 +183,7 @@ fn mount(mount: MountJson) -> Result<Mount, ApiError> {
     })
 }
 
-/// Empty options are dropped, as in the engine.
+/// Converts bind options. Empty options are dropped, as in Docker Engine.
 fn bind_options(options: BindOptionsJson) -> Result<Option<mount::BindOptions>, ApiError> {
     use mount::bind_options::Propagation;
     if options == BindOptionsJson::default() {
@@ -208,7 +208,7 @@ fn volume_options(options: VolumeOptionsJson) -> mount::VolumeOptions {
     }
 }
 
-/// The object has a single string for the options, in which engines expect a JSON list.
+/// Stores the options in a single string, which engines expect to be a JSON list.
 fn tmpfs_options(options: TmpfsOptionsJson) -> mount::TmpfsOptions {
     let text = if options.options.is_empty() {
         String::new()

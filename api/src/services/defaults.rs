@@ -1,18 +1,18 @@
 //! Defaults that `insertDefaults=true` fills in when a client reads a service.
 //!
-//! As observed on a Docker Engine 20.10, the endpoint spec and the health check stay as they are,
-//! and an existing restart or update policy only gets a missing delay and monitoring time.
+//! This matches the observed behavior of Docker Engine 20.10. The endpoint spec and health check
+//! are left unchanged, and an existing restart or update policy gets only a default delay or
+//! monitor period.
 
 use super::spec::{RestartPolicyJson, ServiceSpecJson, UpdateConfigJson};
 
-/// Time between the stop signal and the kill, in nanoseconds.
+/// Time from the stop signal until the task is killed, in nanoseconds.
 const STOP_GRACE_PERIOD: i64 = 10_000_000_000;
 /// Delay before a restart, in nanoseconds.
 const RESTART_DELAY: i64 = 5_000_000_000;
-/// Time for which an updated task is monitored, in nanoseconds.
+/// How long an updated task is monitored, in nanoseconds.
 const UPDATE_MONITOR: i64 = 5_000_000_000;
 
-/// Fills in missing fields of the spec.
 pub(super) fn insert_defaults(spec: &mut ServiceSpecJson) {
     let task = &mut spec.task_template;
     if let Some(container) = &mut task.container_spec {

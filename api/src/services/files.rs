@@ -1,4 +1,4 @@
-//! Limits for the secrets and configs of a native task.
+//! Size limits for a native task's secrets and configs.
 
 use waxseal_cluster::{
     Refusal, State, config_ids,
@@ -8,8 +8,8 @@ use waxseal_cluster::{
 };
 use waxseal_secrets::check_task_files;
 
-/// Refuses files that are too large for every node. A service that was accepted before can still be
-/// changed in other ways, such as scaled to zero, and can be given fewer files.
+/// Rejects files that are too large for any node. A service that already exceeds the limit can
+/// still be updated, such as to scale it to zero or remove files, as long as its files don't grow.
 pub(super) fn check_files(
     state: &State,
     spec: &ServiceSpec,

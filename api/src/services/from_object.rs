@@ -1,6 +1,6 @@
-//! Conversion of a service spec from the state's object to JSON.
+//! Converts a stored service spec to JSON.
 //!
-//! A client reads back the spec that it sent, with the defaults that the engine fills in at
+//! A client reads back the spec that it sent, plus the defaults that Docker Engine fills in at
 //! creation. Registry credentials are never included.
 
 use waxseal_cluster::objects::{
@@ -21,7 +21,6 @@ use super::{
 };
 use crate::json::{common::nanos, enums::JsonName};
 
-/// The JSON of a service's spec.
 pub(crate) fn service_spec(spec: &ServiceSpec) -> ServiceSpecJson {
     let annotations = spec.annotations.clone().unwrap_or_default();
     let mut task_template = spec.task.as_deref().map(task_spec).unwrap_or_default();
@@ -38,9 +37,9 @@ pub(crate) fn service_spec(spec: &ServiceSpec) -> ServiceSpecJson {
     }
 }
 
-/// The JSON of a task's spec: as in the service, without `Runtime`.
+/// Converts a task spec to JSON. It is the same as in a service, except that it has no `Runtime`.
 ///
-/// The container spec is always set: the CLI dereferences it.
+/// The container spec is always set, because the CLI dereferences it.
 pub(crate) fn task_spec(task: &TaskSpec) -> TaskSpecJson {
     let none = ContainerSpec::default();
     let container = task.container.as_ref().unwrap_or(&none);
@@ -80,7 +79,7 @@ fn mode(mode: Option<&service_spec::Mode>) -> ServiceModeJson {
     json
 }
 
-/// Converts resources. The object has the limit of processes in its container part.
+/// Converts resources. `pids` is passed separately because it is stored in the container spec.
 fn resources(
     requirements: Option<&ResourceRequirements>,
     pids: i64,
@@ -111,7 +110,7 @@ fn resources(
     json
 }
 
-/// A generic resource, of a reservation or assigned to a task.
+/// Converts a generic resource that is reserved by a service or assigned to a task.
 pub(crate) fn generic(resource: &GenericResource) -> GenericResourceJson {
     use generic_resource::Resource;
     match &resource.resource {
@@ -185,7 +184,7 @@ fn update_config(config: &UpdateConfig) -> UpdateConfigJson {
     }
 }
 
-/// An endpoint spec, of a service's spec or of its endpoint.
+/// Converts the endpoint spec of a service spec or an endpoint.
 pub(super) fn endpoint_spec(endpoint: &EndpointSpec) -> EndpointSpecJson {
     EndpointSpecJson {
         mode: endpoint.mode().json_name().to_owned(),
@@ -193,7 +192,7 @@ pub(super) fn endpoint_spec(endpoint: &EndpointSpec) -> EndpointSpecJson {
     }
 }
 
-/// A port, of an endpoint or of a task's status.
+/// Converts a port of an endpoint or a task status.
 pub(crate) fn port(port: &PortConfig) -> PortConfigJson {
     PortConfigJson {
         name: port.name.clone(),

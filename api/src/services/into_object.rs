@@ -1,7 +1,7 @@
-//! Conversion of a service spec from JSON to the state's object.
+//! Converts a service spec from JSON to its stored form.
 //!
-//! An unknown value is an error and never becomes the default: a client must not believe that it
-//! got what it asked for.
+//! An unknown value is always an error and never falls back to the default, so that a client is not
+//! misled into thinking that its request was honored.
 
 use waxseal_cluster::{
     objects::{
@@ -32,14 +32,14 @@ use crate::{
     },
 };
 
-/// Replicas of a replicated service without a number.
+/// The replica count for a replicated service that doesn't specify one.
 const DEFAULT_REPLICAS: u64 = 1;
 
-/// The object that `spec` describes.
+/// Validates and converts `spec`.
 ///
 /// # Errors
-/// 400 with the engine's text for unknown values and parts that do not fit together; 501 naming
-/// unsupported options.
+/// Returns 400 with Docker Engine's message for unknown values and conflicting fields, or 501 with
+/// a list of any unsupported options.
 pub(crate) fn service_spec(spec: ServiceSpecJson) -> Result<ServiceSpec, ApiError> {
     check_runtime(&spec.task_template)?;
     check_mode(&spec.mode)?;
@@ -65,19 +65,20 @@ pub(crate) fn service_spec(spec: ServiceSpecJson) -> Result<ServiceSpec, ApiErro
     })
 }
 
-/// Checks that the service has a container spec, as all other runtimes are unsupported.
+/// Checks that the service has a container spec, since other runtimes are not supported.
 fn check_runtime(task: &TaskSpecJson) -> Result<(), ApiError> {
     match task.runtime.as_str() {
         "" | "container" if task.container_spec.is_some() => Ok(()),
         "" | "container" => Err(ApiError::bad_request("mismatched Runtime and *Spec fields")),
         "plugin" => Err(ApiError::not_implemented(
-            "plugin services (TaskTemplate.Runtime \"plugin\") are not offered; install the plugin on each engine with docker plugin install",
+            "plugin services (TaskTemplate.Runtime \"plugin\") are not supported; install the \
+             plugin on each engine with docker plugin install",
         )),
         _ => Err(ApiError::bad_request("unsupported runtime")),
     }
 }
 
-/// An invalid constraint has another code than other invalid values, as in the engine.
+/// Checks the constraints. As in Docker Engine, their error code differs from other invalid values.
 fn check_constraints(task: &TaskSpecJson) -> Result<(), ApiError> {
     let placement = task.placement.as_ref();
     let constraints = placement.map_or(&[][..], |placement| &placement.constraints);
@@ -100,7 +101,7 @@ fn check_mode(mode: &ServiceModeJson) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// Converts the mode; `check_mode` has checked that at most one is set.
+/// Converts the mode. `check_mode` has already verified that at most one is set.
 fn mode(mode: ServiceModeJson) -> service_spec::Mode {
     use service_spec::Mode;
     if mode.global.is_some() {
@@ -126,7 +127,7 @@ fn mode(mode: ServiceModeJson) -> service_spec::Mode {
 
 fn task_spec(task: TaskSpecJson) -> Result<TaskSpec, ApiError> {
     let mut container = container_into_object::container_spec(
-        // `check_runtime` has checked that it exists.
+        // `check_runtime` has already verified that the container spec is set.
         *task.container_spec.unwrap_or_default(),
     )?;
     let pids = task
@@ -152,7 +153,7 @@ pub(super) fn parse_enum<T: JsonName>(what: &str, name: &str) -> Result<T, ApiEr
     T::from_json_name(&name.to_ascii_lowercase()).ok_or_else(|| invalid(what, name))
 }
 
-/// 400 `invalid <what>: "<value>"`, the engine's form.
+/// Returns a 400 error in Docker Engine's format, `invalid <what>: "<value>"`.
 fn invalid(what: &str, value: &str) -> ApiError {
     ApiError::bad_request(format!("invalid {what}: \"{value}\""))
 }
@@ -199,7 +200,8 @@ fn generic(resource: GenericResourceJson) -> Result<GenericResource, ApiError> {
         }),
         _ => {
             return Err(ApiError::bad_request(
-                "invalid generic resource: either NamedResourceSpec or DiscreteResourceSpec should be set",
+                "invalid generic resource: either NamedResourceSpec or DiscreteResourceSpec \
+                 should be set",
             ));
         }
     };
@@ -246,7 +248,7 @@ fn placement(placement: PlacementJson) -> Placement {
     }
 }
 
-/// Targets are as the client wrote them; `docker::networks::resolve` makes ids of them.
+/// Keeps targets as the client wrote them. `docker::networks::resolve` converts them to IDs.
 fn attachments(networks: Vec<NetworkAttachmentConfigJson>) -> Vec<NetworkAttachmentConfig> {
     let networks = networks.into_iter().map(|network| NetworkAttachmentConfig {
         target: network.target,

@@ -1,4 +1,4 @@
-//! The routes of services, with their JSON in the submodules.
+//! Service routes. The submodules contain the JSON types and conversions.
 
 mod container;
 mod container_from_object;
@@ -58,10 +58,8 @@ pub(crate) use into_object::service_spec;
 pub(crate) use spec::{GenericResourceJson, PortConfigJson, ServiceSpecJson, TaskSpecJson};
 pub(crate) use view::IterationJson;
 
-/// Filters of the list.
 const FILTERS: [&str; 5] = ["id", "label", "mode", "name", "runtime"];
 
-/// The routes of this module.
 pub(crate) fn routes() -> Routes {
     Routes::new()
         .get(
@@ -73,12 +71,12 @@ pub(crate) fn routes() -> Routes {
         )
         .post(
             "/services/create",
-            doc("Make a service").creates::<Created>(),
+            doc("Create a service").creates::<Created>(),
             create,
         )
         .get(
             "/services/{id}",
-            doc("A service")
+            doc("Inspect a service")
                 .query(&["insertDefaults"])
                 .answers::<view::ServiceJson>(),
             inspect,
@@ -86,7 +84,7 @@ pub(crate) fn routes() -> Routes {
         .delete("/services/{id}", doc("Remove a service").empty(), remove)
         .post(
             "/services/{id}/update",
-            doc("Replace a service's spec, or go back")
+            doc("Update or roll back a service")
                 .query(&["version", "registryAuthFrom", "rollback"])
                 .answers::<Warnings>(),
             update,
@@ -98,11 +96,11 @@ async fn list(
     version: ApiVersion,
     params: Params,
 ) -> Result<Response, ApiError> {
-    // Docker 20.10 answers 400 here, but 500 for the other lists.
+    // Docker 20.10 returns 400 here, although it returns 500 for the other lists.
     let filters = params
         .filters(&FILTERS)
         .map_err(|error| ApiError::bad_request(error.message))?;
-    // Clients before 1.41 do not know the field.
+    // The status field was added in API 1.41.
     let with_status = version >= ApiVersion::new(41) && params.flag("status")?;
     let services = api
         .store
@@ -162,7 +160,7 @@ async fn inspect(
     respond::ok(&view::service(&service, version, &ips, fill, None))
 }
 
-/// `ServiceCreateResponse`; before 1.42 without `Warnings` when there are none.
+/// `ServiceCreateResponse`. Before API 1.42, `Warnings` is omitted if there are none.
 #[derive(Serialize, JsonSchema)]
 #[schemars(rename = "ServiceCreated")]
 struct Created {
@@ -172,7 +170,7 @@ struct Created {
     warnings: Option<Warnings>,
 }
 
-/// `null` when there are none.
+/// A list of warnings, serialized as `null` if it is empty.
 #[derive(Serialize, JsonSchema)]
 struct Warnings {
     #[serde(rename = "Warnings")]
@@ -238,7 +236,7 @@ async fn create(
     )
 }
 
-/// Refuses at once what every node would reject.
+/// Fails early for a native task spec that every node would reject.
 fn check_native(node: &dyn NodeControl, spec: &ServiceSpec) -> Result<(), ApiError> {
     let container = spec.task.as_ref().and_then(|task| task.container.as_ref());
     match container.filter(|container| is_host_image(&container.image)) {
@@ -275,13 +273,13 @@ fn stored_registry_auth(state: &State, spec: Option<&ServiceSpec>) -> Option<Zer
 
 /// The effect of an update on the spec.
 enum Change {
-    /// Replaces the spec; the credentials come from the request or from a stored spec.
+    /// Replaces the spec, using credentials from the request or from a stored spec.
     Replace(Box<ServiceSpec>, Auth),
-    /// Restores the previous spec; the body is ignored.
+    /// Restores the previous spec, ignoring the request body.
     Rollback,
 }
 
-/// The source of the registry credentials of an updated service.
+/// The source of an updated service's registry credentials.
 enum Auth {
     Header(Zeroizing<String>),
     CurrentSpec,
@@ -300,7 +298,7 @@ impl Auth {
         }
     }
 
-    /// The credentials, for the service in its present state.
+    /// Looks up the credentials, using the service's current state.
     fn resolve(
         self,
         state: &State,
@@ -361,8 +359,8 @@ async fn update(
     respond::ok(&Warnings::of(warnings))
 }
 
-/// The operation for an update, and warnings for the client. Applying it checks that name and mode
-/// stay the same, and that there is a spec to roll back to.
+/// Builds the update operation and the warnings for the client. The state machine later checks that
+/// the name and mode are unchanged, and that a rollback has a previous spec.
 fn plan_update(
     state: &State,
     input: &str,

@@ -1,11 +1,11 @@
-//! Generated names for services that are created without one.
+//! Generates names for services that are created without one.
 
 const ADJECTIVES: [&str; 32] = [
     "able", "amber", "ample", "brisk", "calm", "candid", "civil", "clear", "deft", "eager", "fair",
     "firm", "frank", "gentle", "glad", "hale", "keen", "kind", "lively", "lucid", "merry", "neat",
     "patient", "plain", "prompt", "quiet", "sober", "steady", "sturdy", "swift", "tidy", "warm",
 ];
-/// People of cryptography, engraving and locks.
+/// Notable people in cryptography, engraving, and locksmithing.
 const SURNAMES: [&str; 32] = [
     "alberti",
     "bellaso",
@@ -40,12 +40,12 @@ const SURNAMES: [&str; 32] = [
     "vigenere",
     "yale",
 ];
-/// Number of names that are tried before a number makes one unique.
+/// The number of names to try before appending a number.
 const ATTEMPTS: usize = 8;
-/// Random bytes that [`choose`] takes.
+/// The number of random bytes that [`choose`] needs.
 pub(super) const RANDOM_BYTES: usize = 2 * ATTEMPTS + 4;
 
-/// A free name `adjective_surname`, with a number at its end if several were taken.
+/// Picks an unused `adjective_surname` name, appending a number if every attempt is taken.
 pub(super) fn choose(random: [u8; RANDOM_BYTES], is_taken: impl Fn(&str) -> bool) -> String {
     let (pairs, rest) = random.split_at(2 * ATTEMPTS);
     let pick = |words: &'static [&'static str], byte: u8| words[usize::from(byte) % words.len()];

@@ -1,8 +1,8 @@
-//! Options that a service of image `host` cannot have.
+//! Checks for options that a service with the image `host` can't use.
 //!
-//! Its tasks are plain processes of a node, without a container around them. Every node would
-//! reject a task with these options, so refusing the service reports the error at once. Conditions
-//! that depend on the node (users, limits) are not checked here.
+//! Its tasks run as plain processes on a node, without a container. Every node would reject a task
+//! with these options, so rejecting the service reports the error immediately. Node-specific
+//! conditions, such as users and limits, are not checked here.
 
 use waxseal_cluster::plan::is_host_image;
 
@@ -12,28 +12,29 @@ use super::{
 };
 use crate::http::error::ApiError;
 
-/// Log drivers that describe what native tasks do anyway.
+/// Log drivers that match the built-in logging of native tasks.
 const LOG_DRIVERS: [&str; 3] = ["", "json-file", "local"];
-/// The network that only containers have.
+/// The network that is available only to containers.
 const ENGINE_NETWORK: &str = "bridge";
 
-/// Checks that a service of image `host` has a command, because the image has none.
+/// Checks that a service with the image `host` has a command, because the image has no default.
 ///
 /// # Errors
-/// 400 for a service of image `host` without command and arguments.
+/// Returns 400 if such a service has neither a command nor arguments.
 pub(super) fn check_command(task: &TaskSpecJson) -> Result<(), ApiError> {
     let lacks_command = task.container_spec.as_ref().is_some_and(|container| {
         is_host_image(&container.image) && container.command.is_empty() && container.args.is_empty()
     });
     if lacks_command {
         return Err(ApiError::invalid_argument(
-            "ContainerSpec: image host has no command of its own; give the service one, as in docker service create host COMMAND",
+            "ContainerSpec: image host has no default command; specify one, as in docker service \
+             create host COMMAND",
         ));
     }
     Ok(())
 }
 
-/// Adds one error that names all options which native tasks do not have.
+/// Adds a single error that lists every option in the spec that native tasks don't support.
 pub(super) fn unsupported(
     container: &ContainerSpecJson,
     spec: &ServiceSpecJson,
@@ -50,7 +51,8 @@ pub(super) fn unsupported(
         .collect::<Vec<_>>();
     if !fields.is_empty() {
         faults.push(format!(
-            "tasks of image host are processes of the node itself and do not take {}: leave this out, or run another image on Docker Engine workers",
+            "tasks with image host run directly on the node and don't support {}: remove the \
+             listed options, or run a different image on Docker Engine workers",
             fields.join(", ")
         ));
     }
@@ -92,12 +94,12 @@ fn container_parts(container: &ContainerSpecJson) -> [(bool, &'static str); 8] {
         ),
         (
             container.mounts.iter().any(is_volume),
-            "ContainerSpec.Mounts (--mount) of other types than bind and tmpfs",
+            "ContainerSpec.Mounts (--mount) with a type other than bind or tmpfs",
         ),
     ]
 }
 
-/// Native tasks have no security profiles, so only a request for none can be carried out.
+/// Native tasks have no security profiles, so a spec may only disable them.
 fn privileges(privileges: Option<&PrivilegesJson>) -> [(bool, &'static str); 3] {
     let selinux = privileges.and_then(|privileges| privileges.selinux_context.as_ref());
     let seccomp = privileges.and_then(|privileges| privileges.seccomp.as_ref());
@@ -140,7 +142,7 @@ fn template_parts(task: &TaskSpecJson) -> [(bool, &'static str); 5] {
         ),
         (
             driver.is_some_and(|driver| !LOG_DRIVERS.contains(&driver.name.as_str())),
-            "LogDriver (--log-driver) other than json-file and local",
+            "LogDriver (--log-driver) other than json-file or local",
         ),
         (
             driver.is_some_and(|driver| !driver.options.is_empty()),
@@ -155,7 +157,7 @@ fn template_parts(task: &TaskSpecJson) -> [(bool, &'static str); 5] {
     ]
 }
 
-/// Native tasks open ports on the node directly, so ports cannot be mapped and there is no service
+/// Native tasks bind ports directly on the node, so ports can't be remapped and the service has no
 /// name on a network.
 fn endpoint_parts(spec: &ServiceSpecJson) -> [(bool, &'static str); 3] {
     let endpoint = spec.endpoint_spec.as_ref();
@@ -165,15 +167,15 @@ fn endpoint_parts(spec: &ServiceSpecJson) -> [(bool, &'static str); 3] {
     [
         (
             endpoint.is_some_and(|endpoint| endpoint.mode.eq_ignore_ascii_case("dnsrr")),
-            "EndpointSpec.Mode (--endpoint-mode) dnsrr",
+            "EndpointSpec.Mode (--endpoint-mode) set to dnsrr",
         ),
         (
             has_port(|port| port.published_port == 0 && port.target_port != 0),
-            "EndpointSpec.Ports (--publish) without a published port (write 80:80 for port 80)",
+            "EndpointSpec.Ports (--publish) without a published port (use 80:80 for port 80)",
         ),
         (
             has_port(|port| port.published_port != 0 && port.published_port != port.target_port),
-            "EndpointSpec.Ports (--publish) that map a port to another",
+            "EndpointSpec.Ports (--publish) with different published and target ports",
         ),
     ]
 }

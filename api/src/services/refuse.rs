@@ -1,9 +1,8 @@
-//! Refusal of service options that a Docker Engine has and this release does not.
+//! Rejects service options that Docker Engine supports but Waxseal doesn't.
 //!
-//! The error names the option in the API and, if it has one, on the command line, with an
-//! alternative; no option is ignored silently. Options that the engine running the task carries out
-//! by itself are not checked here. `waxseal_cluster::validate_service_spec` refuses templates
-//! that no node expands.
+//! No option is silently ignored. The error names the API field and any CLI flag, and suggests an
+//! alternative. Options that are implemented by the engine running the task are not checked here.
+//! `waxseal_cluster::validate_service_spec` rejects templates that no node can expand.
 
 use waxseal_cluster::plan::is_host_image;
 
@@ -14,10 +13,10 @@ use super::{
 };
 use crate::{docker::networks::predefined::find, http::error::ApiError};
 
-/// Refuses all unsupported options in one answer.
+/// Rejects all unsupported options in a single response.
 ///
 /// # Errors
-/// 501 with each option and its alternative.
+/// Returns 501 with each option and its alternative.
 pub(super) fn refuse_unsupported(spec: &ServiceSpecJson) -> Result<(), ApiError> {
     let mut faults = Vec::new();
     task(&spec.task_template, &mut faults);
@@ -45,13 +44,14 @@ fn task(task: &TaskSpecJson, faults: &mut Vec<String>) {
     ] {
         if set {
             faults.push(format!(
-                "only container services are offered (TaskTemplate.{field}): describe the service by TaskTemplate.ContainerSpec alone"
+                "only container services are supported (TaskTemplate.{field}): use only \
+                 TaskTemplate.ContainerSpec"
             ));
         }
     }
 }
 
-/// Only networks of the cluster have names and options.
+/// Only cluster networks support aliases and driver options.
 fn networks(networks: &[NetworkAttachmentConfigJson], faults: &mut Vec<String>) {
     for network in networks
         .iter()
@@ -59,13 +59,15 @@ fn networks(networks: &[NetworkAttachmentConfigJson], faults: &mut Vec<String>) 
     {
         if !network.aliases.is_empty() {
             faults.push(format!(
-                "network {0} has no aliases (--network name={0},alias=..., Networks[{0:?}].Aliases): use an overlay network",
+                "network {0} does not support aliases (--network name={0},alias=..., \
+                 Networks[{0:?}].Aliases): use an overlay network",
                 network.target
             ));
         }
         if !network.driver_opts.is_empty() {
             faults.push(format!(
-                "network {0} has no driver options (--network name={0},driver-opt=..., Networks[{0:?}].DriverOpts): use an overlay network",
+                "network {0} does not support driver options (--network name={0},driver-opt=..., \
+                 Networks[{0:?}].DriverOpts): use an overlay network",
                 network.target
             ));
         }
@@ -76,13 +78,16 @@ fn container_parts(container: &ContainerSpecJson, faults: &mut Vec<String>) {
     let privileges = container.privileges.as_ref();
     if privileges.is_some_and(|privileges| privileges.credential_spec.is_some()) {
         faults.push(
-            "credential specs are not offered (ContainerSpec.Privileges.CredentialSpec): leave --credential-spec out".to_owned(),
+            "credential specs are not supported (ContainerSpec.Privileges.CredentialSpec): remove \
+             --credential-spec"
+                .to_owned(),
         );
     }
     for config in &container.configs {
         if config.runtime.is_some() && config.file.is_none() {
             faults.push(format!(
-                "configs for the runtime are not offered (ContainerSpec.Configs, config {:?}): give the config a file target",
+                "runtime configs are not supported (ContainerSpec.Configs, config {:?}): give the \
+                 config a file target",
                 config.config_name
             ));
         }
@@ -90,7 +95,8 @@ fn container_parts(container: &ContainerSpecJson, faults: &mut Vec<String>) {
     for mount in &container.mounts {
         if mount.r#type.eq_ignore_ascii_case("cluster") {
             faults.push(format!(
-                "cluster volumes are not offered (--mount type=cluster, ContainerSpec.Mounts, target {:?}): use a mount of type bind, volume or tmpfs",
+                "cluster volumes are not supported (--mount type=cluster, ContainerSpec.Mounts, \
+                 target {:?}): use a bind, volume, or tmpfs mount",
                 mount.target
             ));
         }

@@ -1,7 +1,7 @@
-//! The JSON of a service spec and of the task template in it.
+//! JSON representation of a service spec and its task template.
 //!
-//! Field names, their order and the omission of empty fields are those of the Engine API. Durations
-//! are integer nanoseconds.
+//! Field names, field order, and the omission of empty fields match the Engine API. Durations are
+//! integer nanoseconds.
 
 use std::collections::BTreeMap;
 
@@ -25,7 +25,7 @@ pub(crate) struct ServiceSpecJson {
     pub(crate) update_config: Option<UpdateConfigJson>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) rollback_config: Option<UpdateConfigJson>,
-    /// Clients before API 1.44 may put networks here instead of into the task template.
+    /// Before API 1.44, clients may put networks here instead of in the task template.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) networks: Vec<NetworkAttachmentConfigJson>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -38,10 +38,10 @@ pub(crate) struct ServiceSpecJson {
 pub(crate) struct TaskSpecJson {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) container_spec: Option<Box<ContainerSpecJson>>,
-    /// Read only to be refused.
+    /// Parsed only so that it can be rejected.
     #[serde(skip_serializing)]
     pub(crate) plugin_spec: Option<Value>,
-    /// Read only to be refused.
+    /// Parsed only so that it can be rejected.
     #[serde(skip_serializing)]
     pub(crate) network_attachment_spec: Option<Value>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -59,7 +59,7 @@ pub(crate) struct TaskSpecJson {
     pub(crate) runtime: String,
 }
 
-/// `ServiceMode`: at most one is set.
+/// `ServiceMode`. At most one field is set.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, rename = "ServiceMode", rename_all = "PascalCase")]
 pub(crate) struct ServiceModeJson {
@@ -96,7 +96,7 @@ pub(crate) struct ReplicatedJobJson {
     pub(crate) total_completions: Option<u64>,
 }
 
-/// `UpdateConfig`, for updates and for rollbacks.
+/// `UpdateConfig`, used for both updates and rollbacks.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, rename = "UpdateConfig", rename_all = "PascalCase")]
 pub(crate) struct UpdateConfigJson {
@@ -112,7 +112,7 @@ pub(crate) struct UpdateConfigJson {
     pub(crate) order: String,
 }
 
-/// A whole ratio is written without a fraction: `0`, not `0.0`.
+/// Serializes an integral ratio without a fraction, as `0` rather than `0.0`.
 fn ratio<S: Serializer>(ratio: &f32, serializer: S) -> Result<S::Ok, S::Error> {
     match *ratio {
         0.0 => serializer.serialize_u8(0),
@@ -173,7 +173,7 @@ pub(crate) struct LimitJson {
     pub(crate) pids: i64,
 }
 
-/// `Resources` of a reservation.
+/// `Resources`, used for reservations.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, rename = "Resources", rename_all = "PascalCase")]
 pub(crate) struct ResourcesJson {
@@ -185,7 +185,7 @@ pub(crate) struct ResourcesJson {
     pub(crate) generic_resources: Vec<GenericResourceJson>,
 }
 
-/// `GenericResource`: one of the two is set.
+/// `GenericResource`. Exactly one field is set.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, rename = "GenericResource", rename_all = "PascalCase")]
 pub(crate) struct GenericResourceJson {

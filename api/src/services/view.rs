@@ -1,4 +1,4 @@
-//! The JSON of a service for clients.
+//! JSON representation of a service in responses.
 
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -43,7 +43,7 @@ pub(crate) struct ServiceJson {
     pub(crate) job_status: Option<JobStatusJson>,
 }
 
-/// `Endpoint`: the ports and virtual IPs of the service. Empty without either.
+/// `Endpoint`, with the service's ports and virtual IPs. Empty if it has neither.
 #[derive(Clone, Debug, Default, Serialize, JsonSchema)]
 #[serde(rename_all = "PascalCase")]
 #[schemars(rename = "Endpoint")]
@@ -65,7 +65,7 @@ pub(crate) struct VirtualIpJson {
     addr: String,
 }
 
-/// The virtual IPs of a service's present spec.
+/// Returns the virtual IPs for a service's current spec.
 pub(crate) fn virtual_ips(state: &State, service: &Service) -> Vec<VirtualIpJson> {
     let ips = state
         .virtual_ips(service)
@@ -101,7 +101,7 @@ pub(crate) struct ServiceStatusJson {
     pub(crate) completed_tasks: u64,
 }
 
-/// The number of a job's iteration; the first, 0, is omitted as in Docker.
+/// A job's iteration number. As in Docker, it is omitted for the first iteration (0).
 #[derive(Clone, Copy, Debug, Serialize, JsonSchema)]
 #[schemars(rename = "Iteration")]
 pub(crate) struct IterationJson {
@@ -127,7 +127,7 @@ pub(crate) struct JobStatusJson {
     pub(crate) last_execution: Option<Time>,
 }
 
-/// The JSON of `service`; with `fill`, missing fields of its spec are filled in.
+/// Converts `service` to JSON. If `fill` is set, missing spec fields get their defaults.
 pub(crate) fn service(
     service: &Service,
     version: ApiVersion,
@@ -158,8 +158,8 @@ pub(crate) fn service(
     }
 }
 
-/// Networks are where the client wrote them, as long as the API has that place. Newer clients would drop
-/// them from there at their next update.
+/// Returns networks in the field where the client put them, if the API version still has that
+/// field. Newer clients would otherwise drop the networks in their next update.
 fn spec_in(spec: &ServiceSpec, version: ApiVersion) -> ServiceSpecJson {
     let mut json = from_object::service_spec(spec);
     if spec.networks_beside_task && version < ApiVersion::new(44) {
@@ -168,7 +168,7 @@ fn spec_in(spec: &ServiceSpec, version: ApiVersion) -> ServiceSpecJson {
     json
 }
 
-/// As in the engine, the endpoint is empty without ports and networks.
+/// As in Docker Engine, the endpoint is empty if the service has no ports or networks.
 fn endpoint(service: &Service, virtual_ips: &[VirtualIpJson]) -> EndpointJson {
     let spec = service.spec.as_ref();
     let networks = spec
@@ -213,11 +213,12 @@ fn job_status(status: &JobStatus) -> JobStatusJson {
     }
 }
 
-/// Numbers of running, desired and completed tasks of a service.
+/// Counts a service's running, desired, and completed tasks.
 ///
-/// A task counts as running by its own state alone, so during an update more may be running than
-/// desired. For a job only the present iteration counts. Its desired number is the number of
-/// concurrent tasks, or for a global job the tasks that have not ended.
+/// Only a task's observed state determines whether it is running, so an update can have more
+/// running than desired tasks. For a job, only the current iteration is counted. The desired count
+/// is the concurrency limit for a replicated job, or the number of unfinished tasks for a global
+/// job.
 pub(crate) fn service_status(state: &State, service: &Service) -> ServiceStatusJson {
     let job = is_job(service);
     let (mut running, mut wanted, mut completed) = (0, 0, 0);

@@ -1,4 +1,4 @@
-//! Warnings about a service that is accepted nevertheless.
+//! Warnings about service specs that are accepted but may not work as intended.
 
 use time::OffsetDateTime;
 use waxseal_cluster::{
@@ -11,14 +11,14 @@ use waxseal_cluster::{
 const SELF_ASSERTED: [&str; 3] = ["node.hostname", "node.platform.", "engine.labels."];
 /// Prefixes of constraint keys whose values managers control or observe.
 const MANAGER_CONTROLLED: [&str; 4] = ["node.id", "node.role", "node.labels.", "node.ip"];
-/// Prefix of the service labels that Waxseal reads. Validation rejects unknown labels with this prefix.
+/// Prefix of the service labels that Waxseal reads. Validation rejects unknown ones.
 const SECRETS_LABEL: &str = "waxseal.secrets";
 /// Common octal modes that are still valid permissions when they are read as decimal numbers.
 const DECIMAL_MODES: [u32; 4] = [400, 440, 444, 500];
-/// Limit on warnings about single files and labels, which keeps the output readable.
+/// Maximum number of file and label warnings, which keeps the output readable.
 const MAX_MISTAKES: usize = 20;
 
-/// All warnings for a service with this spec, in the cluster's state at `now`; `id` is empty for a
+/// Returns all warnings for a service spec, given the cluster state at `now`. `id` is empty for a
 /// new service.
 pub(super) fn warnings(
     state: &State,
@@ -41,7 +41,7 @@ pub(super) fn warnings(
     warnings.chain(mistakes.take(MAX_MISTAKES)).collect()
 }
 
-/// Warns of modes that were probably meant to be octal, such as `mode: 600` in a stack file.
+/// Warns about modes that were probably meant to be octal, such as `mode: 600` in a stack file.
 fn file_modes(spec: &ServiceSpec) -> Vec<String> {
     let Some(container) = spec.task.as_ref().and_then(|task| task.container.as_ref()) else {
         return Vec::new();
@@ -66,14 +66,15 @@ fn file_modes(spec: &ServiceSpec) -> Vec<String> {
             "use an octal mode from 0 to 0777".to_owned()
         };
         format!(
-            "{kind} {name:?} has the decimal mode {mode}, so its file gets the permissions {:04o}; {fix}",
+            "{kind} {name:?} has the decimal mode {mode}, so its file gets the permissions \
+             {:04o}; {fix}",
             mode & 0o777
         )
     })
     .collect()
 }
 
-/// Warns of labels in Waxseal's namespace that have no effect.
+/// Warns about labels in Waxseal's namespace that have no effect.
 fn unused_labels(spec: &ServiceSpec) -> Vec<String> {
     let is_ours = |label: &&String| label.to_ascii_lowercase().starts_with("waxseal.");
     let of_service = spec.annotations.iter().flat_map(|of| of.labels.keys());
@@ -82,20 +83,22 @@ fn unused_labels(spec: &ServiceSpec) -> Vec<String> {
         .filter(|label| !label.starts_with(SECRETS_LABEL))
         .map(|label| {
             format!(
-                "the label {label:?} is unknown and has no effect; Waxseal's service labels start with {SECRETS_LABEL}"
+                "the label {label:?} is unknown and has no effect; Waxseal's service labels start \
+                 with {SECRETS_LABEL}"
             )
         });
     let container = spec.task.as_ref().and_then(|task| task.container.as_ref());
     let of_container = container.into_iter().flat_map(|of| of.labels.keys());
     let misplaced = of_container.filter(is_ours).map(|label| {
         format!(
-            "the label {label:?} has no effect on a container; set it on the service with --label, or under deploy.labels in a stack file"
+            "the label {label:?} has no effect on a container; set it on the service with \
+             --label, or under deploy.labels in a stack file"
         )
     });
     unknown.chain(misplaced).collect()
 }
 
-/// Warns of a generic resource that is requested by name. Docker's CLI never does this.
+/// Warns about a generic resource that is requested by name. The Docker CLI never does this.
 fn named_resource(spec: &ServiceSpec) -> Option<String> {
     let reserved = spec.task.as_ref()?.resources.as_ref()?;
     let mut generic = reserved.reservations.as_ref()?.generic.iter();
@@ -104,13 +107,14 @@ fn named_resource(spec: &ServiceSpec) -> Option<String> {
         _ => None,
     })?;
     Some(format!(
-        "the generic resource {:?} is asked for by the name {:?}, and nodes give numbers of them only, so the tasks of this service wait: ask for a number with DiscreteResourceSpec",
+        "the generic resource {:?} is requested by name ({:?}), but nodes allocate generic \
+         resources only by count, so this service's tasks will stay pending; request a count with \
+         DiscreteResourceSpec",
         named.kind, named.value
     ))
 }
 
-/// Warns of a service with secrets whose placement depends only on facts that nodes report
-/// themselves.
+/// Warns if a service with secrets is constrained only by values that nodes report themselves.
 fn self_asserted(spec: &ServiceSpec) -> Option<String> {
     let task = spec.task.as_ref()?;
     if task.container.as_ref()?.secrets.is_empty() {
@@ -128,11 +132,15 @@ fn self_asserted(spec: &ServiceSpec) -> Option<String> {
             .any(|key| beginnings.iter().any(|start| key.starts_with(start)))
     };
     (any_of(&SELF_ASSERTED) && !any_of(&MANAGER_CONTROLLED)).then(|| {
-        "this service has secrets and is steered only by what nodes say of themselves (hostname, platform, engine labels): any node can claim them and be given the secrets; add --constraint node.labels.KEY==VALUE, node.role or node.id, which managers hold".to_owned()
+        "this service uses secrets but is constrained only by values that nodes report themselves \
+         (hostname, platform, engine labels), so any node can claim those values and receive the \
+         secrets; add a constraint that managers control, such as --constraint \
+         node.labels.KEY==VALUE, node.role, or node.id"
+            .to_owned()
     })
 }
 
-/// Warns if no present node could run a task of the service.
+/// Warns if no existing node can run the service's tasks.
 fn no_node(state: &State, service: &Service, now: OffsetDateTime) -> Option<String> {
     let why = match unplaceable(state, service, now)? {
         why if why.is_empty() => "there are no nodes".to_owned(),
@@ -146,7 +154,9 @@ fn no_node(state: &State, service: &Service, now: OffsetDateTime) -> Option<Stri
         format!("image {}", image.escape_debug())
     };
     Some(format!(
-        "no node can run {what} as asked now, so its tasks wait: {why}; see docker node ls for nodes that are ready and active, and what the service asks of its node"
+        "no node can currently run {what} with this service's requirements, so its tasks will \
+         stay pending: {why}; run docker node ls to see which nodes are ready and active, and \
+         check the service's requirements"
     ))
 }
 

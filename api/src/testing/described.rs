@@ -1,4 +1,4 @@
-//! Comparison of answers with the OpenAPI document.
+//! Checks responses against the OpenAPI document.
 
 use std::sync::LazyLock;
 
@@ -10,7 +10,8 @@ use crate::http::{routes::Operation, server::routes, version};
 static OPERATIONS: LazyLock<Vec<Operation>> = LazyLock::new(|| routes().into_parts().1);
 static DOCUMENT: LazyLock<Value> = LazyLock::new(crate::openapi_document);
 
-/// Panics if a JSON answer has a field that the document lacks or describes with another type.
+/// Panics if a JSON response has a field that is missing from the document or has a different type
+/// there.
 pub(crate) fn compare(method: &str, path: &str, status: StatusCode, text: &str) {
     let path = path.split('?').next().unwrap();
     let path = version::split(path).map_or(path, |(_, rest)| rest);
@@ -52,7 +53,7 @@ fn is_of(form: &str, path: &str) -> bool {
     segments.next().is_none()
 }
 
-/// The first difference between a value and its schema.
+/// Returns the first mismatch between a value and its schema.
 pub(super) fn fault(schema: &Value, value: &Value) -> Option<String> {
     if let Some(reference) = schema["$ref"].as_str() {
         let target = DOCUMENT.pointer(reference.trim_start_matches('#'));

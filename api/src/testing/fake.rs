@@ -29,15 +29,15 @@ use crate::cluster::{
     Store, Unlocked,
 };
 
-/// The time at which tests begin: 2026-11-20T04:35:41Z.
+/// The time at which tests start: 2026-11-20T04:35:41Z.
 const START: i64 = 1_795_149_341;
-/// The last manager's refusal to leave, as the daemon words it.
+/// The daemon's error when the last manager tries to leave.
 const LAST_MANAGER: &str = "You are attempting to leave the swarm on a node that is participating as a manager. Removing the last manager erases all current state of the swarm. Use `--force` to ignore this message. ";
 
-/// A locked node's refusal to leave, as the daemon words it.
+/// The daemon's error when a locked node tries to leave.
 const LOCKED: &str = "Swarm is encrypted and locked. Please unlock it first or use `--force` to ignore this message.";
 
-/// A cluster of one node in memory.
+/// An in-memory, single-node cluster.
 pub(crate) struct FakeCluster {
     inner: Mutex<Inner>,
     changes: broadcast::Sender<ChangeRecord>,
@@ -58,17 +58,17 @@ struct Inner {
     is_settled: bool,
     has_session: bool,
     contacts: Vec<String>,
-    /// `None` if no external CA answers, else whether it signs.
+    /// Whether the external CA signs requests, or `None` if no external CA is reachable.
     signer: Option<bool>,
-    /// For the next cluster.
+    /// Feature level for the next cluster that is created.
     level: u32,
     log: Vec<LogLine>,
-    /// The reason why no node can run native tasks.
+    /// The reason that no node can run native tasks.
     native_fault: Option<&'static str>,
 }
 
 impl FakeCluster {
-    /// A node in no swarm.
+    /// Creates a node that isn't part of a swarm.
     pub(crate) fn inactive() -> Arc<FakeCluster> {
         Arc::new(FakeCluster {
             inner: Mutex::new(Inner {
@@ -105,14 +105,14 @@ impl FakeCluster {
         })
     }
 
-    /// A manager of a cluster of one.
+    /// Creates the manager of a single-node cluster.
     pub(crate) async fn manager() -> Arc<FakeCluster> {
         let cluster = FakeCluster::inactive();
         cluster.init(plain_init()).await.unwrap();
         cluster
     }
 
-    /// Like [`FakeCluster::manager`], at an older feature level.
+    /// Like [`FakeCluster::manager`], but at an older feature level.
     pub(crate) async fn manager_of_level(level: u32) -> Arc<FakeCluster> {
         let cluster = FakeCluster::inactive();
         cluster.lock().level = level;
@@ -120,7 +120,7 @@ impl FakeCluster {
         cluster
     }
 
-    /// Lets an external CA answer, which signs or does not.
+    /// Makes an external CA reachable, and sets whether it signs requests.
     pub(crate) fn set_signer(&self, signs: bool) {
         self.lock().signer = Some(signs);
     }
@@ -150,28 +150,28 @@ impl FakeCluster {
         self.lock().refuse = None;
     }
 
-    /// Advances the clock by a second for each tick.
+    /// Advances the clock by one second per tick.
     pub(crate) fn advance(&self, ticks: i64) {
         self.lock().ticks += ticks;
     }
 
-    /// Announces changes that others made.
+    /// Broadcasts changes as if another client had made them.
     pub(crate) fn announce(&self, record: ChangeRecord) {
         // There may be no subscribers.
         let _ = self.changes.send(record);
     }
 
-    /// Sets the output of tasks.
+    /// Sets the log output of tasks.
     pub(crate) fn set_log(&self, lines: Vec<LogLine>) {
         self.lock().log = lines;
     }
 
-    /// Makes native tasks impossible, for this reason.
+    /// Makes every node reject native tasks with this reason.
     pub(crate) fn refuse_native(&self, why: &'static str) {
         self.lock().native_fault = Some(why);
     }
 
-    /// Changes the state behind the API's back.
+    /// Changes the state directly, bypassing the API.
     pub(crate) fn edit(&self, edit: impl FnOnce(&mut objects::StateSnapshot)) {
         let mut inner = self.lock();
         let mut snapshot = inner.state.snapshot();
@@ -184,7 +184,7 @@ impl FakeCluster {
         self.lock().group = Some(group);
     }
 
-    /// Sets whether the daemon knows its node's earlier state.
+    /// Sets whether the daemon has determined its node's previous state.
     pub(crate) fn set_settled(&self, is_settled: bool) {
         self.lock().is_settled = is_settled;
     }
@@ -194,12 +194,12 @@ impl FakeCluster {
         self.lock().has_session = has_session;
     }
 
-    /// The addresses passed to `contact_manager`.
+    /// Returns the addresses passed to `contact_manager`.
     pub(crate) fn contacts(&self) -> Vec<String> {
         self.lock().contacts.clone()
     }
 
-    /// Adds a worker that has reported, and returns its id.
+    /// Adds a worker that has reported its description, and returns its ID.
     pub(crate) fn add_worker(&self, hostname: &str, is_ours: bool) -> String {
         let id = self.next_id();
         let mut node = node(&id, hostname, objects::NodeRole::Worker);
@@ -212,7 +212,7 @@ impl FakeCluster {
         id
     }
 
-    /// The actors of all commands so far.
+    /// Returns the actors of all commands so far.
     pub(crate) fn actors(&self) -> Vec<Actor> {
         self.lock().actors.clone()
     }
@@ -256,8 +256,8 @@ impl FakeCluster {
         Ok(applied)
     }
 
-    /// Gives the cluster its keys and its ingress network, as the leader does. Clusters of an older
-    /// feature level get none.
+    /// Creates the cluster's network keys and ingress network, as the leader does. Clusters at an
+    /// older feature level get neither.
     fn start_networks(&self) {
         let keys = |from: u64| {
             let key = |lamport_time| objects::NetworkKey {
@@ -277,7 +277,7 @@ impl FakeCluster {
         let started = self.apply(component(), Op::StartNetworks(op));
         let mut inner = self.lock();
         assert_eq!(started.is_ok(), inner.level >= NETWORKS_LEVEL);
-        // Tests know the times and actors of their own commands.
+        // Hide this command, because tests check the times and actors of their own commands.
         inner.ticks -= 1;
         inner.actors.pop();
     }
@@ -298,14 +298,14 @@ impl FakeCluster {
 }
 
 impl Inner {
-    /// The clock, which advances with each command.
+    /// Returns the current time, which advances with each command.
     fn time(&self) -> OffsetDateTime {
         OffsetDateTime::from_unix_timestamp(START + self.ticks).unwrap()
             + time::Duration::nanoseconds(143_203_612)
     }
 }
 
-/// Returns true if this is the unlock key of the managers.
+/// Returns true if `key` is the cluster's unlock key.
 fn is_unlock_key(state: &State, key: &str) -> bool {
     let record = state
         .cluster()
@@ -321,7 +321,7 @@ fn component() -> Actor {
     }
 }
 
-/// The request that the CLI sends for `swarm init`.
+/// Returns the request that the CLI sends for `swarm init`.
 pub(crate) fn plain_init() -> InitRequest {
     InitRequest {
         listen_addr: "0.0.0.0:2377".to_owned(),
@@ -337,7 +337,7 @@ pub(crate) fn plain_init() -> InitRequest {
     }
 }
 
-/// The plugins that a Waxseal node reports.
+/// Returns the plugins that a Waxseal node reports.
 pub(super) fn own_plugins() -> Vec<objects::PluginDescription> {
     let level = feature_level_plugin(FEATURE_LEVEL);
     let plugins = ["host", &level].map(|name| objects::PluginDescription {
@@ -556,7 +556,7 @@ impl NodeControl for FakeCluster {
     }
 
     async fn restore(&self, _: RestoreRequest) -> Result<Restored, ClusterError> {
-        Err(ClusterError::Internal("there is no daemon".to_owned()))
+        Err(ClusterError::Internal("no daemon is available".to_owned()))
     }
 
     async fn join(&self, request: JoinRequest) -> Result<(), ClusterError> {
@@ -688,10 +688,14 @@ impl Registry for FakeCluster {
         _: String,
         _: RegistryCredentials,
     ) -> Result<ImageDescription, RegistryError> {
-        Err(RegistryError::NotFound("there is no registry".to_owned()))
+        Err(RegistryError::NotFound(
+            "no registry is available".to_owned(),
+        ))
     }
 
     async fn log_in(&self, _: RegistryCredentials) -> Result<String, RegistryError> {
-        Err(RegistryError::NotFound("there is no registry".to_owned()))
+        Err(RegistryError::NotFound(
+            "no registry is available".to_owned(),
+        ))
     }
 }

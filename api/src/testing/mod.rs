@@ -1,4 +1,4 @@
-//! A cluster in memory, and recorded exchanges replayed against it.
+//! An in-memory cluster, and recorded exchanges that are replayed against it.
 
 mod described;
 mod fake;

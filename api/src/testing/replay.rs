@@ -1,8 +1,9 @@
-//! Replays exchanges recorded between Docker's CLI and a Docker Engine 20.10.
+//! Replays exchanges recorded between the Docker CLI and Docker Engine 20.10.
 //!
-//! Ids and versions differ between runs: ids in answers are mapped to recorded ones, and recorded
-//! ids in later requests are replaced. In recorded answers `…` stands for any text, `$any` for any
-//! value, and `{"$contains":…}` for a text that differs on purpose; all other differences fail.
+//! IDs and versions differ between runs, so IDs in responses are mapped to the recorded ones, and
+//! recorded IDs in later requests are replaced. In a recorded response, `…` matches any text,
+//! `$any` matches any value, and `{"$contains":…}` matches a string that differs on purpose. Any
+//! other difference fails the test.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -28,15 +29,15 @@ const VARYING: &[&str] = &[
     "Created",
     "CreatedAt",
     "UpdatedAt",
-    // Numbers of a service's tasks, because not all tasks are recorded.
+    // A service's task counts vary because not all tasks are recorded.
     "RunningTasks",
     "DesiredTasks",
     "CompletedTasks",
 ];
-/// Shortest prefix of an id in a request.
+/// Minimum length of an ID prefix in a request.
 const ID_PREFIX: usize = 4;
 
-/// One exchange.
+/// A recorded request and its response.
 #[derive(Clone, Deserialize)]
 pub(crate) struct Exchange {
     pub(super) method: String,
@@ -46,16 +47,16 @@ pub(crate) struct Exchange {
     pub(super) answer: Option<Value>,
 }
 
-/// A client of a server in the same process.
+/// A client for an in-process server.
 pub(crate) struct Client {
     pub(crate) service: EngineService,
     ids: HashMap<String, String>,
-    /// Names that exist only here and not in the recording.
+    /// Names that exist only in this run, not in the recording.
     names: HashSet<String>,
     versions: HashMap<u64, u64>,
 }
 
-/// An answer, read whole.
+/// A response whose body has been fully read.
 #[derive(Debug)]
 pub(crate) struct Answer {
     pub(crate) status: StatusCode,
@@ -120,7 +121,7 @@ impl Client {
         self.send("POST", path, body.to_string()).await
     }
 
-    /// Sends one request and compares the answer.
+    /// Sends one request and compares the response with the recorded one.
     pub(super) async fn exchange(&mut self, number: &str, exchange: Exchange) {
         let is_current = exchange.status == StatusCode::OK;
         let path = self.our_path(&exchange.path, is_current).await;
@@ -142,7 +143,7 @@ impl Client {
             answer.text
         );
         match exchange.answer {
-            // The transport sends no body.
+            // The transport omits the body of a HEAD response.
             _ if exchange.method == "HEAD" => {}
             None => assert_eq!(answer.text, "", "{place}"),
             Some(stock) if stock.get("$hex").is_some() => {
@@ -155,7 +156,8 @@ impl Client {
             Some(Value::String(text)) => assert_eq!(answer.text, text, "{place}"),
             Some(stock) => {
                 let mut answer = answer.json();
-                // An engine lists its own networks too, so recordings have only the cluster's.
+                // An engine also lists its local networks, so the recordings keep only cluster
+                // networks.
                 if let Some(list) = answer.as_array_mut()
                     && path.contains("/networks")
                 {
@@ -166,8 +168,8 @@ impl Client {
         }
     }
 
-    /// The recorded path with present ids and versions. A version that no answer showed is the
-    /// cluster's, if it was current.
+    /// Rewrites a recorded path with this run's IDs and versions. If a version was current but
+    /// never appeared in a response, it is replaced with the cluster's version.
     async fn our_path(&self, path: &str, is_current: bool) -> String {
         let (path, query) = path.split_once('?').unwrap_or((path, ""));
         let segments: Vec<_> = path
@@ -183,13 +185,13 @@ impl Client {
                         is_current && ours.is_none() && path.ends_with("/swarm/update");
                     let ours = match of_cluster {
                         true => self.get("/swarm").await.json()["Version"]["Index"].to_string(),
-                        // Older than any that a client can have read.
+                        // Older than any version that a client could have read.
                         false if ours.is_none() && version.parse::<u64>().is_ok() => "0".to_owned(),
                         false => ours.map_or(version.to_owned(), u64::to_string),
                     };
                     format!("version={ours}")
                 }
-                // Ids and prefixes of ids within the quoted texts of filters.
+                // Replace IDs and ID prefixes inside the quoted strings of filters.
                 None => {
                     let texts = pair.split("%22").map(|text| self.our_id(text));
                     texts.collect::<Vec<_>>().join("%22")
@@ -202,14 +204,14 @@ impl Client {
         }
     }
 
-    /// The present id, or a prefix of the same length, for a recorded id or a prefix of one.
+    /// Maps a recorded ID or ID prefix to this run's ID, truncated to the same length.
     fn our_id<'a>(&'a self, text: &'a str) -> &'a str {
         let mut ids = self.ids.iter();
         let known = ids.find(|(stock, _)| text.len() >= ID_PREFIX && stock.starts_with(text));
         known.map_or(text, |(_, ours)| &ours[..text.len()])
     }
 
-    /// A text with recorded ids replaced by present ones.
+    /// Replaces the recorded IDs in `text` with this run's IDs.
     fn our_text(&self, text: &str) -> String {
         match text.contains(' ') {
             true => self
@@ -222,13 +224,14 @@ impl Client {
         }
     }
 
-    /// Returns true if the id or the generated name of a known object begins with this text.
+    /// Returns true if the ID or generated name of a known object starts with `text`.
     pub(super) fn begins_what_was_drawn(&self, text: &str) -> bool {
         let mut drawn = self.ids.values().chain(&self.names);
         drawn.any(|drawn| drawn.starts_with(text))
     }
 
-    /// In one place a prefix of an id is the name of a secret.
+    /// Replaces recorded IDs in `value`, including prefixes: one recording uses an ID prefix as a
+    /// secret's name.
     pub(super) fn translate(&self, value: &mut Value) {
         match value {
             Value::String(text) => *text = self.our_id(text).to_owned(),
@@ -238,7 +241,7 @@ impl Client {
         }
     }
 
-    /// The answer must have all recorded fields and no others.
+    /// Checks that the response has all recorded fields and no others.
     fn compare(&mut self, place: &str, at: &str, stock: &Value, ours: &Value) {
         match (stock, ours) {
             (Value::Object(stock), _) if stock.contains_key("$contains") => {
@@ -267,8 +270,8 @@ impl Client {
                         self.compare(place, &at, value, found);
                     }
                 }
-                // `/info` and `/version` are not recorded completely; other objects must have no
-                // further fields.
+                // `/info` and `/version` are only partly recorded. Other objects must not have
+                // extra fields.
                 let whole = stock.contains_key("Spec") || stock.contains_key("message");
                 for key in ours.keys().filter(|_| whole) {
                     assert!(stock.contains_key(key), "{place}{at}.{key} is not in stock");
@@ -299,7 +302,7 @@ impl Client {
         }
     }
 
-    /// Records which present ids and versions stand for which recorded ones.
+    /// Records how this run's IDs and versions correspond to the recorded ones.
     fn learn(
         &mut self,
         stock: &serde_json::Map<String, Value>,
@@ -327,7 +330,7 @@ impl Client {
     }
 }
 
-/// The bytes of a binary answer, recorded as hexadecimal digits.
+/// Decodes a binary response that was recorded in hex.
 pub(super) fn frames(answer: &Value) -> Vec<u8> {
     let digits = answer["$hex"].as_str().unwrap();
     (0..digits.len())
@@ -336,8 +339,8 @@ pub(super) fn frames(answer: &Value) -> Vec<u8> {
         .collect()
 }
 
-/// The subnet of an address in CIDR notation. Which address of it a service gets depends on the
-/// order in which tasks and nodes get theirs.
+/// Returns the subnet of an address in CIDR notation. The exact address that a service gets depends
+/// on the order in which addresses are allocated to tasks and nodes.
 fn subnet(address: &Value) -> Option<ipnet::Ipv4Net> {
     let net: ipnet::Ipv4Net = address.as_str()?.parse().ok()?;
     Some(net.trunc())
@@ -354,7 +357,7 @@ fn kind(value: &Value) -> &'static str {
     }
 }
 
-/// `{"$zeros":n}` stands for n zero bytes in base64.
+/// Expands `{"$zeros":n}` to n zero bytes in base64.
 fn expand(value: &mut Value) {
     if let Some(zeros) = value.get("$zeros").and_then(Value::as_u64) {
         *value = json!(STANDARD.encode(vec![0; usize::try_from(zeros).unwrap()]));

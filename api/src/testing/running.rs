@@ -1,4 +1,4 @@
-//! A server on a real socket, and a client that sends given bytes.
+//! A server on a real socket, and a client that sends raw bytes.
 
 use std::{path::PathBuf, sync::Arc};
 
@@ -11,7 +11,7 @@ use tokio::{
 use super::FakeCluster;
 use crate::{Listener, Server};
 
-/// A server on a socket in a directory of its own, removed at the end.
+/// A server on a socket in its own directory, which is removed afterward.
 pub(crate) struct Running {
     directory: PathBuf,
     stop: Option<oneshot::Sender<()>>,
@@ -31,7 +31,7 @@ impl Running {
         let (stop, stopped) = oneshot::channel();
         let task = tokio::spawn(async move {
             let listeners = vec![Listener::Unix(listener)];
-            // A dropped sender stops it as well.
+            // Dropping the sender also stops the server.
             let stopped = async { drop(stopped.await) };
             server.serve(listeners, stopped).await;
         });
@@ -57,12 +57,12 @@ impl Running {
 impl Drop for Running {
     fn drop(&mut self) {
         self.task.abort();
-        // The socket is left over if the test failed.
+        // The socket is left behind if the test failed.
         let _ = std::fs::remove_dir_all(&self.directory);
     }
 }
 
-/// Sends a request and reads an answer with a length.
+/// Sends a request and reads a response that has a content length.
 pub(crate) async fn exchange(stream: &mut UnixStream, request: &str) -> String {
     stream.write_all(request.as_bytes()).await.unwrap();
     let mut seen = Vec::new();

@@ -1,24 +1,25 @@
-//! Plays a complete recording of a Docker cluster against the API.
+//! Replays a complete recording of a Docker cluster against the API.
 //!
-//! `tests/data/transcripts` has every exchange between Docker's CLI and a Docker Engine 20.10 that
-//! was recorded, in order, one JSON object per line; of polls with equal answers only one is kept.
-//! In addition to `method`, `path`, `status`, `body` and `answer` a line has
+//! `tests/data/transcripts` contains every recorded exchange between the Docker CLI and Docker
+//! Engine 20.10, in order, one JSON object per line. Repeated polls with identical responses are
+//! kept only once. Besides `method`, `path`, `status`, `body`, and `answer`, a line can have these
+//! keys:
 //!
-//! | key | meaning |
+//! | Key | Meaning |
 //! |---|---|
-//! | `node` | the machine that answered |
-//! | `ours`, `why` | Waxseal's status and answer where they differ on purpose, and the reason |
-//! | `elsewhere` | the scenario that compares the answer, if another component gives it; not sent here |
-//! | `stands` | the node's state at this point, as in `/info`, if no later answer shows it |
-//! | `attached` | containers that engines have attached to networks from this point on |
-//! | `note` | a change of the machines at this point |
+//! | `node` | the machine that responded |
+//! | `ours`, `why` | Waxseal's status and response if they differ on purpose, and the reason |
+//! | `elsewhere` | the scenario that checks a response from another component; not sent here |
+//! | `stands` | the node's state at this point, as in `/info`, if no later response shows it |
+//! | `attached` | the containers that engines have attached to networks from this point on |
+//! | `note` | a change made to the machines at this point |
 //!
-//! The recordings `network-*` have the manager's answers about the cluster's networks, without those
-//! about containers and local networks, which a manager does not have here. The engine's own networks
-//! `host` and `bridge` are named by their names, as here.
+//! The `network-*` recordings contain the manager's responses about cluster networks. They omit
+//! containers and local networks, which a manager doesn't have in these tests. The engine's
+//! built-in `host` and `bridge` networks are identified by name, as they are in Waxseal.
 //!
-//! Changes by requests are made through the API. [`world`] makes the changes that the rest of a
-//! cluster makes between two requests, as the next answers show them.
+//! Changes caused by requests go through the API. [`world`] makes the changes that the rest of the
+//! cluster made between two requests, based on the responses that follow.
 
 use std::{collections::BTreeMap, panic::AssertUnwindSafe, sync::Arc, time::Duration};
 
@@ -40,18 +41,18 @@ const MOVES: [&str; 4] = [
     "/swarm/leave",
     "/swarm/unlock",
 ];
-/// Seconds between the last recording and the start time of clusters in memory.
+/// Seconds between the last recording and the start time of in-memory clusters.
 const START_DELAY_SECS: i64 = 60 * 60;
-/// Time for an answer that must not be an endless stream.
+/// Timeout for a response that must not be an endless stream.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(60);
-/// Objects that a recording may begin with.
+/// Kinds of objects that may already exist when a recording starts.
 const KINDS: [&str; 3] = ["secrets", "configs", "services"];
 
 /// A line of a recording that is not a note.
 #[derive(Deserialize)]
 struct Recorded {
     node: u8,
-    /// True if a note precedes it, so that something was done to the machines.
+    /// True if the line follows a note, which means that the machines were changed.
     #[serde(skip)]
     follows_note: bool,
     #[serde(default)]
@@ -69,7 +70,7 @@ struct Recorded {
 }
 
 impl Recorded {
-    /// The path without version and query.
+    /// Returns the path without the API version and the query.
     fn route(&self) -> &str {
         let path = self.exchange.path.split('?').next().unwrap();
         match path.strip_prefix("/v") {
@@ -78,8 +79,8 @@ impl Recorded {
         }
     }
 
-    /// The texts by which it looks for objects: the name in the path, if nothing was found, and the
-    /// quoted texts of filters.
+    /// Returns the strings that this request searches for: the name in the path if nothing was
+    /// found, and the quoted strings in filters.
     fn sought(&self) -> impl Iterator<Item = &str> {
         let missing = self.route().split('/').nth(2);
         let missing = missing.filter(|_| self.exchange.status == 404);
@@ -92,7 +93,7 @@ impl Recorded {
         self.exchange.method == "GET" && self.exchange.status == 200
     }
 
-    /// The objects of this kind in a complete answer: one, or all of a list.
+    /// Returns the objects of this kind in a complete response, which is one object or a list.
     fn shown(&self, kind: &str) -> Vec<&Value> {
         let route = self.route().trim_start_matches('/');
         let Some(answer) = self.exchange.answer.as_ref().filter(|_| self.is_read()) else {
@@ -105,29 +106,29 @@ impl Recorded {
         }
     }
 
-    /// Returns true if it changes the node's state.
+    /// Returns true if the request changes the node's state.
     fn moves(&self) -> bool {
         let is_done = self.exchange.method == "POST" && self.exchange.status == 200;
         is_done && MOVES.contains(&self.route())
     }
 }
 
-/// Numbers of compared exchanges.
+/// Counts of the compared exchanges.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Counts {
-    /// Compared with the recorded answer.
+    /// Exchanges compared with the recorded response.
     pub(super) alike: usize,
-    /// Compared with the different answer in `ours`.
+    /// Exchanges compared with the intentionally different response in `ours`.
     pub(super) differing: usize,
-    /// Compared by another scenario.
+    /// Exchanges compared by another scenario.
     pub(super) elsewhere: usize,
 }
 
-/// Most attempts with new random ids and names, if one begins like a text that found nothing in the
-/// recording.
+/// Maximum number of attempts. A replay is retried with new random IDs and names if one of them
+/// happens to start with a string that matched nothing in the recording.
 const MAX_ATTEMPTS: usize = 20;
 
-/// Plays a recording. Panics with all differences that the recording does not declare.
+/// Replays a recording. Panics with all differences that the recording doesn't declare.
 pub(super) async fn play(recording: &str) -> Counts {
     for draw in 1.. {
         match play_once(recording).await {
@@ -142,7 +143,7 @@ pub(super) async fn play(recording: &str) -> Counts {
 /// Differences that the recording does not declare.
 struct Different {
     text: String,
-    /// True if a random id or name begins like a text that found nothing in the recording.
+    /// True if a random ID or name starts with a string that matched nothing in the recording.
     is_chance: bool,
 }
 
@@ -195,14 +196,14 @@ struct Player {
     cluster: Arc<FakeCluster>,
     client: Client,
     stands: BTreeMap<u8, LocalNode>,
-    /// The state of a node without known state: in the swarm, if there is one already.
+    /// The default state for nodes whose state is unknown. They are in the swarm if one exists.
     others: LocalNode,
-    /// True if nodes become managers.
+    /// True if the recording promotes nodes to managers.
     promotes: bool,
 }
 
 impl Player {
-    /// A player with the objects from before the recording.
+    /// Creates a player with the objects that existed before the recording started.
     async fn before(lines: &[Recorded]) -> Player {
         let is_init = |line: &Recorded| line.moves() && line.route() == "/swarm/init";
         let is_of_manager = |line: &Recorded| {
@@ -268,7 +269,7 @@ impl Player {
         }
     }
 
-    /// Sends the first of these requests and compares the answer.
+    /// Sends the first request in `lines` and compares the response.
     async fn compare(&mut self, lines: &[Recorded], number: usize) {
         let recorded = &lines[0];
         self.bring_in(lines);
@@ -288,7 +289,7 @@ impl Player {
         }
     }
 
-    /// Makes the changes that happened until the first of these exchanges.
+    /// Applies the changes that happened before the first exchange in `lines`.
     fn bring_in(&mut self, lines: &[Recorded]) {
         let recorded = &lines[0];
         self.stand(recorded.node, lines);
@@ -327,10 +328,10 @@ impl Player {
         }
     }
 
-    /// Sets the answering node to the one of the exchange, and its state to the one that the
-    /// recording shows.
+    /// Switches to the node that responded in the exchange, and sets its state to match the
+    /// recording.
     fn stand(&mut self, node: u8, lines: &[Recorded]) {
-        // This holds until something was done to the machines.
+        // Later responses show the same state only until the machines are changed.
         let after = lines[1..].iter().take_while(|line| !line.follows_note);
         let mut next = lines[..1]
             .iter()
@@ -363,7 +364,7 @@ impl Player {
     }
 }
 
-/// Adds objects that answers show and no request of the recording created.
+/// Adds objects that appear in responses but weren't created by any recorded request.
 fn give_objects(cluster: &FakeCluster, lines: &[Recorded]) {
     let made = |kind: &str, id: &Value| {
         let route = format!("/{kind}/create");
@@ -429,7 +430,7 @@ fn references<'a>(value: &'a Value, list: &str, found: &mut Vec<&'a Value>) {
     }
 }
 
-/// The log lines in the recorded frames.
+/// Parses the log lines from the recorded frames.
 fn log_lines(answer: &Value, recorded: &Recorded) -> Vec<LogLine> {
     let bytes = super::replay::frames(answer);
     let has = |flag: &str| recorded.exchange.path.contains(flag);

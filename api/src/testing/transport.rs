@@ -1,4 +1,4 @@
-//! The server on a real socket.
+//! Tests the server on a real socket.
 
 use std::time::Duration;
 
@@ -63,7 +63,7 @@ async fn a_stalled_body_times_out() {
              Content-Type: application/json\r\nContent-Length: {length}\r\n\r\n"
         )
     };
-    // They use up the budget for large bodies, and one sends single bytes.
+    // These clients exhaust the budget for large bodies, and one of them trickles single bytes.
     let mut idle = Vec::new();
     for _ in 0..16 {
         let mut stream = server.connect().await;
@@ -72,7 +72,7 @@ async fn a_stalled_body_times_out() {
     }
     let mut dripping = idle.pop().unwrap();
     let drip = tokio::spawn(async move {
-        // Until the server closes.
+        // Keep writing until the server closes the connection.
         while dripping.write_all(b" ").await.is_ok() {
             tokio::time::sleep(Duration::from_secs(8)).await;
         }
@@ -102,7 +102,7 @@ async fn a_stalled_request_head_times_out() {
         .unwrap();
     let mut idle = server.connect().await;
     exchange(&mut idle, "GET /_ping HTTP/1.1\r\nHost: x\r\n\r\n").await;
-    // A long stream does not count.
+    // The timeout doesn't apply to a long-lived stream.
     let mut events = server.connect().await;
     exchange(&mut events, "GET /events HTTP/1.1\r\nHost: x\r\n\r\n").await;
     let an_hour = Duration::from_secs(60 * 60);
@@ -129,7 +129,7 @@ async fn input_that_is_not_http_is_refused() {
     assert!(answer.starts_with("HTTP/1.1 400"), "{answer}");
     let mut stream = server.connect().await;
     let long = format!("GET /{} HTTP/1.1\r\n", "a".repeat(300_000));
-    // The server may close before all of it is written.
+    // The server may close the connection before everything is written.
     let _ = stream.write_all(long.as_bytes()).await;
     let mut answer = Vec::new();
     let _ = stream.read_to_end(&mut answer).await;
@@ -137,7 +137,8 @@ async fn input_that_is_not_http_is_refused() {
     server.stop().await;
 }
 
-/// Clients that do not escape their queries reuse no connection, so each request is a first one.
+/// Clients that don't escape their queries never reuse a connection, so each of their requests is
+/// the first on its connection.
 #[tokio::test]
 async fn an_unescaped_query_is_answered_and_then_the_connection_is_closed() {
     let server = Running::start("raw", &FakeCluster::manager().await);
@@ -152,7 +153,7 @@ async fn an_unescaped_query_is_answered_and_then_the_connection_is_closed() {
     server.stop().await;
 }
 
-/// An upload to a route of container engines, as `docker import` makes it.
+/// An upload to a route that needs a container engine, as sent by `docker import`.
 const REFUSED: &str = "POST /v1.44/images/create?fromSrc=- HTTP/1.1\r\nHost: x\r\n";
 
 #[tokio::test]
@@ -162,7 +163,7 @@ async fn a_refused_upload_does_not_break_the_connection() {
     for length in [10, 100_000, 20 << 20] {
         let head = format!("{REFUSED}Content-Length: {length}\r\n\r\n");
         stream.write_all(head.as_bytes()).await.unwrap();
-        // Nothing is read before all is written.
+        // The client doesn't read anything until it has written the entire body.
         stream.write_all(&vec![b'x'; length]).await.unwrap();
         let answer = exchange(&mut stream, "").await;
         assert!(answer.starts_with("HTTP/1.1 501"), "{answer}");
@@ -183,7 +184,7 @@ async fn an_endless_upload_is_answered_at_once_and_then_closed() {
     assert!(begun.elapsed() < Duration::from_secs(1));
     assert_eq!(stream.read(&mut [0; 16]).await.unwrap(), 0);
     assert!(begun.elapsed() < Duration::from_secs(10));
-    // A client that waits for `100 Continue` is not asked for a body that nobody reads.
+    // A client that waits for `100 Continue` isn't prompted for a body that won't be read.
     let mut stream = server.connect().await;
     let awaited = format!("{REFUSED}Expect: 100-continue\r\nContent-Length: 9\r\n\r\n");
     let answer = exchange(&mut stream, &awaited).await;

@@ -1,9 +1,10 @@
-//! Brings a [`FakeCluster`] into the state of a recorded cluster, as far as the rest of the cluster
-//! (dispatcher, scheduler, agents, the local daemon) and not the API decides it: nodes, tasks,
-//! progress of updates and of a root's rotation, and objects from before the recording.
+//! Puts a [`FakeCluster`] into the state of a recorded cluster. This covers the state that the rest
+//! of the cluster (dispatcher, scheduler, agents, and the local daemon) controls instead of the
+//! API: nodes, tasks, the progress of updates and root rotations, and objects that predate the
+//! recording.
 //!
-//! The state comes from the recorded answers, converted to objects. The API under test has to
-//! render the same answers from them.
+//! The state is built by converting the recorded responses to objects. The API under test must
+//! render the same responses from those objects.
 
 mod networks;
 
@@ -23,12 +24,12 @@ use crate::{
     services::{ServiceSpecJson, service_spec},
 };
 
-/// The text of a field, or an empty one.
+/// Returns a field's string value, or an empty string.
 fn text(value: &Value) -> String {
     value.as_str().unwrap_or_default().to_owned()
 }
 
-/// The bytes of a base64 field; `…` stands for some bytes.
+/// Decodes a base64 field. `…` represents arbitrary bytes.
 fn decoded(value: &Value) -> Vec<u8> {
     use base64::{Engine, engine::general_purpose::STANDARD};
     match value.as_str() {
@@ -68,7 +69,7 @@ fn annotations(spec: &Value) -> Option<objects::Annotations> {
     })
 }
 
-/// The local node's state in `/info`.
+/// Parses the local node's state from an `/info` response.
 pub(super) fn local(swarm: &Value) -> LocalNode {
     let managers = swarm["RemoteManagers"].as_array();
     LocalNode {
@@ -274,7 +275,7 @@ fn update_status(shown: &Value) -> objects::UpdateStatus {
     status
 }
 
-/// Adds an object or replaces the one with the same id.
+/// Adds an object, or replaces the object with the same ID.
 fn put<T>(all: &mut Vec<T>, new: T, id: impl Fn(&T) -> &str) {
     match all.iter_mut().find(|one| id(one) == id(&new)) {
         Some(one) => *one = new,
@@ -282,9 +283,11 @@ fn put<T>(all: &mut Vec<T>, new: T, id: impl Fn(&T) -> &str) {
     }
 }
 
-/// Adopts the nodes of a recorded `/nodes` answer; a list is complete.
+/// Loads the nodes from a recorded `/nodes` response. If `is_whole` is set, unlisted nodes are
+/// removed.
 ///
-/// They are Waxseal nodes only if they become `managers`, which engines cannot be here.
+/// The nodes are Waxseal nodes only if they become `managers`, because a stock Docker Engine can't
+/// be a manager here.
 pub(super) fn nodes(cluster: &FakeCluster, shown: &Value, is_whole: bool, managers: bool) {
     cluster.edit(|snapshot| {
         let shown: Vec<_> = shown
@@ -316,7 +319,7 @@ pub(super) fn nodes(cluster: &FakeCluster, shown: &Value, is_whole: bool, manage
     });
 }
 
-/// Gives the only node this id.
+/// Sets the ID of the cluster's only node.
 pub(super) fn named(cluster: &FakeCluster, node_id: &str) {
     cluster.set_local(|local| {
         local.node_id = node_id.to_owned();
@@ -325,7 +328,7 @@ pub(super) fn named(cluster: &FakeCluster, node_id: &str) {
     cluster.edit(|snapshot| snapshot.nodes[0].id = node_id.to_owned());
 }
 
-/// Adjusts the numbers of nodes and managers to the recorded ones.
+/// Adjusts the node and manager counts to match the recording.
 pub(super) fn count_nodes(cluster: &FakeCluster, nodes: usize, managers: usize, own: &str) {
     cluster.edit(|snapshot| {
         let is_manager = |node: &objects::Node| node.manager_status.is_some();
@@ -348,7 +351,7 @@ pub(super) fn count_nodes(cluster: &FakeCluster, nodes: usize, managers: usize, 
     });
 }
 
-/// Adopts the tasks of a recorded `/tasks` answer; a list is complete.
+/// Loads the tasks from a recorded `/tasks` response. A list replaces the existing tasks.
 pub(super) fn tasks(cluster: &FakeCluster, shown: &Value) {
     let one = [shown.clone()];
     let listed = shown.as_array().map_or(&one[..], Vec::as_slice);
@@ -369,7 +372,7 @@ fn spec_of(shown: &Value) -> objects::ServiceSpec {
     service_spec(spec).unwrap()
 }
 
-/// Adopts the progress of updates and jobs from a recorded `/services` answer.
+/// Loads the progress of updates and jobs from a recorded `/services` response.
 pub(super) fn progress(cluster: &FakeCluster, shown: &Value) {
     cluster.edit(|snapshot| {
         let one = [shown.clone()];
@@ -394,8 +397,8 @@ pub(super) fn progress(cluster: &FakeCluster, shown: &Value) {
     });
 }
 
-/// Adopts the state of a root rotation: starts one that no request of the recording started, or
-/// finishes it as if all certificates were renewed.
+/// Loads the state of a root rotation. Starts a rotation that no recorded request started, or
+/// finishes one as if all certificates had been renewed.
 pub(super) fn rotation(cluster: &FakeCluster, in_progress: &Value) {
     let to_be = RootAuthority::generate(cluster.now()).unwrap();
     cluster.edit(|snapshot| {
@@ -422,7 +425,7 @@ pub(super) fn rotation(cluster: &FakeCluster, in_progress: &Value) {
     });
 }
 
-/// Adds an object from before the recording, as it was shown first.
+/// Adds an object that predates the recording, as it first appeared in a response.
 pub(super) fn given(cluster: &FakeCluster, kind: &str, shown: &Value) {
     let (id, spec) = (text(&shown["ID"]), &shown["Spec"]);
     let previous = || shown.get("PreviousSpec").map(spec_of);

@@ -1,7 +1,7 @@
-//! `/waxseal/v1/backup` and `/waxseal/v1/restore`: the whole state of the cluster in a sealed file.
+//! `/waxseal/v1/backup` and `/waxseal/v1/restore`: the entire cluster state as an encrypted file.
 //!
-//! The client names who can open a backup by public keys alone, and sends the key of a backup's content
-//! to have it restored. So neither a passphrase nor a secret in the clear passes this API.
+//! The client identifies a backup's recipients only by their public keys, and sends the backup's
+//! file key to restore it. As a result, no passphrase or plaintext secret passes through this API.
 
 use std::{
     io::{self, Write as _},
@@ -41,27 +41,25 @@ use crate::{
     json::common::time_text,
 };
 
-/// Most who can open one backup.
 const MAX_RECIPIENTS: usize = 64;
-/// Chunks of 64 KiB that wait for a client that reads slowly.
+/// The number of 64 KiB chunks that are queued for a slow client.
 const WAITING_PARTS: usize = 4;
-/// Priority of the thread that writes a backup: it has the processor time that nothing else needs.
+/// Nice value of the backup thread, so that it uses only spare CPU time.
 const LEAST_PRIORITY: i32 = 19;
-/// A backup pauses for so many times as long as it works, as its client and the disk have work too …
+/// Ratio of pause time to work time, which leaves capacity for the client and the disk.
 const PAUSE_FACTOR: u32 = 2;
-/// … but never longer than this at once.
+/// Maximum length of a single pause.
 const MAX_PAUSE: Duration = Duration::from_millis(10);
-/// Longest pause in the body of a restore.
+/// Idle timeout for the body of a restore request.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
-/// Longest first line of a restore.
+/// Maximum length of the options line in a restore request.
 const MAX_OPTIONS_BYTES: usize = 4096;
 
-/// The routes of this module.
 pub(crate) fn routes() -> Routes {
     Routes::new()
         .post(
             "/waxseal/v1/backup",
-            doc("Back up the whole cluster, sealed for the recipients")
+            doc("Back up the cluster, encrypted for the given recipients")
                 .media_type("application/octet-stream"),
             create,
         )
@@ -78,7 +76,7 @@ pub(crate) fn routes() -> Routes {
         )
 }
 
-/// What a backup is made of.
+/// The data that a backup is written from.
 struct Source {
     head: BackupHead,
     state: FrozenState,
@@ -90,7 +88,9 @@ async fn create(
     Json(body): Json<BackupRequest>,
 ) -> Result<Response, Problem> {
     if body.recipients.len() > MAX_RECIPIENTS {
-        let text = format!("a backup has {MAX_RECIPIENTS} recipients at most; give fewer");
+        let text = format!(
+            "a backup can have at most {MAX_RECIPIENTS} recipients; remove some recipients"
+        );
         return Err(ApiError::bad_request(text).into());
     }
     let recipients: Result<Vec<_>, _> = body.recipients.into_iter().map(recipient).collect();
@@ -124,14 +124,15 @@ async fn create(
             .and_then(|key| UnlockKey::from_slice(key).ok());
         let key = key.ok_or_else(|| {
             ApiError::bad_request(
-                "the cluster has no unlock key, as autolock is off; name another way to open the \
-                 backup",
+                "the cluster has no unlock key because autolock is disabled; specify a different \
+                 recipient for the backup",
             )
         })?;
         recipients.push(Recipient::of_unlock_key(&key));
     }
     if recipients.is_empty() {
-        let text = "a backup that nobody can open is of no use; name at least one recipient";
+        let text = "the backup has no recipients, so it could never be decrypted; specify at least one \
+             recipient";
         return Err(ApiError::bad_request(text).into());
     }
     let sealed = sealed_header(recipients);
@@ -144,7 +145,7 @@ async fn create(
         resumed_at: Instant::now(),
     };
     let writing = move || {
-        // On Linux this is the priority of the calling thread. Without it the backup is as good.
+        // On Linux, this affects only the calling thread. A failure is harmless.
         let _ = rustix::process::setpriority_process(None, LEAST_PRIORITY);
         let written = answer.write_all(&header).and_then(|()| {
             let mut sealing = SealWriter::new(answer, &key, salt)?;
@@ -153,32 +154,32 @@ async fn create(
             Ok(())
         });
         if let Err(error) = written {
-            tracing::warn!(%error, "a backup was not read to its end");
+            tracing::warn!(%error, "the client did not receive the complete backup");
         }
     };
     let thread = std::thread::Builder::new().name("backup".to_owned());
-    thread
-        .spawn(writing)
-        .map_err(|error| ApiError::unavailable(format!("no thread for a backup: {error}")))?;
+    thread.spawn(writing).map_err(|error| {
+        ApiError::unavailable(format!("failed to start the backup thread: {error}"))
+    })?;
     let mut response = Response::new(Body::from_stream(ReceiverStream::new(parts)));
     let kind = HeaderValue::from_static("application/octet-stream");
     response.headers_mut().insert(CONTENT_TYPE, kind);
     Ok(response)
 }
 
-/// Only the client knows whether the backup reached its disk, so it reports that separately.
+/// Records a stored backup. Only the client can confirm that the backup reached its disk.
 async fn record(State(api): State<Shared>, Caller(actor): Caller) -> Result<Response, Problem> {
     api.propose(actor, Op::RecordBackup(RecordBackup {}))
         .await?;
     Ok(respond::empty(StatusCode::OK))
 }
 
-/// Writes an answer from a thread that may block. One that ends early ends with an error, so that the
-/// client does not take it for the whole.
+/// Writes a response body from a blocking thread. An incomplete body ends with an error, so that
+/// the client doesn't mistake it for a complete backup.
 struct Answering {
     sender: mpsc::Sender<io::Result<Bytes>>,
     is_whole: bool,
-    /// When the work on the next part began.
+    /// The time when work on the next chunk began.
     resumed_at: Instant,
 }
 
@@ -203,7 +204,7 @@ impl Drop for Answering {
             && let Err(TrySendError::Full(error)) =
                 self.sender.try_send(Err(io::ErrorKind::Interrupted.into()))
         {
-            // The client reads slowly, and must not miss it. Only the writing thread fills the queue.
+            // A slow client must still get the error. Only the writing thread fills the queue.
             let _ = self.sender.blocking_send(error);
         }
     }
@@ -212,16 +213,18 @@ impl Drop for Answering {
 fn recipient(body: BackupRecipient) -> Result<Recipient, ApiError> {
     let malformed = |text: String| ApiError::bad_request(text);
     let mut key = [0; 32];
-    hex::decode_to_slice(&body.key, &mut key)
-        .map_err(|_| malformed("the key of a recipient is 32 bytes in hexadecimal".to_owned()))?;
+    hex::decode_to_slice(&body.key, &mut key).map_err(|_| {
+        malformed("invalid recipient key: expected 32 bytes in hexadecimal".to_owned())
+    })?;
     Recipient::from_parts(body.words, key).map_err(|error| malformed(error.to_string()))
 }
 
-/// The header, and key and salt of the content.
+/// Returns the sealed header, along with the key and salt for the content.
 #[inline(never)]
 fn sealed_header(recipients: Vec<Recipient>) -> Result<(Vec<u8>, FileKey, [u8; 16]), ApiError> {
     let random = |bytes: &mut [u8]| {
-        getrandom::fill(bytes).map_err(|_| ApiError::internal("the system gave no random bytes"))
+        getrandom::fill(bytes)
+            .map_err(|_| ApiError::internal("failed to get random bytes from the system"))
     };
     let (mut key, mut salt) = (Zeroizing::new([0; 16]), [0; 16]);
     random(&mut *key)?;
@@ -239,7 +242,7 @@ fn sealed_header(recipients: Vec<Recipient>) -> Result<(Vec<u8>, FileKey, [u8; 1
 async fn restore(State(api): State<Shared>, request: Request<Body>) -> Result<Response, Problem> {
     let body = request.into_body().into_data_stream();
     let body = body.map(|part| part.map_err(io::Error::other)).boxed();
-    // The node does nothing else meanwhile, so a silent client must not hold it.
+    // A restore blocks the node, so don't let an idle client hold it up.
     let body = tokio_stream::StreamExt::timeout(body, IDLE_TIMEOUT);
     let late = || Err(io::ErrorKind::TimedOut.into());
     let mut body = body
@@ -253,15 +256,15 @@ async fn restore(State(api): State<Shared>, request: Request<Body>) -> Result<Re
         match body.next().await {
             Some(Ok(part)) if line.len() <= MAX_OPTIONS_BYTES => line.extend_from_slice(&part),
             _ => {
-                let text = "the body begins with a line of options, which is missing";
+                let text = "the request body must start with a line of restore options";
                 return Err(ApiError::bad_request(text).into());
             }
         }
     };
     let content = line.split_off(end + 1).freeze();
     let options: Result<RestoreOptions, _> = serde_json::from_slice(&line[..end]);
-    // The text of the error could hold a part of the key.
-    let malformed = || ApiError::bad_request("the options of the restore are malformed");
+    // Omit the parser's error, which could contain part of the key.
+    let malformed = || ApiError::bad_request("the restore options are malformed");
     let options = options.map_err(|_| malformed())?;
     let mut key = Zeroizing::new([0; 16]);
     hex::decode_to_slice(options.file_key.0.as_bytes(), &mut *key).map_err(|_| malformed())?;

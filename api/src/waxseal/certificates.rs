@@ -1,4 +1,4 @@
-//! `/waxseal/v1/certificates`: all recorded certificates, and their revocation.
+//! `/waxseal/v1/certificates`: lists and revokes recorded certificates.
 
 use std::sync::Arc;
 
@@ -27,12 +27,11 @@ use crate::{
 
 const KIND: &str = "certificate";
 const FILTERS: &[&str] = &["node", "role", "standing", "origin", "token", "serial"];
-/// Default limit on the certificates in a response.
+/// Default number of certificates in a response.
 const DEFAULT_SHOWN: usize = 1000;
-/// Highest limit on the certificates in a response: about 5 MB of JSON.
+/// Maximum number of certificates in a response, which is about 5 MB of JSON.
 const MAX_SHOWN: usize = 10_000;
 
-/// The routes of this module.
 pub(crate) fn routes() -> Routes {
     Routes::new()
         .get(
@@ -54,7 +53,7 @@ pub(crate) fn routes() -> Routes {
         )
 }
 
-/// Returns the newest certificates first. `?limit=` bounds the response.
+/// Lists certificates, newest first, up to `?limit=`.
 async fn list(State(api): State<Shared>, params: Params) -> Result<Response, Problem> {
     let filters = params.filters(FILTERS)?;
     let limit = match params.text("limit") {
@@ -63,7 +62,9 @@ async fn list(State(api): State<Shared>, params: Params) -> Result<Response, Pro
             .parse()
             .ok()
             .filter(|limit| (1..=MAX_SHOWN).contains(limit))
-            .ok_or_else(|| ApiError::bad_request(format!("limit is 1 to {MAX_SHOWN}")))?,
+            .ok_or_else(|| {
+                ApiError::bad_request(format!("limit must be between 1 and {MAX_SHOWN}"))
+            })?,
     };
     let now = api.node.now().unix_timestamp();
     let list = api
@@ -78,7 +79,7 @@ async fn list(State(api): State<Shared>, params: Params) -> Result<Response, Pro
                 .filter(|record| is_of_node(record) && passes(&filters, record, now))
                 .collect();
             let total = matching.len();
-            // Of certificates from the same second, the one that replaced the other comes first.
+            // Within the same second, a certificate sorts before the certificate that it replaced.
             matching.sort_by_key(|record| {
                 let is_superseded = record.superseded_at != 0;
                 (std::cmp::Reverse(record.requested_at), is_superseded)
@@ -126,13 +127,15 @@ async fn revoke(
         ..RevokeCertificates::default()
     };
     if serials.is_empty() == node.is_empty() {
-        return Err(ApiError::bad_request("give either serials or a node").into());
+        return Err(
+            ApiError::bad_request("specify either serial numbers or a node, but not both").into(),
+        );
     }
     for serial in serials {
         let wanted = serial.clone();
         let lookup = api.read(move |state| find(state, &wanted)).await?;
         op.serials.push(match lookup {
-            // A certificate from before there were records is found by its full serial only.
+            // A certificate that predates the records can only be revoked by its full serial.
             Lookup::NotFound => whole_serial(&serial)?,
             lookup => found(lookup, KIND, &serial)?.serial.to_vec(),
         });
@@ -209,8 +212,8 @@ fn describe(state: &ClusterState, record: &Record, now: i64) -> Certificate {
     }
 }
 
-/// A node to look up certificates for. As elsewhere a full id comes first, then a name, then the
-/// start of an id; removed nodes still have their records.
+/// A node filter for certificates. As elsewhere, it matches a full ID, then a name, then an ID
+/// prefix. Removed nodes still have certificate records.
 enum Wanted<'a> {
     Ids(Vec<&'a str>),
     Start(&'a str),
@@ -248,7 +251,7 @@ fn passes(filters: &Filters, record: &Record, now: i64) -> bool {
         && filters.prefix_any_case("serial", &hex(&record.serial))
 }
 
-/// Finds a record by its serial, or by a unique start of it.
+/// Finds a record by its serial or a unique prefix of it.
 fn find(state: &ClusterState, text: &str) -> Lookup<Record> {
     let wanted = plain(text);
     if wanted.is_empty() {
@@ -264,7 +267,7 @@ fn find(state: &ClusterState, text: &str) -> Lookup<Record> {
     }
 }
 
-/// Normalizes a serial, which `openssl` writes in upper case and others with colons.
+/// Normalizes a serial. `openssl` prints serials in uppercase, and other tools add colons.
 fn plain(text: &str) -> String {
     text.replace(':', "").to_ascii_lowercase()
 }

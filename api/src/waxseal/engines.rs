@@ -1,5 +1,5 @@
-//! `POST /waxseal/v1/nodes/{id}/adopt`: a Docker Engine that is a node of its own moves behind the
-//! daemon of its host, with its containers running.
+//! `POST /waxseal/v1/nodes/{id}/adopt`: moves a Docker Engine that joined as a separate node behind
+//! its host's daemon, without stopping its containers.
 
 use axum::{extract::State, response::Response};
 use waxseal_api_types::nodes::EngineHost;
@@ -13,11 +13,10 @@ use crate::http::{
     shared::Shared,
 };
 
-/// The routes of this module.
 pub(crate) fn routes() -> Routes {
     Routes::new().post(
         "/waxseal/v1/nodes/{id}/adopt",
-        doc("Move a Docker Engine behind the daemon of its host").answers::<EngineHost>(),
+        doc("Move a Docker Engine behind its host's daemon").answers::<EngineHost>(),
         adopt,
     )
 }

@@ -1,8 +1,8 @@
-//! `GET /waxseal/v1/healthz`: the health of this node, for probes.
+//! `GET /waxseal/v1/healthz`: this node's health, for probes.
 //!
-//! A healthy node returns 200; otherwise the response is a problem document (RFC 9457) with 503, or
-//! 500 if only an operator can help. Both have the same `state` and `detail`, so that a probe can
-//! treat them alike. The route neither calls other nodes nor waits.
+//! A healthy node returns 200. An unhealthy node returns a problem document (RFC 9457) with 503, or
+//! with 500 if it needs an operator. Both responses have `state` and `detail` fields, so a probe
+//! can parse them the same way. The route never blocks or contacts other nodes.
 
 use axum::{extract::State, response::Response};
 use http::StatusCode;
@@ -18,17 +18,19 @@ use crate::{
     },
 };
 
-/// The routes of this module.
 pub(crate) fn routes() -> Routes {
     Routes::new().get(
         "/waxseal/v1/healthz",
-        doc("Check the health of this node: 200, or 503 or 500 with its state and the cause")
-            .answers::<Health>(),
+        doc(
+            "Check this node's health (200 if healthy, otherwise 503 or 500 with the state and \
+             cause)",
+        )
+        .answers::<Health>(),
         healthz,
     )
 }
 
-/// The reason why a node is not healthy.
+/// The reason that a node is unhealthy.
 struct Cause {
     state: &'static str,
     status: StatusCode,
@@ -36,7 +38,7 @@ struct Cause {
 }
 
 impl Cause {
-    /// A reason that may pass by itself, or needs a command.
+    /// Creates a 503 cause, for a condition that is temporary or that a command can fix.
     fn unavailable(state: &'static str, detail: impl Into<String>) -> Cause {
         Cause {
             state,
@@ -66,17 +68,18 @@ fn cause(node: &dyn NodeControl, local: LocalNode) -> Option<Cause> {
     if !node.is_settled() {
         return Some(Cause::unavailable(
             "starting",
-            "the daemon has just started",
+            "the daemon is still starting",
         ));
     }
     match local.state {
         LocalNodeState::Inactive => Some(Cause::unavailable(
             "inactive",
-            "this node is in no cluster; create one with waxseal swarm init, or join one",
+            "this node is not part of a cluster; create one with waxseal swarm init, or join an \
+             existing cluster",
         )),
         LocalNodeState::Pending => Some(Cause::unavailable(
             "starting",
-            "the node is starting, or trying to reach a manager; waxseal status shows more",
+            "the node is starting or trying to reach a manager; run waxseal status for details",
         )),
         LocalNodeState::Locked => Some(Cause::unavailable("locked", LOCKED)),
         LocalNodeState::Error => Some(Cause {
@@ -86,7 +89,7 @@ fn cause(node: &dyn NodeControl, local: LocalNode) -> Option<Cause> {
         }),
         LocalNodeState::Active if local.entering => Some(Cause::unavailable(
             "starting",
-            "this node's manager does not serve yet; waxseal status shows more",
+            "this node's manager is not serving requests yet; run waxseal status for details",
         )),
         LocalNodeState::Active if local.control_available => {
             let group = node.managers()?;
@@ -99,7 +102,8 @@ fn cause(node: &dyn NodeControl, local: LocalNode) -> Option<Cause> {
         LocalNodeState::Active => (!node.has_session()).then(|| {
             Cause::unavailable(
                 "no-session",
-                "this node has no session with a manager; its tasks keep running, and it keeps trying",
+                "this node has no session with a manager; its tasks keep running while it tries \
+                 to reconnect",
             )
         }),
     }

@@ -1,4 +1,4 @@
-//! `/waxseal/v1/join-tokens`: join tokens with limits, besides the cluster's own two.
+//! `/waxseal/v1/join-tokens`: limited tokens, which supplement the cluster's two standard tokens.
 
 use std::sync::Arc;
 
@@ -30,7 +30,6 @@ use crate::{
 
 const KIND: &str = "join token";
 
-/// The routes of this module.
 pub(crate) fn routes() -> Routes {
     Routes::new()
         .get(
@@ -74,23 +73,27 @@ async fn create(
         "manager" => NodeRole::Manager,
         other => {
             return Err(ApiError::bad_request(format!(
-                "the role of a join token is worker or manager, not {other:?}"
+                "invalid join token role {other:?}; use worker or manager"
             ))
             .into());
         }
     };
-    // 1. Take the root that joining nodes see now.
+    // 1. Read the root that joining nodes currently see.
     let root = api
         .read(|state| {
             let root = state.cluster()?.root_ca.as_ref()?;
             Some((BundleDigest::of(&root.ca_cert), root.ca_cert_hash.clone()))
         })
         .await?;
-    let (digest, root_hash) = root.ok_or_else(|| ApiError::internal("the cluster has no root"))?;
-    // 2. Create the secret; only its digest is stored.
+    let (digest, root_hash) =
+        root.ok_or_else(|| ApiError::internal("the cluster has no root CA"))?;
+    // 2. Generate the secret. Only its digest is stored.
     let mut secret = Zeroizing::new([0; TOKEN_SECRET_BYTES]);
-    getrandom::fill(&mut *secret)
-        .map_err(|error| ApiError::internal(format!("no random bytes from the system: {error}")))?;
+    getrandom::fill(&mut *secret).map_err(|error| {
+        ApiError::internal(format!(
+            "failed to get random bytes from the system: {error}"
+        ))
+    })?;
     let (token, secret_digest) = generate_limited(digest, &secret);
     let now = timestamp(api.node.now());
     let expires_at = Timestamp {
@@ -109,7 +112,7 @@ async fn create(
         ..LimitedToken::default()
     };
     let id = kept.id.clone();
-    // 3. Record the token before the caller gets it.
+    // 3. Commit the token before returning it to the caller.
     let op = Op::CreateJoinToken(CreateJoinToken { token: Some(kept) });
     api.propose(actor, op).await?;
     let created = NewJoinToken {
@@ -133,7 +136,7 @@ async fn revoke(
     Ok(respond::empty(StatusCode::NO_CONTENT))
 }
 
-/// Finds a token by its id, or by a unique start of it.
+/// Finds a token by its ID or a unique ID prefix.
 fn find(state: &ClusterState, text: &str) -> Lookup<LimitedToken> {
     let starts = |token: &&Arc<LimitedToken>| !text.is_empty() && token.id.starts_with(text);
     let mut matching = state.join_tokens().filter(starts);

@@ -1,7 +1,7 @@
-//! `/waxseal/v1/managers`: the Raft group as this manager sees it.
+//! `/waxseal/v1/managers`: this manager's view of the Raft group.
 //!
-//! It works without a leader, when it is needed most: addresses and voters come from this manager's
-//! own log. Errors are problem documents (RFC 9457).
+//! Addresses and voters come from this manager's own log, so the route works without a leader,
+//! which is when it is needed most. Errors are problem documents (RFC 9457).
 
 use std::collections::BTreeMap;
 
@@ -28,17 +28,16 @@ use crate::{
     },
 };
 
-/// The routes of this module.
 pub(crate) fn routes() -> Routes {
     Routes::new()
         .get(
             "/waxseal/v1/managers",
-            doc("List managers, with the leader and the quorum").answers::<Managers>(),
+            doc("List the managers and show the leader and quorum").answers::<Managers>(),
             list,
         )
         .post(
             "/waxseal/v1/managers/peer",
-            doc("Tell this manager the address of another").accepts(),
+            doc("Give this manager the address of another manager").accepts(),
             peer,
         )
 }
@@ -51,16 +50,16 @@ pub(super) fn quorum(group: &ManagerGroup) -> Quorum {
     }
 }
 
-/// Host name and status of managers in the state, which the leader writes.
+/// Each manager's hostname and status by node ID, as recorded in the state by the leader.
 type Known = BTreeMap<String, (String, Option<ManagerStatus>)>;
 
 async fn list(State(api): State<Shared>) -> Result<Response, Problem> {
     let Some(group) = api.node.managers() else {
-        // Without a manager, the error is the same as for other routes.
+        // If there is no manager, return the same error as other routes.
         api.read(|_| ()).await?;
         return Err(ApiError::from(ClusterError::Preparing).into());
     };
-    // Without a leader the state may be old, and a read would wait in vain.
+    // Without a leader, the state may be stale and a read would only time out.
     let known = match &group.leader {
         Some(_) => api.read(known).await.unwrap_or_default(),
         None => Known::new(),
@@ -116,8 +115,8 @@ fn reachability(certain: bool, status: Option<&ManagerStatus>) -> &'static str {
     }
 }
 
-/// Adds the address of another manager, if the known addresses no longer work. Returns 202, and the
-/// manager connects to it from now on.
+/// Adds another manager's address, for when the known addresses no longer work. Returns 202, after
+/// which this manager starts connecting to the address.
 async fn peer(
     State(api): State<Shared>,
     Json(body): Json<PeerRequest>,

@@ -1,4 +1,4 @@
-//! Our own routes, under `/waxseal/v1/`.
+//! Waxseal's own routes, under `/waxseal/v1/`.
 
 pub(crate) mod backup;
 pub(crate) mod certificates;

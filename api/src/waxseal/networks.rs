@@ -21,10 +21,8 @@ use crate::{
     json::common::{random_bytes, time_text},
 };
 
-/// Bytes of a key.
 const KEY_BYTES: usize = 16;
 
-/// The routes of this module.
 pub(crate) fn routes() -> Routes {
     Routes::new()
         .get(
@@ -34,19 +32,19 @@ pub(crate) fn routes() -> Routes {
         )
         .post(
             "/waxseal/v1/networks/keys/rotate",
-            doc("Give the engines new keys for overlay networks")
+            doc("Rotate the keys that engines use for overlay networks")
                 .query(&["all"])
                 .answers::<NetworkKeyRotation>(),
             rotate,
         )
         .get(
             "/waxseal/v1/networks/mtu",
-            doc("The MTU between nodes, for new overlay networks").answers::<NetworkMtu>(),
+            doc("Show the inter-node MTU used for new overlay networks").answers::<NetworkMtu>(),
             mtu,
         )
         .post(
             "/waxseal/v1/networks/mtu",
-            doc("Set the MTU between nodes, for new overlay networks").empty(),
+            doc("Set the inter-node MTU used for new overlay networks").empty(),
             set_mtu,
         )
 }
@@ -63,7 +61,8 @@ async fn set_mtu(
     Json(body): Json<NetworkMtu>,
 ) -> Result<Response, Problem> {
     let mtu = body.mtu;
-    let mtu = mtu.ok_or_else(|| ApiError::bad_request("mtu is missing; give a number"))?;
+    let mtu =
+        mtu.ok_or_else(|| ApiError::bad_request("the mtu field is required; specify a number"))?;
     api.read(|state| state.check_networks_offered())
         .await?
         .map_err(ApiError::from)?;
@@ -86,8 +85,8 @@ async fn progress(State(api): State<Shared>) -> Result<Response, Problem> {
     Ok(respond::ok(&progress.await?)?)
 }
 
-/// Rotates once, or with `all` retires every key in use. A cluster whose feature level doesn't
-/// support `all` rotates once, and the response shows that.
+/// Rotates the keys once or, with `all`, retires every key in use. If the cluster's feature level
+/// doesn't support `all`, it rotates once and reports that in the response.
 async fn rotate(
     State(api): State<Shared>,
     Caller(actor): Caller,
@@ -107,7 +106,7 @@ async fn rotate(
     Ok(respond::ok(&rotated)?)
 }
 
-/// An engine follows one rotation at a time, so all connected engines must have confirmed the last.
+/// Engines handle one rotation at a time, so all connected ones must have confirmed the last.
 async fn single_rotation(api: &Shared) -> Result<Op, Problem> {
     let random: [u8; 2 * KEY_BYTES] = random_bytes()?;
     let (gossip, ipsec) = random.split_at(KEY_BYTES);
@@ -116,13 +115,14 @@ async fn single_rotation(api: &Shared) -> Result<Op, Problem> {
         let behind = nodes_without_newest_keys(state);
         if !behind.is_empty() {
             return Err(Refusal::precondition(format!(
-                "the keys were not changed: {} did not confirm the last ones yet; try again in some seconds",
+                "the keys were not rotated because the previous rotation has not been confirmed \
+                 by {}; try again in a few seconds",
                 behind.join(", ")
             )));
         }
         key_rotation(state, keys).ok_or_else(|| {
             Refusal::precondition(
-                "the cluster has no network keys yet: update waxseal on all managers",
+                "the cluster has no network keys yet; upgrade waxseal on all managers",
             )
         })
     };

@@ -1,5 +1,5 @@
-//! `/waxseal/v1/returns`: nodes that reclaim their identity by proof of possession, or wait for
-//! approval.
+//! `/waxseal/v1/returns`: nodes that rejoin by proving possession of their key, or that are waiting
+//! for approval.
 //!
 //! Errors are problem documents (RFC 9457).
 
@@ -29,27 +29,27 @@ use crate::{
     json::common::{hex, timestamp_text},
 };
 
-/// The routes of this module.
 pub(crate) fn routes() -> Routes {
     Routes::new()
         .get(
             "/waxseal/v1/returns",
-            doc("List nodes that wait to rejoin, or may have been copied").answers::<Returns>(),
+            doc("List nodes that are waiting to rejoin or may have been cloned")
+                .answers::<Returns>(),
             list,
         )
         .post(
             "/waxseal/v1/returns/window",
-            doc("Set how long after its certificate expired a node may rejoin").empty(),
+            doc("Set how long a node can rejoin after its certificate expires").empty(),
             set_window,
         )
         .post(
             "/waxseal/v1/nodes/{id}/approve",
-            doc("Approve a node that waits to rejoin").answers::<Approval>(),
+            doc("Approve a node that is waiting to rejoin").answers::<Approval>(),
             approve,
         )
         .post(
             "/waxseal/v1/returns/approve-restored",
-            doc("Let all nodes back in that wait since the cluster was restored")
+            doc("Approve all nodes that are waiting to rejoin after a cluster restore")
                 .answers::<Approvals>(),
             approve_restored,
         )
@@ -107,18 +107,19 @@ async fn set_window(
     Json(body): Json<ReturnWindowRequest>,
 ) -> Result<Response, Problem> {
     check_level(&api).await?;
-    let secs = body
-        .secs
-        .ok_or_else(|| ApiError::bad_request("secs is missing; give the window in seconds"))?;
-    let window = prost_types::Duration::try_from(Duration::from_secs(secs))
-        .map_err(|_| ApiError::bad_request("the window is too long; give 876000h at most"))?;
+    let secs = body.secs.ok_or_else(|| {
+        ApiError::bad_request("the secs field is required; specify the rejoin window in seconds")
+    })?;
+    let window = prost_types::Duration::try_from(Duration::from_secs(secs)).map_err(|_| {
+        ApiError::bad_request("the rejoin window is too long; the maximum is 876000h")
+    })?;
     let window = Some(window);
     let op = Op::SetReturnWindow(SetReturnWindow { window });
     api.propose(actor, op).await?;
     Ok(respond::empty(StatusCode::OK))
 }
 
-/// Approves a node that waits; it asks again within seconds.
+/// Approves a waiting node, which retries its request within seconds.
 async fn approve(
     State(api): State<Shared>,
     Id(id): Id,
@@ -145,7 +146,8 @@ async fn approve(
     let refuse = |text: String| ApiError::rpc(Code::FailedPrecondition, text);
     let Some(pending) = reclaim::pending_return(&node, &timestamp(now)) else {
         return Err(refuse(format!(
-            "node {} does not wait to rejoin; `waxseal node returns` lists those that do",
+            "node {} is not waiting to rejoin; run `waxseal node returns` to list the nodes that \
+             are",
             node.id
         ))
         .into());
@@ -154,8 +156,8 @@ async fn approve(
     let said = body.key.trim_start_matches("sha256:").to_ascii_lowercase();
     if !key.starts_with(&said) {
         return Err(refuse(format!(
-            "node {} waits with key sha256:{key}, which is not the one that was given; compare \
-             it with the one that `waxseal status` shows on the node",
+            "node {} is waiting with key sha256:{key}, which doesn't match the key you specified; \
+             compare it with the key that `waxseal status` shows on that node",
             node.id
         ))
         .into());
@@ -192,14 +194,15 @@ async fn approve_restored(
     Ok(respond::ok(&Approvals { node_ids })?)
 }
 
-/// Refuses the change while older managers cannot record it.
+/// Rejects the change if some managers are too old to record it.
 async fn check_level(api: &Shared) -> Result<(), Problem> {
     if api.read(reclaim::are_on_record).await? {
         return Ok(());
     }
     Err(ApiError::rpc(
         Code::FailedPrecondition,
-        "not all managers of this swarm can keep that on record; update waxseal on all of them",
+        "some managers in this swarm are too old to record this change; upgrade waxseal on all \
+         managers",
     )
     .into())
 }
@@ -291,7 +294,7 @@ mod tests {
         );
         let shown = call(&cluster, "returns", None).await.1;
         assert_eq!(shown["nodes"][0]["waiting"]["approved"], true);
-        // The Engine API shows it, too.
+        // The Engine API shows it too.
         let request = Request::get(format!("/nodes/{id}")).body(Full::<Bytes>::default());
         let service = Server::new(Arc::clone(&cluster).into()).service(Some(0));
         let answer = service.answer(request.unwrap()).await.into_body();

@@ -1,8 +1,8 @@
-//! `POST /waxseal/v1/nodes/{id}/renew` makes a node renew its certificate now, and `GET
-//! /waxseal/v1/nodes/certificates` shows the progress of each node.
+//! `POST /waxseal/v1/nodes/{id}/renew` makes a node renew its certificate immediately, and `GET
+//! /waxseal/v1/nodes/certificates` shows each node's progress.
 //!
-//! The node's record is marked. The dispatcher sends the mark to the node, which then requests a
-//! new certificate. Docker Engines do the same.
+//! The request marks the node's record. The dispatcher sends the mark to the node, which then
+//! requests a new certificate. This also works for stock Docker Engines.
 
 use axum::{extract::State, response::Response};
 use http::StatusCode;
@@ -28,17 +28,16 @@ use crate::{
     json::common::{hex, timestamp_text},
 };
 
-/// The routes of this module.
 pub(crate) fn routes() -> Routes {
     Routes::new()
         .post(
             "/waxseal/v1/nodes/{id}/renew",
-            doc("Renew the certificate of a node").accepts(),
+            doc("Renew a node's certificate").accepts(),
             renew,
         )
         .get(
             "/waxseal/v1/nodes/certificates",
-            doc("List the newest certificate of each node").lists::<NodeCertificate>(),
+            doc("List each node's newest certificate").lists::<NodeCertificate>(),
             list,
         )
 }
@@ -86,7 +85,7 @@ fn newest(node: &Node, standing: Option<String>) -> NodeCertificate {
     }
 }
 
-/// Returns 202 if the node has been asked, or a renewal was already in progress.
+/// Requests a renewal. Returns 202, even if a renewal was already in progress.
 async fn renew(
     State(api): State<Shared>,
     Id(id): Id,
@@ -113,10 +112,7 @@ async fn renew(
         IssuanceState::Unknown => {
             return Err(ApiError::rpc(
                 Code::FailedPrecondition,
-                format_args!(
-                    "node {} has no certificate yet that could be renewed",
-                    node.id
-                ),
+                format_args!("node {} does not have a certificate to renew yet", node.id),
             )
             .into());
         }

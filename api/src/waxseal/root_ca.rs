@@ -1,7 +1,7 @@
-//! `/waxseal/v1/ca`: status and control of a root rotation.
+//! `/waxseal/v1/ca`: shows and controls root CA rotation.
 //!
-//! The progress of each node comes from this manager's state, by the plan that the leader follows;
-//! nodes are not called.
+//! Each node's progress is computed from this manager's state, using the same plan as the leader.
+//! No nodes are contacted.
 
 use axum::{extract::State, response::Response};
 use http::StatusCode;
@@ -36,14 +36,13 @@ use crate::{
     },
 };
 
-/// Default deadline of a rotation, after which it ends without the remaining nodes.
+/// Default rotation deadline, after which the rotation finishes without the remaining nodes.
 const DEFAULT_DEADLINE_SECS: u64 = 10 * 60;
-/// The longest deadline: a year.
+/// Maximum deadline (one year).
 const MAX_DEADLINE_SECS: u64 = 365 * 24 * 60 * 60;
-/// Attempts, as other changes of the cluster object may come first.
+/// Maximum attempts, since concurrent changes to the cluster object can cause conflicts.
 const MAX_ATTEMPTS: usize = 4;
 
-/// The routes of this module.
 pub(crate) fn routes() -> Routes {
     Routes::new()
         .get(
@@ -58,7 +57,7 @@ pub(crate) fn routes() -> Routes {
         )
         .post(
             "/waxseal/v1/ca/abort",
-            doc("Abort the rotation").accepts(),
+            doc("Abort the root rotation").accepts(),
             abort,
         )
 }
@@ -105,12 +104,12 @@ fn status_of(state: &waxseal_cluster::State, now: OffsetDateTime) -> Option<Root
     Some(summary(cluster, root, &plan, done, nodes, now))
 }
 
-/// The condition that a root rotation waits for, if one runs.
+/// Returns the condition that a root rotation is waiting for, if one is in progress.
 pub(crate) fn rotation_waits(
     state: &waxseal_cluster::State,
     now: OffsetDateTime,
 ) -> Option<String> {
-    // Only a rotation requires a look at every node.
+    // Avoid scanning every node unless a rotation is in progress.
     state.cluster()?.root_ca.as_ref()?.root_rotation.as_ref()?;
     status_of(state, now)?.waits_for
 }
@@ -174,7 +173,7 @@ fn summary(
     }
 }
 
-/// After a leak of its key, an issuer does not stay valid for nodes that are away.
+/// Describes a still-valid issuer. A compromised issuer is not kept valid for offline nodes.
 fn open_issuer(past: &PastIssuer, nodes: &[NodeProgress]) -> OpenIssuer {
     let holds_open = |node: &&NodeProgress| {
         let waits =
@@ -203,7 +202,7 @@ fn signer(cluster: &ClusterObject, root: &RootCa) -> &'static str {
         .as_ref()
         .and_then(|spec| spec.ca_config.as_ref());
     let cas = settings.map_or(&[][..], |settings| &settings.external_cas);
-    // An external CA with an address is used before a local key.
+    // An external CA with a URL takes precedence over a local key.
     if key.is_empty() || !signer_urls(cas, cert, &root.ca_cert).is_empty() {
         return "external CA";
     }
@@ -213,7 +212,7 @@ fn signer(cluster: &ClusterObject, root: &RootCa) -> &'static str {
     }
 }
 
-/// The estimated end at the present speed; `None` if there is no basis for it.
+/// Estimates the completion time at the current rate, or `None` if there isn't enough data.
 fn estimate(
     start: OffsetDateTime,
     now: OffsetDateTime,
@@ -227,7 +226,7 @@ fn estimate(
 }
 
 fn wait_text(wait: Wait, rotation: Option<&RootRotation>) -> String {
-    // An operator who set a deadline has done everything possible.
+    // If the operator already set a deadline, show it instead of giving advice.
     let deadline = rotation.and_then(|rotation| rotation.deadline.as_ref());
     let end = deadline.and_then(date_time).map(|end| {
         let (date, (hour, minute, second)) = (end.date(), end.time().as_hms());
@@ -244,22 +243,23 @@ fn wait_text(wait: Wait, rotation: Option<&RootRotation>) -> String {
             counted(count, "offline node")
         ),
         Wait::Quorum { done, needed } => format!(
-            "managers: {done} have renewed and {needed} are needed for a majority; start the others"
+            "more managers to renew ({done} renewed, {needed} needed for a majority); start the \
+             other managers"
         ),
     }
 }
 
-/// Facts about a node that the plan does not have.
+/// Information about a node that is not part of the plan.
 struct NodeContext<'a> {
     rotating: bool,
     progress: Progress,
-    /// The reason why its certificate was not signed.
+    /// The reason that the node's certificate was not signed.
     error: &'a str,
     now: OffsetDateTime,
 }
 
 fn node_of(member: &Member<'_>, context: &NodeContext<'_>, hostname: String) -> NodeProgress {
-    // Before a rotation, a node that is away is shown as a future obstacle.
+    // Before a rotation starts, flag offline nodes because they would block it.
     let matters = match (context.rotating, context.progress, member.contact) {
         (false, Progress::Done | Progress::Queued, Contact::Away(_)) => Progress::Away,
         (false, Progress::Done | Progress::Queued, Contact::Never) => Progress::NeverSeen,
@@ -323,22 +323,22 @@ fn reason(member: &Member<'_>, progress: Progress, error: &str, now: OffsetDateT
         Progress::Silent => {
             let waited = member.asked_at.map_or(Duration::ZERO, |at| now - at);
             format!(
-                "was asked {} s ago and has not renewed; see its log",
+                "has not renewed since it was asked {} s ago; check its log",
                 waited.whole_seconds()
             )
         }
         Progress::Failed => format!("its certificate was not signed: {error}"),
         Progress::Away => {
-            format!("no session; start it, or remove it with `docker node rm --force {id}`")
+            format!("no session; start the node, or remove it with `docker node rm --force {id}`")
         }
         Progress::NeverSeen => {
-            "joined but never connected; it is removed a day after that".to_owned()
+            "joined but never connected; it will be removed one day after it joined".to_owned()
         }
         Progress::Quarantined if member.kind == Kind::Engine => {
-            "missed the rotation; on it, run `docker swarm leave` and join again".to_owned()
+            "missed the rotation; run `docker swarm leave` on the node and join again".to_owned()
         }
         Progress::Quarantined => {
-            "missed the rotation; it has to prove that it has its old key".to_owned()
+            "missed the rotation; it must prove possession of its previous key to rejoin".to_owned()
         }
     };
     match member.clock_ahead {
@@ -360,16 +360,16 @@ fn options(body: &RotateRequest, now: OffsetDateTime) -> Result<RotationOptions,
     let laggards = match (body.laggards.as_deref(), body.deadline_secs) {
         (Some("wait"), Some(_)) => {
             return Err(bad(
-                "a deadline ends nothing under `wait`; say --laggards quarantine or evict",
+                "a deadline has no effect with --laggards wait; use --laggards quarantine or evict",
             ));
         }
-        // After a leak of the key there is a deadline by default.
+        // A compromised key gets a deadline by default.
         (None, None) if body.compromised => Laggards::Quarantine,
         (Some("wait") | None, None) => Laggards::Wait,
         (Some("quarantine"), _) | (None, Some(_)) => Laggards::Quarantine,
         (Some("evict"), _) => Laggards::Evict,
         (Some(_), _) => {
-            return Err(bad("laggards are one of wait, quarantine and evict"));
+            return Err(bad("laggards must be wait, quarantine, or evict"));
         }
     };
     let deadline = match laggards {
@@ -377,7 +377,7 @@ fn options(body: &RotateRequest, now: OffsetDateTime) -> Result<RotationOptions,
         _ => Some(body.deadline_secs.unwrap_or(DEFAULT_DEADLINE_SECS)),
     };
     if deadline.is_some_and(|secs| secs > MAX_DEADLINE_SECS) {
-        return Err(bad("a deadline is a year away at most"));
+        return Err(bad("the deadline must be at most one year from now"));
     }
     let deadline = deadline
         .and_then(|secs| i64::try_from(secs).ok())
@@ -390,7 +390,7 @@ fn options(body: &RotateRequest, now: OffsetDateTime) -> Result<RotationOptions,
     })
 }
 
-/// Starts a rotation, or changes the deadline of the running one. Returns 202.
+/// Starts a rotation or changes the deadline of the current one. Returns 202.
 async fn rotate(
     State(api): State<Shared>,
     Caller(actor): Caller,
@@ -409,10 +409,10 @@ async fn rotate(
     Ok(respond::empty(StatusCode::ACCEPTED))
 }
 
-/// Starts a rotation to a root whose key an external CA has.
+/// Starts a rotation to a root whose key is held by an external CA.
 ///
 /// # Errors
-/// The same errors as for the cluster's settings.
+/// Returns the same errors as an update to the cluster settings.
 pub(crate) async fn rotate_to(api: &Shared, actor: Actor, cert: String) -> Result<(), ApiError> {
     let edit = Edit::Rotate {
         cert,
@@ -422,7 +422,7 @@ pub(crate) async fn rotate_to(api: &Shared, actor: Actor, cert: String) -> Resul
     change(api, actor, &edit).await
 }
 
-/// A change of the cluster object.
+/// A change to the cluster object.
 enum Edit {
     Rotate {
         cert: String,
@@ -445,8 +445,8 @@ async fn make(api: &Shared, cluster: &mut ClusterObject, edit: &Edit) -> Result<
             };
             let wanted = wanted(cert, key, forced)?;
             change_root(api, cluster, &wanted, *options).await?;
-            // A later `docker swarm update` sends the settings back, which must not start another
-            // rotation.
+            // Store the counter in the settings. A later `docker swarm update` sends them back, and
+            // that must not start another rotation.
             if let Some(spec) = &mut cluster.spec {
                 spec.ca_config.get_or_insert_default().force_rotate = forced;
             }
@@ -476,18 +476,18 @@ fn running(cluster: &mut ClusterObject) -> Result<&mut RootRotation, ApiError> {
         .ok_or_else(|| {
             ApiError::rpc(
                 Code::FailedPrecondition,
-                "no rotation of the root runs; see `waxseal ca status`",
+                "no root rotation is in progress; see `waxseal ca status`",
             )
         })
 }
 
-/// Aborts a rotation and keeps the present root. Returns 202.
+/// Aborts a rotation and keeps the current root. Returns 202.
 async fn abort(State(api): State<Shared>, Caller(actor): Caller) -> Result<Response, Problem> {
     change(&api, actor, &Edit::Abort).await?;
     Ok(respond::empty(StatusCode::ACCEPTED))
 }
 
-/// Changes the present cluster object, and tries again if another change came first.
+/// Applies an edit to the current cluster object, retrying on a version conflict.
 async fn change(api: &Shared, actor: Actor, edit: &Edit) -> Result<(), ApiError> {
     for _ in 0..MAX_ATTEMPTS {
         let old = api.cluster_object().await?;
@@ -558,7 +558,7 @@ mod tests {
         assert_ne!(during["target_digest"], before["root_digest"]);
         assert_eq!(during["laggards"], "wait");
         assert_eq!(during["nodes"].as_array().unwrap().len(), 2);
-        // The settings that clients send back do not start another one.
+        // Sending the settings back unchanged doesn't start another rotation.
         let swarm = client.get("/swarm").await.json();
         assert_eq!(swarm["Spec"]["CAConfig"]["ForceRotate"], 1);
 
@@ -585,7 +585,7 @@ mod tests {
             .unwrap();
         let trouble = waxseal_cluster::objects::SignerTrouble {
             since: Some(timestamp(cluster.now())),
-            error: "no answer within 5 s".to_owned(),
+            error: "no response within 5 s".to_owned(),
         };
         let op = waxseal_cluster::objects::NoteSigner {
             trouble: Some(trouble),
@@ -594,7 +594,7 @@ mod tests {
         cluster.propose(Actor::default(), op).await.unwrap();
         let status: Value = client.get("/waxseal/v1/ca").await.json();
         assert_eq!(status["signer"], "external CA");
-        assert_eq!(status["signer_trouble"]["error"], "no answer within 5 s");
+        assert_eq!(status["signer_trouble"]["error"], "no response within 5 s");
         assert!(status["signer_trouble"]["since"].is_string());
     }
 

@@ -1,4 +1,4 @@
-//! `GET /waxseal/v1/status`: the status of this node, with the next steps.
+//! `GET /waxseal/v1/status`: this node's status and suggested next steps.
 //!
 //! Errors under `/waxseal/v1/` are problem documents (RFC 9457).
 
@@ -27,14 +27,13 @@ use crate::{
     waxseal::managers::quorum,
 };
 
-/// Timeout for reading the cluster's state; after that the response only covers this node.
+/// Timeout for reading the cluster state. After a timeout, the response covers only this node.
 const STATE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The routes of this module.
 pub(crate) fn routes() -> Routes {
     Routes::new().get(
         "/waxseal/v1/status",
-        doc("Show the status of this node and the next steps").answers::<NodeStatus>(),
+        doc("Show this node's status and suggested next steps").answers::<NodeStatus>(),
         status,
     )
 }
@@ -45,7 +44,7 @@ async fn status(State(api): State<Shared>) -> Result<Response, Problem> {
         LOCKED.clone_into(&mut local.error);
     }
     let group = api.node.managers();
-    // Without a leader the state may be old, and a read would wait in vain.
+    // Without a leader, the state may be stale and a read would only time out.
     let health = match group.as_ref().and_then(|group| group.leader.as_ref()) {
         Some(_) => health(&api, has_warning(&local, WarningCode::SplitCluster)).await,
         None => None,
@@ -68,7 +67,7 @@ async fn status(State(api): State<Shared>) -> Result<Response, Problem> {
     if shares.is_some() {
         next.insert(
             0,
-            "waxseal unlock --share, to enter another share".to_owned(),
+            "run waxseal unlock --share to enter another share".to_owned(),
         );
     }
     let concerns = health.map_or_else(Vec::new, |health| health.steps);
@@ -108,14 +107,14 @@ async fn status(State(api): State<Shared>) -> Result<Response, Problem> {
     })?)
 }
 
-/// The cluster's health, if it is known before the timeout.
+/// Returns the cluster's health, or `None` if it can't be read in time.
 async fn health(api: &Shared, two_swarms: bool) -> Option<Health> {
     let now = api.node.now();
     let look = api.read(move |state| Health::of(state, now, two_swarms));
     tokio::time::timeout(STATE_TIMEOUT, look).await.ok()?.ok()
 }
 
-/// `manager` or `worker`, or a transition between them; `None` while it is unknown.
+/// Returns `manager`, `worker`, or a transition between them, or `None` if the role is unknown.
 fn role(local: &LocalNode) -> Option<&'static str> {
     match local.state {
         LocalNodeState::Locked => Some("manager"),
@@ -126,18 +125,22 @@ fn role(local: &LocalNode) -> Option<&'static str> {
     }
 }
 
-/// Steps for warnings that have to be solved first.
+/// Returns the steps for warnings that must be resolved first.
 fn warned_steps(local: &LocalNode) -> Vec<&'static str> {
     let mut steps = Vec::new();
     if has_warning(local, WarningCode::SplitCluster) {
         steps.push(
-            "decide which of the two swarms to keep; the warning above says how, and what is lost",
+            "decide which of the two swarms to keep; the warning above explains how, and what you \
+             will lose",
         );
     }
     if has_warning(local, WarningCode::LowDiskSpace)
         || has_warning(local, WarningCode::RaftDiskFull)
     {
-        steps.push("free space on the disk that the warning above names; no restart is needed");
+        steps.push(
+            "free up space on the disk named in the warning above; you don't need to restart the \
+             daemon",
+        );
     }
     steps
 }
@@ -146,35 +149,42 @@ fn has_warning(local: &LocalNode, code: WarningCode) -> bool {
     local.warnings.iter().any(|warning| warning.code == code)
 }
 
-/// Commands for the next steps in a state.
+/// Returns the suggested next steps for the node's state.
 fn next_steps<'a>(local: &'a LocalNode, group: Option<&GroupStatus>) -> Vec<&'a str> {
     match local.state {
         _ if !local.next.is_empty() => local.next.iter().map(String::as_str).collect(),
         LocalNodeState::Inactive => vec![
-            "waxseal swarm init --autolock, to create a cluster on this node; without --autolock a \
-             copy of a manager's disk holds every key and secret",
-            "waxseal swarm join, with the line that a manager prints for waxseal swarm join-token worker",
+            "run waxseal swarm init --autolock to create a cluster on this node; without \
+             --autolock, a copy of a manager's disk exposes every key and secret",
+            "or run the waxseal swarm join command that waxseal swarm join-token worker prints on \
+             a manager",
         ],
         LocalNodeState::Pending => vec![
-            "wait: the node keeps trying until a manager answers and its certificate is signed; \
-             waxseal ca status on a manager shows problems of the CA",
-            "waxseal swarm leave --force, to give up",
+            "wait while the node retries until a manager responds and signs its certificate; run \
+             waxseal ca status on a manager to check for CA problems",
+            "or run waxseal swarm leave --force to stop trying",
         ],
         LocalNodeState::Locked => vec![
-            "waxseal unlock, with the unlock key; an unlocked manager prints it with waxseal swarm unlock-key",
+            "run waxseal unlock and enter the unlock key; to get the key, run waxseal swarm \
+             unlock-key on an unlocked manager",
         ],
         LocalNodeState::Error => vec![
-            "solve the cause above and start the daemon again",
-            "waxseal swarm leave --force, to leave the cluster; the node must join again then",
+            "fix the problem above and restart the daemon",
+            "or run waxseal swarm leave --force to leave the cluster; the node must then join \
+             again",
         ],
         LocalNodeState::Active if local.entering => vec![
-            "wait until the other managers have added this one; a warning names the obstacle if there is one",
-            "waxseal node demote NODE, on another manager, to make it a worker again",
+            "wait until the other managers add this manager; a warning appears if something is \
+             blocking that",
+            "or run waxseal node demote NODE on another manager to make this node a worker again",
         ],
         LocalNodeState::Active if group.is_some_and(|group| group.leader.is_none()) => vec![
-            "start the other managers, and unlock those that are locked: more than half must be up",
-            "waxseal manager peer HOST:PORT, with the new address of another manager, if their addresses changed",
-            "waxseal swarm init --force-new-cluster, on one manager only, if the others are lost for good",
+            "start the other managers and unlock any that are locked; more than half of the \
+             managers must be online",
+            "if the other managers' addresses changed, run waxseal manager peer HOST:PORT with \
+             one of the new addresses",
+            "if the other managers are permanently lost, run waxseal swarm init \
+             --force-new-cluster on one manager only",
         ],
         LocalNodeState::Active => Vec::new(),
     }

@@ -1,4 +1,4 @@
-//! Describes which versions of secrets and configs tasks hold, and why some lack the current one.
+//! Reports which secret and config versions tasks have, and why some lack the current version.
 
 use waxseal_api_types::versions::{RestoredTask, TaskVersion};
 use waxseal_cluster::{
@@ -53,8 +53,8 @@ fn explain(state: &State, task: &Task, id: &str, outlook: Outlook) -> String {
             "it may hold newer data than the managers; its node hasn't checked its files yet"
         }
         (Outlook::Newer, _) if state.is_unchecked(task) => {
-            "it may hold newer data than the managers; upgrade its node to check, or choose which data to keep for \
-             each of its secrets and configs"
+            "it may hold newer data than the managers; upgrade its node to check, or choose which \
+             data to keep for each of its secrets and configs"
         }
         (Outlook::Newer, _) => {
             let doubts = state.doubts(task);
@@ -62,21 +62,24 @@ fn explain(state: &State, task: &Task, id: &str, outlook: Outlook) -> String {
                 .first()
                 .filter(|_| doubts.iter().all(|(_, other, _)| *other != id))
             {
-                None => "it holds newer data than the managers, and keeps it until you decide",
+                None => {
+                    "it holds newer data than the managers, and keeps that data until you choose \
+                     which version to use"
+                }
                 Some((kind, other, _)) => {
                     let name = name_of(state, *kind, other);
                     return format!(
-                        "it holds newer data for {kind} {name}; run `waxseal {kind} ps {name}` and \
-                         resolve that first"
+                        "it holds newer data for {kind} {name}; run `waxseal {kind} ps {name}` \
+                         and resolve that first"
                     );
                 }
             }
         }
-        (Outlook::Pinned, _) => "its service keeps the versions that a task started with",
+        (Outlook::Pinned, _) => "its service keeps each task on the versions that it started with",
         (Outlook::Unable, Some(problem)) => {
-            return format!("its files can't change in place: {problem}");
+            return format!("its files can't be updated in place: {problem}");
         }
-        (Outlook::Unable, None) => "its node can't change the files of running tasks",
+        (Outlook::Unable, None) => "its node can't update the files of running tasks",
         (Outlook::Paused, _) => return explain_pause(state, task),
         (Outlook::UpdatePaused, _) => {
             "the task must be replaced, but its service's update is paused"
@@ -85,7 +88,7 @@ fn explain(state: &State, task: &Task, id: &str, outlook: Outlook) -> String {
     text.to_owned()
 }
 
-/// Names the rejected version that holds a task back, which can be another object's.
+/// Describes the rejected version that blocks a task, which may belong to another object.
 fn explain_pause(state: &State, task: &Task) -> String {
     let rejected = objects_of(task).filter_map(|(kind, id)| {
         let history = state.history(kind, id)?;
@@ -96,8 +99,8 @@ fn explain_pause(state: &State, task: &Task) -> String {
         let (name, version) = (name_of(state, kind, id), current.number);
         (!current.problem.is_empty() && held_version(task, id) != version).then(|| {
             format!(
-                "paused because a task failed after {kind} {name} changed; update it, or resume with \
-                 `waxseal {kind} rollback {name} --to {version}`"
+                "paused because a task failed after {kind} {name} changed; update it, or resume \
+                 with `waxseal {kind} rollback {name} --to {version}`"
             )
         })
     });
@@ -132,7 +135,7 @@ pub(super) fn restored_tasks(state: &State) -> Vec<RestoredTask> {
     listed
 }
 
-/// The name of a secret or config.
+/// Returns the name of a secret or config.
 pub(super) fn name_of(state: &State, kind: Kind, id: &str) -> String {
     let annotations = state.payload_annotations(kind, id);
     annotations.map_or_else(String::new, |annotations| annotations.name.clone())

@@ -1,4 +1,4 @@
-//! How managers are unlocked without typing the unlock key: shares of it, and the other managers.
+//! Routes for unlocking managers without entering the unlock key: key shares and peer unlock.
 //!
 //! Errors are problem documents (RFC 9457).
 
@@ -35,7 +35,6 @@ use crate::{
     },
 };
 
-/// The routes of this module.
 pub(crate) fn routes() -> Routes {
     Routes::new()
         .get(
@@ -45,7 +44,7 @@ pub(crate) fn routes() -> Routes {
         )
         .post(
             "/waxseal/v1/unlock/share",
-            doc("Add a share of the unlock key; enough of them unlock this manager")
+            doc("Submit a share of the unlock key; this manager unlocks once it has enough shares")
                 .answers::<ShareProgress>(),
             add_share,
         )
@@ -62,12 +61,12 @@ pub(crate) fn routes() -> Routes {
         )
         .get(
             "/waxseal/v1/unlock-key/peers",
-            doc("Show when managers unlock each other").answers::<PeerUnlock>(),
+            doc("Show the policy that lets managers unlock each other").answers::<PeerUnlock>(),
             peers,
         )
         .post(
             "/waxseal/v1/unlock-key/peers",
-            doc("Set when managers unlock each other").empty(),
+            doc("Set the policy that lets managers unlock each other").empty(),
             set_peers,
         )
 }
@@ -121,7 +120,7 @@ fn unlock_key(cluster: &ClusterObject) -> Result<(UnlockKey, u64), ApiError> {
     let record = record.filter(|record| !record.key.is_empty());
     let record = record.ok_or_else(|| {
         ApiError::bad_request(
-            "autolock is off, so there is no unlock key; turn it on with `waxseal swarm \
+            "autolock is disabled, so there is no unlock key; enable it with `waxseal swarm \
              update --autolock true`",
         )
     })?;

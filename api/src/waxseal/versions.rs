@@ -1,5 +1,5 @@
-//! Versions of secrets and configs: new data, going back, and which task has which version.
-//! `/waxseal/v1/secrets/…`, `/waxseal/v1/configs/…`.
+//! Secret and config versions under `/waxseal/v1/secrets/…` and `/waxseal/v1/configs/…`: updating
+//! data, rolling back, and showing which version each task has.
 
 use axum::{extract::State, response::Response};
 use waxseal_api_types::versions::{
@@ -24,41 +24,40 @@ use crate::{
     waxseal::task_versions::{name_of, restored_tasks, task_version},
 };
 
-/// The routes of this module.
 pub(crate) fn routes() -> Routes {
     Routes::new()
         .post(
             "/waxseal/v1/secrets/versions",
-            doc("Change the data of secrets, all of them or none").lists::<CurrentVersion>(),
+            doc("Update the data of one or more secrets atomically").lists::<CurrentVersion>(),
             async |api, caller, body| update(Kind::Secret, api, caller, body).await,
         )
         .post(
             "/waxseal/v1/configs/versions",
-            doc("Change the data of configs, all of them or none").lists::<CurrentVersion>(),
+            doc("Update the data of one or more configs atomically").lists::<CurrentVersion>(),
             async |api, caller, body| update(Kind::Config, api, caller, body).await,
         )
         .get(
             "/waxseal/v1/secrets/unused",
-            doc("List secrets that nobody has used for a time")
+            doc("List secrets that have been unused for a given time")
                 .query(&["seconds"])
                 .lists::<Unused>(),
             async |api, params| unused(Kind::Secret, api, params).await,
         )
         .get(
             "/waxseal/v1/configs/unused",
-            doc("List configs that nobody has used for a time")
+            doc("List configs that have been unused for a given time")
                 .query(&["seconds"])
                 .lists::<Unused>(),
             async |api, params| unused(Kind::Config, api, params).await,
         )
         .get(
             "/waxseal/v1/secrets/{id}/versions",
-            doc("The versions of a secret, and the tasks that have them").answers::<Versions>(),
+            doc("List a secret's versions and the tasks that use them").answers::<Versions>(),
             async |api, id| inspect(Kind::Secret, api, id).await,
         )
         .get(
             "/waxseal/v1/configs/{id}/versions",
-            doc("The versions of a config, and the tasks that have them").answers::<Versions>(),
+            doc("List a config's versions and the tasks that use them").answers::<Versions>(),
             async |api, id| inspect(Kind::Config, api, id).await,
         )
         .get(
@@ -69,7 +68,7 @@ pub(crate) fn routes() -> Routes {
         )
 }
 
-/// Lists what nobody has used for so many seconds. What was never in use counts from its creation.
+/// Lists objects unused for at least `seconds`, measured from creation if they were never used.
 async fn unused(
     kind: Kind,
     State(api): State<Shared>,
@@ -80,8 +79,11 @@ async fn unused(
         .parse::<i64>()
         .ok()
         .filter(|seconds| *seconds >= 0);
-    let seconds = seconds
-        .ok_or_else(|| ApiError::bad_request("seconds is missing; give a number of seconds"))?;
+    let seconds = seconds.ok_or_else(|| {
+        ApiError::bad_request(
+            "the seconds parameter is missing or invalid; specify a non-negative number of seconds",
+        )
+    })?;
     let before = api.node.now().unix_timestamp().saturating_sub(seconds);
     let listed = api.read(move |state| {
         let objects: Vec<(&str, Option<&Meta>)> = match kind {
@@ -118,7 +120,7 @@ async fn update(
 ) -> Result<Response, Problem> {
     let bodies = request.changes;
     if bodies.is_empty() {
-        return Err(ApiError::bad_request(format!("no {kind} is named")).into());
+        return Err(ApiError::bad_request(format!("no {kind} was specified")).into());
     }
     let mut changes = Vec::with_capacity(bodies.len());
     for body in bodies {
@@ -129,7 +131,7 @@ async fn update(
             (None, None, Some(keep)) => Change::Keep(keep),
             _ => {
                 return Err(ApiError::bad_request(format!(
-                    "{kind} {}: give one of data, rollback and keep",
+                    "{kind} {}: specify exactly one of data, rollback, or keep",
                     body.name
                 ))
                 .into());
@@ -156,7 +158,7 @@ async fn update(
     let applied = api.propose(actor, Op::ChangeVersions(op)).await?;
     let mut versions = applied.current_versions;
     if versions.is_empty() {
-        // A leader from before feature level 10 doesn't return them.
+        // A leader below feature level 10 doesn't return the versions.
         let ids: Vec<String> = named.iter().map(|(id, _)| id.clone()).collect();
         let read = api.read(move |state| {
             ids.iter()
@@ -196,7 +198,7 @@ async fn inspect(
 
 fn versions(state: &ClusterState, kind: Kind, id: String) -> Option<Versions> {
     let mut history = state.full_history(kind, &id)?;
-    // A failed task isn't listed, so a client must not see its version as good in the meantime.
+    // Failed tasks aren't listed, so show a pending rejection or the version would look healthy.
     let current = history
         .versions
         .iter_mut()

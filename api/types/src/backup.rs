@@ -10,7 +10,7 @@ use crate::{Concealed, DateTime};
 #[serde(default, deny_unknown_fields)]
 pub struct BackupRequest {
     pub recipients: Vec<BackupRecipient>,
-    /// Also seals it for the present unlock key.
+    /// Whether to also encrypt the backup for the current unlock key.
     pub unlock_key: bool,
 }
 
@@ -18,42 +18,42 @@ pub struct BackupRequest {
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct BackupRecipient {
-    /// Type and arguments of its stanza.
+    /// The type and arguments of the recipient's stanza.
     pub words: Vec<String>,
-    /// The public key, in hexadecimal.
+    /// The public key, in hex.
     pub key: String,
 }
 
-/// The first line of the body; the sealed content follows.
+/// The first line of a restore request's body. The encrypted content follows it.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct RestoreOptions {
     pub listen_addr: String,
-    /// If empty, the daemon chooses.
+    /// If empty, the daemon chooses an address.
     pub advertise_addr: String,
-    /// Keeps the root certificate.
+    /// Whether to keep the root certificate.
     pub keep_root: bool,
-    /// Lets all former workers back in without an operator's approval.
+    /// Whether all previous workers may rejoin without an operator's approval.
     pub approve_nodes: bool,
-    /// The key of the content, in hexadecimal.
+    /// The backup's file key, in hex.
     pub file_key: Concealed,
 }
 
-/// A cluster that was restored.
+/// The result of restoring a cluster.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct Restored {
-    /// The new manager.
+    /// The node ID of the new manager.
     pub node_id: String,
-    /// When the backup was made.
+    /// When the backup was created.
     pub backup_at: Option<DateTime>,
-    /// The host names of the former managers, which have to join again.
+    /// The hostnames of the previous managers, which must join again.
     pub former_managers: Vec<String>,
-    /// The number of workers on record.
+    /// The number of workers in the restored state.
     pub workers: usize,
-    /// The number of those that wait for approval.
+    /// The number of workers that are waiting for approval.
     pub waiting: usize,
-    /// `kept`, `rotating`, or `replaced` by one that no node trusts yet.
+    /// The root CA's status: `kept`, `rotating`, or `replaced` (by a root that no node trusts yet).
     pub root: String,
     /// True if there is a new unlock key.
     pub autolock: bool,

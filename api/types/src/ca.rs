@@ -5,14 +5,14 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Concealed, DateTime};
 
-/// Status of the root.
+/// The status of the root CA.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct RootStatus {
     pub rotating: bool,
-    /// The present issuer: `root`, `intermediate`, or an `external CA`.
+    /// The current issuer: `root`, `intermediate`, or `external CA`.
     pub signer: String,
-    /// The error of that external CA.
+    /// The external CA's error, if any.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub signer_trouble: Option<SignerError>,
     /// SHA-256 of the trusted root's PEM.
@@ -28,39 +28,39 @@ pub struct RootStatus {
     pub deadline: Option<DateTime>,
     /// What happens to nodes that miss the deadline: `wait`, `quarantine`, or `evict`.
     pub laggards: String,
-    /// Limit on simultaneous renewals; missing if the leader decides.
+    /// Maximum number of concurrent renewals. Omitted if the leader chooses the pace.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub pace: Option<u32>,
     pub compromised: bool,
     pub nodes_total: usize,
     pub nodes_done: usize,
-    /// The condition that the rotation waits for.
+    /// The condition that the rotation is waiting for.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub waits_for: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub estimated_end: Option<DateTime>,
     pub past_roots: Vec<PastRoot>,
-    /// Former issuers below the root whose certificates are still valid.
+    /// Previous issuers under the root whose certificates are still valid.
     pub open_issuers: Vec<OpenIssuer>,
     pub nodes: Vec<NodeProgress>,
 }
 
-/// A former issuer below the root whose certificates are still valid.
+/// A previous issuer under the root whose certificates are still accepted.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct OpenIssuer {
-    /// SHA-256 of its PEM.
+    /// SHA-256 of the issuer's PEM.
     pub digest: String,
-    /// True if it should have become the root, and its rotation was aborted.
+    /// True if this issuer was the target of an aborted root rotation.
     pub was_target: bool,
     pub compromised: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub retired_at: Option<DateTime>,
-    /// Time at which they become invalid, even for nodes that have not renewed; missing if that
-    /// only happens once all have.
+    /// The time when the issuer's certificates become invalid, even for nodes that haven't renewed.
+    /// Omitted if they stay valid until every node has renewed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub closes_at: Option<DateTime>,
-    /// Ids of the nodes that keep them valid.
+    /// The IDs of the nodes that keep this issuer valid.
     pub kept_open_by: Vec<String>,
 }
 
@@ -80,7 +80,7 @@ pub struct PastRoot {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub retired_at: Option<DateTime>,
     pub compromised: bool,
-    /// True if nodes that only trust that root can still verify the present one.
+    /// True if nodes that trust only this root can still verify the current root.
     pub way_kept: bool,
 }
 
@@ -93,7 +93,7 @@ pub struct NodeProgress {
     pub role: String,
     /// `waxseal`, `docker engine`, or `unknown`.
     pub kind: String,
-    /// Contact with the node: `here`, `away`, `never seen`.
+    /// The node's connection status: `here`, `away`, or `never seen`.
     pub contact: String,
     /// `done`, `queued`, `asked`, `renewing`, `silent`, `failed`, `away`, `never seen`, or
     /// `quarantined`.
@@ -109,11 +109,11 @@ pub struct NodeProgress {
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct RotateRequest {
-    /// True to change the deadline or limits of the running rotation without a new one.
+    /// True to change the current rotation's deadline or limits instead of starting a new one.
     pub running: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub deadline_secs: Option<u64>,
-    /// `wait`, `quarantine` or `evict`.
+    /// `wait`, `quarantine`, or `evict`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub laggards: Option<String>,
     /// Maximum number of nodes that renew at the same time.
@@ -121,7 +121,7 @@ pub struct RotateRequest {
     pub pace: Option<u32>,
     /// True if the key of the current root or issuer has leaked.
     pub compromised: bool,
-    /// A root of the operator in PEM, with `key`.
+    /// An operator-provided root certificate as PEM, used together with `key`.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub cert: String,
     #[serde(skip_serializing_if = "Concealed::is_empty")]

@@ -5,25 +5,25 @@ use serde::{Deserialize, Serialize};
 
 use crate::DateTime;
 
-/// A certificate in a response, without unknown times.
+/// A certificate in a response. Unknown times are `None`.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct Certificate {
     pub serial: String,
     pub node_id: String,
-    /// Empty once the node was removed.
+    /// Empty if the node has been removed.
     pub hostname: String,
     pub role: String,
-    /// `valid`, `revoked`, `superseded`, `expired`, `requested`.
+    /// `valid`, `revoked`, `superseded`, `expired`, or `requested`.
     pub standing: String,
-    /// Origin of the request: `join`, `renewal`, `operator`, `rotation`, `return`, `founding`,
+    /// The request's origin: `join`, `renewal`, `operator`, `rotation`, `return`, `founding`, or
     /// `unknown`.
     pub origin: String,
     /// Address that the request came from.
     pub address: Option<String>,
-    /// `worker`, `manager`, or the id of a limited token.
+    /// `worker`, `manager`, or the ID of a limited token.
     pub token: Option<String>,
-    /// SHA-256 of the issuer's SubjectPublicKeyInfo, in hexadecimal.
+    /// SHA-256 of the issuer's SubjectPublicKeyInfo, in hex.
     pub issuer: Option<String>,
     /// SHA-256 of the certificate's own SubjectPublicKeyInfo.
     pub public_key: String,
@@ -50,11 +50,11 @@ pub struct Revoked {
 #[serde(default)]
 pub struct Certificates {
     pub certificates: Vec<Certificate>,
-    /// Number of matches; the response has the newest.
+    /// The total number of matches. The response may include only the newest.
     pub total: usize,
 }
 
-/// `POST /waxseal/v1/certificates/revoke`: serials (or starts of them), or a node.
+/// The body of `POST /waxseal/v1/certificates/revoke`: serials, serial prefixes, or a node.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct RevokeRequest {
@@ -73,12 +73,12 @@ pub struct Revocation {
     pub revoked: Vec<String>,
     /// Nodes without a valid certificate after the revocation.
     pub cut_off: Vec<String>,
-    /// The managers among them, which have to be demoted before they are removed.
+    /// The managers among those nodes, which must be demoted before they are removed.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub managers: Vec<String>,
 }
 
-/// The newest certificate of a node, or its request for one.
+/// A node's newest certificate or pending certificate request.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct NodeCertificate {
@@ -90,14 +90,14 @@ pub struct NodeCertificate {
     pub state: String,
     pub serial: String,
     pub not_after: DateTime,
-    /// True if the node has connected with it. A Docker Engine does so a minute later, which
-    /// callers do not wait for.
+    /// True if the node has connected with this certificate. Omitted for a Docker Engine, which
+    /// takes a minute to do so, and which callers therefore don't wait for.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub in_use: Option<bool>,
-    /// The reason why it was not signed.
+    /// The reason that the certificate was not signed.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub error: String,
-    /// The obstacle to a renewal, with what helps.
+    /// The problem that blocks renewal, and how to fix it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub standing: Option<String>,
 }

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Concealed, DateTime};
 
-/// A token in a response, without its secret, which is not stored.
+/// A token in a response. It omits the secret, which is never stored.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct JoinToken {
@@ -51,7 +51,7 @@ pub struct JoinTokenRequest {
     pub labels: BTreeMap<String, String>,
 }
 
-/// The only response with the token itself.
+/// The only response that contains the token itself.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct NewJoinToken {

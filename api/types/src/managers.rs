@@ -9,19 +9,19 @@ use crate::Warning;
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct Managers {
-    /// Node id of the leader, if there is one.
+    /// The leader's node ID, if there is a leader.
     pub leader: Option<String>,
     pub quorum: Quorum,
-    /// Entries of the log that this manager has not applied yet.
+    /// The number of log entries that this manager has not applied yet.
     pub lag: Option<u64>,
     pub managers: Vec<Manager>,
-    /// Faults of the managers' logs and disks.
+    /// Warnings about the managers' Raft logs and disks.
     pub warnings: Vec<String>,
     /// The same warnings, each with a stable code.
     pub warning_details: Vec<Warning>,
 }
 
-/// The number of voters, and how many of them a change needs.
+/// The number of voters, and the number needed to commit a change.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct Quorum {
@@ -35,7 +35,7 @@ pub struct Quorum {
 pub struct Manager {
     pub node_id: String,
     pub hostname: String,
-    /// In hexadecimal, as JSON has no 64-bit integers.
+    /// In hex, because JSON can't represent all 64-bit integers.
     pub raft_id: String,
     pub addr: String,
     pub voter: bool,

@@ -5,19 +5,19 @@ use serde::{Deserialize, Serialize};
 
 use crate::DateTime;
 
-/// The MTU; 0 leaves it to the engines, which use 1500.
+/// The MTU setting. 0 selects the engines' default of 1500.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct NetworkMtu {
-    /// Required in a request, so that a missing value does not set 0.
+    /// Required in a request, so that a missing value isn't treated as 0.
     pub mtu: Option<u32>,
 }
 
-/// How far the engines are from holding only the newest keys.
+/// The engines' progress toward holding only the newest keys.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct NetworkKeyProgress {
-    /// Rotations until no retired key is in use.
+    /// The number of rotations remaining until no retired key is in use.
     pub rotations_left: usize,
     /// Nodes that the next rotation waits for.
     pub waiting: Vec<String>,

@@ -14,7 +14,7 @@ pub struct Returns {
     pub nodes: Vec<ReturningNode>,
 }
 
-/// A node that waits for approval, or may have been copied.
+/// A node that is waiting for approval or may have been cloned.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct ReturningNode {
@@ -22,7 +22,7 @@ pub struct ReturningNode {
     pub hostname: String,
     pub waiting: Option<Waiting>,
     pub possible_clone: Option<PossibleClone>,
-    /// True if it waits because its record is from a backup.
+    /// True if the node needs approval because its record was restored from a backup.
     pub restored: bool,
 }
 
@@ -30,7 +30,7 @@ pub struct ReturningNode {
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct Waiting {
-    /// SHA-256 of the public key that it proved to hold, in hexadecimal.
+    /// SHA-256 of the public key that the node proved possession of, in hex.
     pub key: String,
     pub addr: String,
     pub since: DateTime,
@@ -49,7 +49,7 @@ pub struct PossibleClone {
     pub at: DateTime,
     /// Number of times that the certificate was presented.
     pub count: u32,
-    /// True if the certificate was replaced; otherwise another host has the one that the node uses.
+    /// True if the certificate was replaced. If false, another host has the node's current one.
     pub replaced: Option<bool>,
 }
 
@@ -65,7 +65,7 @@ pub struct ReturnWindowRequest {
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct ApproveRequest {
-    /// The key from the list, or its start; an empty text accepts any key.
+    /// The key digest from the list, or a prefix of it. An empty string accepts any key.
     pub key: String,
 }
 
@@ -86,7 +86,7 @@ pub struct Approvals {
     pub node_ids: Vec<String>,
 }
 
-/// The node that takes the engine over.
+/// The node that adopts the engine.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct EngineHost {

@@ -22,16 +22,16 @@ pub struct NodeStatus {
     pub certificate_expires_at: Option<DateTime>,
     pub certificate_renews_at: Option<DateTime>,
     pub managers: Vec<ManagerAddress>,
-    /// On a manager: the leader, the quorum, and how far behind this manager is.
+    /// The leader, the quorum, and this manager's lag. Only set on a manager.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub group: Option<GroupStatus>,
-    /// The Docker Engine of this host, if the daemon has one.
+    /// This host's Docker Engine, if the daemon has one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub engine: Option<HostEngine>,
-    /// The ways in which this manager is unlocked without a human.
+    /// The enabled methods for unlocking this manager.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub unlock_ways: Vec<UnlockMethod>,
-    /// On a locked manager: the shares that were entered so far.
+    /// The shares entered so far. Only set on a locked manager.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub unlock_shares: Option<CollectedShares>,
     pub warnings: Vec<String>,
@@ -52,37 +52,37 @@ pub struct GroupStatus {
     pub quorum: Quorum,
     /// Number of log entries that this manager hasn't applied yet.
     pub lag: Option<u64>,
-    /// The number of managers that the leader reaches, and whether they are sealed with an unlock
-    /// key; missing without a leader.
+    /// The number of managers that the leader can reach. This field and `autolock` are omitted if
+    /// there is no leader.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub managers_up: Option<usize>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub autolock: Option<bool>,
-    /// When the backup was made that the cluster was restored from, if it was.
+    /// The creation time of the backup that the cluster was restored from, if any.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub backup_at: Option<DateTime>,
-    /// When the last complete backup was stored, if one is recorded.
+    /// The time when the last complete backup was stored, if one is recorded.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub last_backup_at: Option<DateTime>,
 }
 
-/// The Docker Engine of this host.
+/// This host's Docker Engine.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct HostEngine {
-    /// Path of its socket.
+    /// The path of the engine's socket.
     pub socket: String,
-    /// Its version; `None` while it runs no containers of this node.
+    /// The engine version, or `None` if the engine isn't running this node's containers.
     pub version: Option<String>,
-    /// True while it is connected.
+    /// True if the engine is connected.
     pub connected: bool,
-    /// Why it runs no containers of this node.
+    /// The reason that the engine isn't running this node's containers, if any.
     pub problem: Option<String>,
-    /// Names of its authorization plugins.
+    /// The names of the engine's authorization plugins.
     pub authorization_plugins: Vec<String>,
 }
 
-/// The shares that a locked manager has so far.
+/// The shares that a locked manager has collected so far.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct CollectedShares {
@@ -90,15 +90,15 @@ pub struct CollectedShares {
     pub threshold: u8,
 }
 
-/// A way in which the manager is unlocked without a human.
+/// A method for unlocking the manager automatically.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct UnlockMethod {
-    /// Its kind: `key file`, `command`, `shares`, `managers`.
+    /// The method name: `key file`, `command`, `shares`, or `managers`.
     pub way: String,
-    /// What unlocks the manager, as in `the key in /FILE`.
+    /// The source of the key, such as `the key in /FILE`.
     pub from: String,
-    /// What it protects from, and what not.
+    /// A description of the method's protection and its limits.
     pub protection: String,
     pub works: bool,
 }

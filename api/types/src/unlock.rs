@@ -5,14 +5,14 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Concealed, DateTime};
 
-/// A time when this manager was unlocked.
+/// An entry in this manager's unlock history.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct Unlocked {
     pub at: DateTime,
-    /// The way: `operator`, `key file`, `command`, `shares` or `managers`.
+    /// The method: `operator`, `key file`, `command`, `shares`, or `managers`.
     pub way: String,
-    /// Where the key came from.
+    /// The source of the key.
     pub from: String,
 }
 
@@ -27,13 +27,13 @@ pub struct ShareRequest {
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct ShareProgress {
-    /// The number of the share.
+    /// The number that identifies the share.
     pub number: u8,
-    /// Shares that were entered.
+    /// The number of shares entered so far.
     pub collected: u8,
-    /// Shares that are needed.
+    /// The number of shares required.
     pub threshold: u8,
-    /// True if they unlocked the manager.
+    /// True if the shares unlocked the manager.
     pub unlocked: bool,
 }
 
@@ -45,7 +45,7 @@ pub struct SplitRequest {
     pub threshold: u8,
 }
 
-/// The only response with the shares.
+/// The only response that contains the shares.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct UnlockShares {
@@ -64,14 +64,14 @@ pub struct PeerUnlock {
     pub managers: Vec<EnrolledManager>,
 }
 
-/// A manager that the others may unlock.
+/// A manager that is enrolled for peer unlock.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct EnrolledManager {
     pub node_id: String,
     pub hostname: String,
     pub enrolled_at: DateTime,
-    /// Those of the last 24 hours.
+    /// The unlocks in the last 24 hours.
     pub unlocks: Vec<PeerUnlocked>,
 }
 

@@ -23,7 +23,7 @@ impl Deref for DateTime {
 /// The characters of line ends.
 pub const LINE_ENDS: [char; 2] = ['\r', '\n'];
 
-/// Bytes that are sent as standard base64 with padding. Wiped on drop, decoded in one piece.
+/// Bytes that are sent as standard padded base64. Decoded in one allocation and wiped on drop.
 #[derive(Clone, Default, PartialEq, Eq, JsonSchema)]
 #[schemars(inline, description = "", extend("contentEncoding" = "base64"))]
 pub struct Base64(#[schemars(with = "String")] pub Zeroizing<Vec<u8>>);
@@ -65,10 +65,10 @@ impl<'de> Deserialize<'de> for Base64 {
     }
 }
 
-/// Decodes base64, with or without line ends (the command `base64` writes lines).
+/// Decodes base64, ignoring line breaks, which the `base64` command inserts.
 ///
 /// # Errors
-/// The position of the first wrong byte.
+/// Returns the position of the first invalid byte.
 fn decode(text: &str) -> Result<Zeroizing<Vec<u8>>, usize> {
     let joined = text.contains(LINE_ENDS).then(|| {
         let mut joined = Zeroizing::new(String::with_capacity(text.len()));
@@ -97,7 +97,7 @@ impl Concealed {
         self.0.is_empty()
     }
 
-    /// The text without the line ends that a file may have.
+    /// Returns the text without line breaks, which it may have if it was read from a file.
     pub fn in_one_line(mut self) -> Zeroizing<String> {
         self.0.retain(|letter| !LINE_ENDS.contains(&letter));
         self.0

@@ -5,23 +5,23 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Base64, DateTime};
 
-/// Changes that are made together.
+/// Changes that are applied atomically.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct VersionsRequest {
     pub changes: Vec<VersionUpdate>,
 }
 
-/// One change; exactly one of `data`, `rollback` and `keep` is given.
+/// A single change. Exactly one of `data`, `rollback`, and `keep` must be set.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct VersionUpdate {
-    /// Name or id.
+    /// The object's name or ID.
     pub name: String,
-    /// The data of a new version.
+    /// The data for a new version.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub data: Option<Base64>,
-    /// The version that becomes current again; 0 means the last one that wasn't rejected.
+    /// The version to roll back to, or 0 for the last version that wasn't rejected.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rollback: Option<u64>,
     /// The number of versions to keep.
@@ -29,7 +29,7 @@ pub struct VersionUpdate {
     pub keep: Option<u32>,
 }
 
-/// The present version after a change.
+/// The current version after a change.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct CurrentVersion {
@@ -44,11 +44,11 @@ pub struct CurrentVersion {
 pub struct Versions {
     pub id: String,
     pub name: String,
-    /// The present version.
+    /// The current version.
     pub version: u64,
-    /// All that are kept, the newest first.
+    /// All retained versions, newest first.
     pub versions: Vec<StoredVersion>,
-    /// The tasks that use it and have not ended.
+    /// The unfinished tasks that use the object.
     pub tasks: Vec<TaskVersion>,
 }
 
@@ -59,13 +59,13 @@ pub struct StoredVersion {
     pub version: u64,
     pub created_at: DateTime,
     pub bytes: usize,
-    /// The number of tasks that have it.
+    /// The number of tasks that have this version.
     pub tasks: usize,
-    /// Why it was rejected; empty if it wasn't.
+    /// The reason that this version was rejected, or empty if it wasn't.
     pub problem: String,
 }
 
-/// What one task holds of one secret or config.
+/// The version of a secret or config that one task has.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct TaskVersion {
@@ -74,21 +74,21 @@ pub struct TaskVersion {
     pub service: String,
     pub node_id: String,
     pub node: String,
-    /// The version in its files; 0 if the managers don't have that data.
+    /// The version in the task's files, or 0 if the managers don't have that data.
     pub version: u64,
-    /// When its files last changed, or else when it started or was created.
+    /// The time when the files last changed, or else the task's start or creation time.
     pub since: DateTime,
-    /// True if it will run with the current version, or end, without any action by an operator.
+    /// True if the task will get the current version or stop without operator action.
     pub pending: bool,
     /// Whether the reload signal was sent.
     pub signal: String,
-    /// Why it lacks the current version.
+    /// The reason that the task lacks the current version.
     pub problem: String,
-    /// True if it holds newer data than the managers, which it keeps until an operator decides.
+    /// True if the task has newer data than the managers, which it keeps until an operator acts.
     pub newer: bool,
 }
 
-/// One secret or config of a task that may hold newer data than the restored backup.
+/// A task's secret or config whose data may be newer than the restored backup.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct RestoredTask {
@@ -100,11 +100,11 @@ pub struct RestoredTask {
     pub kind: String,
     /// The name of the secret or config.
     pub object: String,
-    /// Its current version on the managers.
+    /// The object's current version on the managers.
     pub version: u64,
     /// True if the node has compared the file and found different data.
     pub checked: bool,
-    /// False while the node waits for `waxseal node approve`.
+    /// False while the node is waiting for `waxseal node approve`.
     pub approved: bool,
 }
 
@@ -115,8 +115,8 @@ pub struct Unused {
     pub id: String,
     pub name: String,
     pub created_at: DateTime,
-    /// When it was last in use, if that is on record.
+    /// The time of its last use, if recorded.
     pub last_used: Option<DateTime>,
-    /// The service that used it last.
+    /// The service that last used it.
     pub service: String,
 }

@@ -1,18 +1,18 @@
-//! Atomic replacement of files: a reader finds either the old or the new contents, also after a
-//! power failure.
+//! Atomic file replacement. A reader sees either the old or the new contents, even after a power
+//! failure.
 
 use std::io;
 use std::path::{Path, PathBuf};
 
 use crate::{Disk, OpenMode};
 
-/// Mode of files that hold keys or sealed data.
+/// The mode for files that contain keys or sealed data.
 pub const PRIVATE_FILE_MODE: u32 = 0o600;
 
-/// Mode of directories with such files.
+/// The mode for directories that contain private files.
 pub const PRIVATE_DIR_MODE: u32 = 0o700;
 
-/// Suffix of a file's name until it is complete.
+/// The filename suffix used while a file is being written.
 pub(crate) const TEMPORARY_SUFFIX: &str = ".tmp";
 
 /// Writes `bytes` under a temporary name (mode 0600), syncs the file, renames it to `path`, and
@@ -20,7 +20,7 @@ pub(crate) const TEMPORARY_SUFFIX: &str = ".tmp";
 /// interrupted, `path` has either the old or the new contents.
 ///
 /// # Errors
-/// Those of the disk. `path` is never partly written.
+/// Returns any I/O error from the disk. `path` is never partially written.
 pub fn write_atomically(disk: &dyn Disk, path: &Path, bytes: &[u8]) -> io::Result<()> {
     let dir = path.parent().ok_or(io::ErrorKind::InvalidInput)?;
     let temporary = temporary_name(path);
@@ -29,13 +29,13 @@ pub fn write_atomically(disk: &dyn Disk, path: &Path, bytes: &[u8]) -> io::Resul
         disk.sync_dir(dir)
     });
     if result.is_err() {
-        // This frees the space. If it fails, the next write replaces the file.
+        // Free the space. If this fails, the next write replaces the file.
         let _ = disk.remove(&temporary);
     }
     result
 }
 
-/// The name of a file until it is complete.
+/// Returns the temporary path used while a file is being written.
 pub(crate) fn temporary_name(path: &Path) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push(TEMPORARY_SUFFIX);
@@ -43,7 +43,7 @@ pub(crate) fn temporary_name(path: &Path) -> PathBuf {
 }
 
 fn write_temporary(disk: &dyn Disk, temporary: &Path, bytes: &[u8]) -> io::Result<()> {
-    // An interrupted write may have left a file.
+    // An interrupted write may have left a file behind.
     match disk.remove(temporary) {
         Err(err) if err.kind() != io::ErrorKind::NotFound => return Err(err),
         _ => {}

@@ -1,4 +1,4 @@
-//! The file operations of a store, behind a trait, so that tests can use a simulated disk.
+//! File operations used by the store, behind a trait so that tests can simulate the disk.
 
 use std::fmt::Debug;
 use std::fs::{self, File, OpenOptions};
@@ -12,25 +12,25 @@ use crate::atomic::{PRIVATE_DIR_MODE, PRIVATE_FILE_MODE};
 /// The mode in which a file is opened.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OpenMode {
-    /// An existing file, to read.
+    /// Opens an existing file for reading.
     Read,
-    /// An existing file, to read and write.
+    /// Opens an existing file for reading and writing.
     ReadWrite,
-    /// A new file, mode 0600; an error if it exists.
+    /// Creates a file with mode 0600, failing if it already exists.
     CreateNew,
 }
 
-/// Identifies a file, and distinguishes it from its copies.
+/// Identifies a file and distinguishes it from its copies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FileIdentity {
-    /// The device and the inode on it.
+    /// Device and inode numbers.
     pub inode: (u64, u64),
-    /// Creation time in nanoseconds since 1970, if the file system records it. It differs in a
-    /// copy, and does not change when the file is renamed or written.
+    /// Creation time in nanoseconds since the Unix epoch, if the file system records it. A copy has
+    /// a different creation time, but renames and writes don't change it.
     pub born: Option<u64>,
 }
 
-/// A path, and the identity of the file that should be there.
+/// A path together with the identity of the file expected at that path.
 #[derive(Debug)]
 pub(crate) struct NamedFile {
     path: PathBuf,
@@ -38,16 +38,16 @@ pub(crate) struct NamedFile {
 }
 
 impl NamedFile {
-    /// The file that is at `path` now.
+    /// Records the identity of the file currently at `path`.
     pub(crate) fn at(disk: &dyn Disk, path: &Path) -> Self {
         Self {
             path: path.to_owned(),
-            // A file of unknown identity is assumed to be in place.
+            // If its identity is unknown, the file is assumed to stay in place.
             identity: disk.identity(path).ok().flatten(),
         }
     }
 
-    /// Whether the file is still at its path. It costs one `stat`.
+    /// Returns whether the file is still at its path. Costs one `stat` call.
     pub(crate) fn is_in_place(&self, disk: &dyn Disk) -> bool {
         let Some(known) = &self.identity else {
             return true;
@@ -55,7 +55,7 @@ impl NamedFile {
         match disk.identity(&self.path) {
             Ok(Some(found)) => found.inode == known.inode,
             Ok(None) => true,
-            // Other errors say nothing about the file.
+            // Other errors don't mean that the file is gone.
             Err(err) => !matches!(
                 err.kind(),
                 io::ErrorKind::NotFound
@@ -70,49 +70,49 @@ impl NamedFile {
     }
 }
 
-/// A disk with files. No change is durable before its sync.
+/// A file system. Changes aren't durable until they are synced.
 pub trait Disk: Debug + Send + Sync + 'static {
-    /// Opens or creates a file. A new name is durable after [`Self::sync_dir`].
+    /// Opens or creates a file. A new directory entry is durable after [`Self::sync_dir`].
     ///
     /// # Errors
-    /// Those of the operating system, as for all operations here.
+    /// Returns any I/O error from the operating system.
     fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Arc<dyn DiskFile>>;
-    /// Renames a file and replaces any at `to`; durable after [`Self::sync_dir`].
+    /// Renames a file, replacing any file at `to`. Durable after [`Self::sync_dir`].
     ///
     /// # Errors
-    /// Those of the operating system.
+    /// Returns any I/O error from the operating system.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
-    /// Removes a file; durable after [`Self::sync_dir`].
+    /// Removes a file. The removal is durable after [`Self::sync_dir`].
     ///
     /// # Errors
-    /// Those of the operating system.
+    /// Returns any I/O error from the operating system.
     fn remove(&self, path: &Path) -> io::Result<()>;
-    /// The names of the files in a directory, sorted.
+    /// Returns the sorted names of the files in a directory.
     ///
     /// # Errors
-    /// Those of the operating system.
+    /// Returns any I/O error from the operating system.
     fn list(&self, dir: &Path) -> io::Result<Vec<String>>;
-    /// Creates a directory, mode 0700, and its parents. Does nothing if it exists.
+    /// Creates a directory and its parents with mode 0700. Does nothing if it already exists.
     ///
     /// # Errors
-    /// Those of the operating system.
+    /// Returns any I/O error from the operating system.
     fn create_dir(&self, dir: &Path) -> io::Result<()>;
-    /// Makes the names in a directory durable.
+    /// Makes a directory's entries durable.
     ///
     /// # Errors
-    /// Those of the operating system.
+    /// Returns any I/O error from the operating system.
     fn sync_dir(&self, dir: &Path) -> io::Result<()>;
-    /// The identity of the file at a path; `None` if the disk does not support it.
+    /// Returns the identity of the file at a path, or `None` if the disk can't provide one.
     ///
     /// # Errors
-    /// Those of the operating system, such as `NotFound`.
+    /// Returns any I/O error from the operating system, such as `NotFound`.
     fn identity(&self, _path: &Path) -> io::Result<Option<FileIdentity>> {
         Ok(None)
     }
-    /// Free bytes on the file system of a directory; `None` if unknown.
+    /// Returns the free bytes on a directory's file system, or `None` if unknown.
     ///
     /// # Errors
-    /// Those of the operating system.
+    /// Returns any I/O error from the operating system.
     fn free_bytes(&self, _dir: &Path) -> io::Result<Option<u64>> {
         Ok(None)
     }
@@ -120,42 +120,42 @@ pub trait Disk: Debug + Send + Sync + 'static {
 
 /// An open file.
 pub trait DiskFile: Debug + Send + Sync + 'static {
-    /// Reads into the buffer and returns the number of bytes; 0 at the end of the file.
+    /// Reads into the buffer and returns the number of bytes read, or 0 at the end of the file.
     ///
     /// # Errors
-    /// Those of the operating system.
+    /// Returns any I/O error from the operating system.
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<usize>;
-    /// Writes some of `bytes` and returns their number.
+    /// Writes some or all of `bytes` and returns the number of bytes written.
     ///
     /// # Errors
-    /// Those of the operating system.
+    /// Returns any I/O error from the operating system.
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<usize>;
-    /// Makes the contents durable, with the metadata needed to read them (`fdatasync`).
+    /// Makes the contents durable, along with the metadata needed to read them (`fdatasync`).
     ///
     /// # Errors
-    /// Those of the operating system. The contents on disk are then unknown, and a later sync does
-    /// not help.
+    /// Returns any I/O error from the operating system. After an error, the contents on disk are
+    /// unknown, and syncing again doesn't fix that.
     fn sync_data(&self) -> io::Result<()>;
     /// Allocates `len` bytes that read as zeros.
     ///
     /// # Errors
-    /// Those of the operating system, such as `StorageFull`.
+    /// Returns any I/O error from the operating system, such as `StorageFull`.
     fn allocate(&self, len: u64) -> io::Result<()>;
-    /// Truncates the file; durable after a sync.
+    /// Truncates the file. The new length is durable after a sync.
     ///
     /// # Errors
-    /// Those of the operating system.
+    /// Returns any I/O error from the operating system.
     fn set_len(&self, len: u64) -> io::Result<()>;
-    /// Length of the file in bytes.
+    /// Returns the length of the file in bytes.
     ///
     /// # Errors
-    /// Those of the operating system.
+    /// Returns any I/O error from the operating system.
     fn len(&self) -> io::Result<u64>;
 
-    /// Whether the file is empty.
+    /// Returns whether the file is empty.
     ///
     /// # Errors
-    /// Those of the operating system.
+    /// Returns any I/O error from the operating system.
     fn is_empty(&self) -> io::Result<bool> {
         Ok(self.len()? == 0)
     }
@@ -163,7 +163,7 @@ pub trait DiskFile: Debug + Send + Sync + 'static {
     /// Writes all of `bytes`.
     ///
     /// # Errors
-    /// Those of [`Self::write_at`]; some bytes may have been written.
+    /// Returns any error from [`Self::write_at`]. Some bytes may already have been written.
     fn write_all_at(&self, mut bytes: &[u8], mut offset: u64) -> io::Result<()> {
         while !bytes.is_empty() {
             match self.write_at(bytes, offset) {
@@ -179,10 +179,10 @@ pub trait DiskFile: Debug + Send + Sync + 'static {
         Ok(())
     }
 
-    /// Reads until the buffer is full or the file ends, and returns the number of bytes.
+    /// Reads until the buffer is full or the file ends, and returns the number of bytes read.
     ///
     /// # Errors
-    /// Those of [`Self::read_at`].
+    /// Returns any error from [`Self::read_at`].
     fn read_full_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<usize> {
         let mut filled = 0;
         while filled < buffer.len() {
@@ -197,7 +197,7 @@ pub trait DiskFile: Debug + Send + Sync + 'static {
     }
 }
 
-/// The operating system's files.
+/// The real file system.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct OsDisk;
 
@@ -230,7 +230,7 @@ impl Disk for OsDisk {
     fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
         let mut names = Vec::new();
         for entry in fs::read_dir(dir)? {
-            // Files of a store have only ASCII names.
+            // The store's file names are all ASCII, so non-UTF-8 names can be skipped.
             names.extend(entry?.file_name().into_string().ok());
         }
         names.sort_unstable();

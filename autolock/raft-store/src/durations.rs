@@ -3,13 +3,13 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-/// Upper bounds of the buckets, in milliseconds: the defaults of Prometheus' clients.
+/// Bucket upper bounds in milliseconds. These are the Prometheus client defaults.
 const BOUNDS_MILLIS: [u64; 11] = [5, 10, 25, 50, 100, 250, 500, 1_000, 2_500, 5_000, 10_000];
 
-/// A histogram of durations. Recording one never blocks.
+/// A histogram of durations. Recording never blocks.
 #[derive(Debug, Default)]
 pub struct Durations {
-    /// One for each bound, and one for longer durations.
+    /// One bucket per bound, plus an overflow bucket.
     buckets: [AtomicU64; BOUNDS_MILLIS.len() + 1],
     total_nanos: AtomicU64,
 }
@@ -26,7 +26,7 @@ impl Durations {
         self.total_nanos.fetch_add(nanos, Ordering::Relaxed);
     }
 
-    /// For each bound, the number of durations up to it.
+    /// Returns each bucket's upper bound with its cumulative count.
     pub fn up_to(&self) -> impl Iterator<Item = (Duration, u64)> {
         let mut sum = 0;
         BOUNDS_MILLIS
@@ -38,13 +38,13 @@ impl Durations {
             })
     }
 
-    /// Number of recorded durations.
+    /// Returns the number of recorded durations.
     pub fn count(&self) -> u64 {
         let buckets = self.buckets.iter();
         buckets.map(|bucket| bucket.load(Ordering::Relaxed)).sum()
     }
 
-    /// Sum of all durations.
+    /// Returns the sum of all recorded durations.
     pub fn total(&self) -> Duration {
         Duration::from_nanos(self.total_nanos.load(Ordering::Relaxed))
     }

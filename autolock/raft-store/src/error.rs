@@ -1,97 +1,99 @@
-//! Errors of a store.
+//! Store errors.
 
 use std::io;
 use std::path::{Path, PathBuf};
 
 use waxseal_autolock::FormatError;
 
-/// Why a store cannot be opened or used.
+/// An error from opening or using a store.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum StoreError {
-    /// An operation on the disk failed.
-    #[error("cannot {action} {}; check the disk and its free space, then start again", file.display())]
+    /// A disk operation failed.
+    #[error("cannot {action} {}; check the disk and its free space, then restart the daemon", file.display())]
     Io {
-        /// The file.
+        /// Path of the affected file.
         file: PathBuf,
-        /// What was tried.
+        /// The operation that failed.
         action: &'static str,
-        /// The cause.
+        /// The underlying error.
         source: io::Error,
     },
-    /// The bytes on disk differ from those written.
+    /// The data on disk differs from what was written.
     #[error(
         "{} is corrupt at offset {offset} ({what}); restore the directory from a backup, or start \
-         the daemon once with `waxseal daemon --recover-log`, which opens the intact part and \
-         reports its last entry",
+         the daemon once with `waxseal daemon --recover-log`, which opens the intact part of the \
+         log and reports its last entry",
         file.display()
     )]
     Corrupt {
-        /// The file.
+        /// Path of the corrupt file.
         file: PathBuf,
-        /// The position in it.
+        /// Byte offset of the corruption.
         offset: u64,
-        /// What is wrong.
+        /// Description of the corruption.
         what: String,
     },
-    /// A newer program wrote it.
+    /// The file was written by a newer version of Waxseal.
     #[error(
-        "{} has format {version}, this program reads up to {supported}; start the newer program",
+        "{} uses format version {version}, but this binary only supports up to version \
+         {supported}; run a newer version of Waxseal",
         file.display()
     )]
     TooNew {
-        /// The file.
+        /// Path of the file.
         file: PathBuf,
-        /// The format that it names.
+        /// The file's format version.
         version: u32,
-        /// The newest format that this program reads.
+        /// The latest format version that this binary supports.
         supported: u32,
     },
-    /// It belongs to another cluster, node or membership.
+    /// The file belongs to a different cluster, node, or Raft membership.
     #[error(
-        "{} was written by another cluster or node; restore the directory that belongs to this \
+        "{} was written by a different cluster or node; restore the directory that matches this \
          node's key file",
         file.display()
     )]
     Foreign {
-        /// The file.
+        /// Path of the file.
         file: PathBuf,
     },
-    /// It is sealed under a key that the key file does not hold.
+    /// The file is encrypted with a key that isn't in the key file.
     #[error(
-        "{} is sealed under key {dek_id}, which the key file does not hold; restore key file and \
-         log from one backup",
+        "{} is encrypted with key {dek_id}, which is not in the key file; restore the key file \
+         and the log from the same backup",
         file.display()
     )]
     UnknownKey {
-        /// The file.
+        /// Path of the file.
         file: PathBuf,
-        /// The id of the missing key.
+        /// ID of the missing key.
         dek_id: String,
     },
-    /// An earlier write failed, and the log accepts no more.
-    #[error("the log stopped after a failed write; check the disk, then restart the daemon")]
+    /// An earlier write failed, so the log rejects further writes.
+    #[error("the Raft log stopped after a failed write; check the disk, then restart the daemon")]
     Stopped,
-    /// There is no space for the log's next segment. Nothing was changed.
+    /// There isn't enough disk space for the next log segment. Nothing was changed.
     #[error(
-        "no space for {}; free some space on its file system, and the manager tries again",
+        "not enough disk space for {}; free up space on its file system and the manager will retry",
         file.display()
     )]
     NoSpace {
         /// The file that could not be allocated.
         file: PathBuf,
     },
-    /// The random source failed.
-    #[error("the system gives no random bytes; restart the daemon")]
+    /// The system's random number generator failed.
+    #[error("the system's random number generator failed; restart the daemon")]
     Random,
-    /// A command is larger than the log accepts.
+    /// A command exceeds the log's size limit.
     #[error(
-        "a command of {bytes} bytes is larger than the {limit} that the log takes; make it smaller"
+        "the command is {bytes} bytes, which exceeds the Raft log's limit of {limit} bytes; \
+         reduce its size"
     )]
     TooLarge {
-        /// Its bytes.
+        /// Size of the command in bytes.
         bytes: usize,
-        /// The limit.
+        /// Maximum size in bytes.
         limit: usize,
     },
 }
@@ -113,7 +115,7 @@ impl StoreError {
         }
     }
 
-    /// Converts a format error of data at `offset` of `file`.
+    /// Converts a format error found at `offset` in `file`.
     pub(crate) fn format(file: &Path, offset: u64, err: FormatError) -> Self {
         let file = file.to_owned();
         match err {
@@ -137,7 +139,7 @@ impl StoreError {
         }
     }
 
-    /// Whether the disk is full.
+    /// Returns whether the error was caused by a full disk.
     pub fn is_full(&self) -> bool {
         match self {
             Self::NoSpace { .. } => true,
@@ -147,42 +149,43 @@ impl StoreError {
     }
 }
 
-/// Why the log does not accept a command now.
+/// The reason that the log can't accept a command right now.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum LogFull {
-    /// No space for the next segment.
-    #[error("no space left on the disk of the log; free some space, reads still work")]
+    /// There isn't enough disk space for the next segment.
+    #[error("no space left on the Raft log's disk; free up some space (reads still work)")]
     NoSpace,
-    /// The command is larger than the log accepts.
+    /// The command exceeds the log's size limit.
     #[error(
-        "a command of {bytes} bytes is larger than the {limit} that the log takes; make it smaller"
+        "the command is {bytes} bytes, which exceeds the Raft log's limit of {limit} bytes; \
+         reduce its size"
     )]
     TooLarge {
-        /// Its bytes.
+        /// Size of the command in bytes.
         bytes: usize,
-        /// The limit.
+        /// Maximum size in bytes.
         limit: usize,
     },
-    /// The next segment cannot be allocated, though the disk is not full.
+    /// The next segment can't be allocated, even though the disk isn't full.
     #[error(
-        "no file can be created on the disk of the log ({reason}); check the disk, reads still work"
+        "cannot create a file on the Raft log's disk ({reason}); check the disk (reads still work)"
     )]
     Unwritable {
-        /// The operating system's message.
+        /// The error message from the operating system.
         reason: String,
     },
-    /// A file of the log was removed, moved or replaced during use.
+    /// A log file was removed, moved, or replaced while in use.
     #[error(
-        "{} was removed or replaced while this manager uses it, so nothing new would outlive a \
-         restart",
+        "{} was removed or replaced while this manager was using it, so new changes would not \
+         survive a restart",
         file.display()
     )]
     Removed {
-        /// Which.
+        /// Path of the missing file.
         file: PathBuf,
     },
     /// An earlier write failed, or the log is closed.
-    #[error("the log stopped after a failed write; check the disk, then restart the daemon")]
+    #[error("the Raft log stopped after a failed write; check the disk, then restart the daemon")]
     Stopped,
 }

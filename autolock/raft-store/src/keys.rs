@@ -1,10 +1,10 @@
-//! The keys that log, vote and snapshots of a directory share.
+//! The keys shared by the log, the vote file, and the snapshots in a directory.
 
 use parking_lot::RwLock;
 
 use waxseal_autolock::{Dek, DekId, DekRing};
 
-/// The ring of keys. A rotation applies to log and snapshots at the same time.
+/// The shared key ring. A rotation applies to the log and the snapshots at the same time.
 #[derive(Debug)]
 pub(crate) struct Keys(RwLock<DekRing>);
 
@@ -13,7 +13,7 @@ impl Keys {
         Self(RwLock::new(ring))
     }
 
-    /// The current ring. It holds references to keys, so this copies no key.
+    /// Returns the current key ring. The ring holds references, so no key material is copied.
     pub(crate) fn ring(&self) -> DekRing {
         self.0.read().clone()
     }
@@ -27,7 +27,7 @@ impl Keys {
     }
 }
 
-/// Random bytes for a salt or an id.
+/// Returns random bytes for a salt or an ID.
 pub(crate) fn random<const N: usize>() -> Result<[u8; N], crate::StoreError> {
     let mut bytes = [0; N];
     getrandom::fill(&mut bytes).map_err(|_| crate::StoreError::Random)?;

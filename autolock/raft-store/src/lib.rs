@@ -1,11 +1,11 @@
-//! Sealed storage on disk for openraft: log, vote and snapshots.
+//! Encrypted on-disk storage for openraft's log, vote, and snapshots.
 //!
 //! [`open`] reads a directory and returns a [`LogStore`] (openraft's `RaftLogStorage`) and a
-//! [`SnapshotStore`], in which a state machine stores its snapshots. Commands are opaque bytes
-//! behind [`Payload`]. `waxseal-autolock` defines the sealed formats; this crate manages the files
-//! and decides what is synced when.
+//! [`SnapshotStore`] for the state machine's snapshots. Commands are stored as opaque bytes through
+//! [`Payload`]. `waxseal-autolock` defines the encrypted formats, while this crate manages the
+//! files and decides when to sync them.
 //!
-//! All file I/O goes through [`Disk`], so that tests can simulate a power failure at any moment.
+//! All file I/O goes through [`Disk`] so that tests can simulate a power failure at any point.
 
 mod atomic;
 mod disk;

@@ -1,4 +1,4 @@
-//! Options and limits of a store, and the policy for snapshots.
+//! Store options, log limits, and the snapshot policy.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -8,26 +8,26 @@ use waxseal_autolock::{DekRing, Owner};
 
 use crate::{Disk, OsDisk};
 
-/// Options to open a store.
+/// Options for opening a store.
 #[derive(Debug)]
 pub struct StoreOptions {
-    /// The directory of log, vote and snapshots; created if it is missing.
+    /// Directory for the log, vote file, and snapshots. Created if it doesn't exist.
     pub dir: PathBuf,
     /// The manager that the log belongs to.
     pub owner: Owner,
-    /// The keys: the current one of the key file and those of unfinished rotations.
+    /// The key file's current data key, plus any retired keys from unfinished rotations.
     pub deks: DekRing,
-    /// The disk with the files.
+    /// The disk that holds the files.
     pub disk: Arc<dyn Disk>,
-    /// Sizes.
+    /// Size limits.
     pub limits: LogLimits,
-    /// Opens the intact part of a damaged log, up to an entry that [`Recovery`](crate::Recovery)
-    /// names. Set only if the operator requests it.
+    /// Whether to open a damaged log up to its last intact entry, which is reported in
+    /// [`Recovery`](crate::Recovery). Set this only at the operator's request.
     pub recover: bool,
 }
 
 impl StoreOptions {
-    /// Options for the real disk with default limits.
+    /// Returns options that use the real disk and the default limits.
     pub fn new(dir: impl Into<PathBuf>, owner: Owner, deks: DekRing) -> Self {
         let limits = LogLimits::default();
         Self {
@@ -41,31 +41,30 @@ impl StoreOptions {
     }
 }
 
-/// Limits of the log.
+/// Limits for the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LogLimits {
-    /// Bytes of a segment, allocated when it is created.
+    /// Segment size in bytes. The space is allocated when the segment is created.
     pub segment_bytes: u32,
-    /// Most bytes of an encoded entry; it must also fit in a segment.
+    /// Maximum size of an encoded entry in bytes. An entry must also fit in one segment.
     pub max_entry_bytes: u32,
-    /// Sealed bytes of recent entries that are kept in memory.
+    /// Size in bytes of the in-memory cache of recent sealed entries.
     pub cache_bytes: usize,
-    /// Most bytes of entries that one read for replication returns; it always returns at least one.
+    /// Maximum bytes returned by one replication read. A read always returns at least one entry.
     pub read_bytes: usize,
-    /// Bytes that [`LogStore::can_accept`](crate::LogStore::can_accept) reserves for Raft's own
-    /// small records when no further segment can be allocated.
+    /// Bytes that [`LogStore::can_accept`](crate::LogStore::can_accept) reserves for Raft's small
+    /// internal records when the next segment can't be allocated.
     pub reserve_bytes: u32,
-    /// Whether a background thread allocates the next segment. Tests that must be repeatable turn
-    /// it off.
+    /// Whether a background thread allocates the next segment. Deterministic tests disable this.
     pub prepare_in_background: bool,
-    /// For how long purged files are kept. A copy of the directory that is made file by file during
-    /// writes can be opened if it took no longer. Zero: such a copy opens only if its files match.
+    /// How long purged files are kept. A file-by-file copy of a live directory can be opened if it
+    /// finished within this time. If zero, a copy opens only if its files are consistent.
     pub copy_time: Duration,
 }
 
 impl Default for LogLimits {
-    /// 16 MiB segments, entries up to 4 MiB (the limit of a Raft message), 4 MiB cache, 1 MiB
-    /// reads, 1 MiB reserve, 5 minutes for a copy.
+    /// Uses 16 MiB segments, entries of up to 4 MiB (the Raft message limit), a 4 MiB cache, 1 MiB
+    /// reads, a 1 MiB reserve, and a copy time of 5 minutes.
     fn default() -> Self {
         Self {
             segment_bytes: 16 << 20,
@@ -79,35 +78,36 @@ impl Default for LogLimits {
     }
 }
 
-/// Size of the log after some entry.
+/// The size of the log after a given entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct LogUsage {
-    /// Entries.
+    /// Number of entries.
     pub entries: u64,
-    /// Their sealed bytes on disk.
+    /// Size of those entries on disk, in bytes.
     pub bytes: u64,
-    /// Segments of the whole log. Each start of the daemon adds one.
+    /// Number of segments in the entire log. Each daemon start adds a segment.
     pub segments: usize,
 }
 
 /// The policy for taking snapshots and purging the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SnapshotPolicy {
-    /// Entries since the last snapshot after which the next is due.
+    /// Number of entries since the last snapshot that triggers a new snapshot.
     pub max_entries: u64,
-    /// The same in bytes. A restart reads this much in addition to the snapshot.
+    /// Log growth in bytes that triggers a snapshot. A restart reads this much plus the snapshot.
     pub max_bytes: u64,
-    /// Segments of the log at which a snapshot is due, so that files do not accumulate if the
-    /// daemon often restarts.
+    /// Number of segments that triggers a snapshot. This keeps files from piling up when the daemon
+    /// restarts often.
     pub max_segments: usize,
-    /// Entries before a snapshot that are kept for followers that lag a little.
+    /// Number of entries to keep before a snapshot, for followers that are slightly behind.
     pub keep_entries: u64,
-    /// Most bytes of such entries.
+    /// Maximum total size of the kept entries, in bytes.
     pub keep_bytes: u64,
 }
 
 impl Default for SnapshotPolicy {
-    /// 10,000 entries, with 500 kept for slow followers, as in swarmkit, or 64 MiB.
+    /// Takes a snapshot every 10,000 entries and keeps 500 for slow followers, as swarmkit does.
+    /// Also takes a snapshot after 64 MiB.
     fn default() -> Self {
         Self {
             max_entries: 10_000,
@@ -120,7 +120,7 @@ impl Default for SnapshotPolicy {
 }
 
 impl SnapshotPolicy {
-    /// Whether a snapshot is due, given the log's usage since the last one.
+    /// Returns whether a snapshot is due, given the log's growth since the last snapshot.
     pub fn is_due(&self, since_snapshot: LogUsage) -> bool {
         let LogUsage {
             entries,

@@ -1,50 +1,53 @@
-//! Requirements on the types that openraft is configured with.
+//! Requirements for the types in the openraft configuration.
 
 use std::fmt;
 
 use openraft::{AppData, RaftTypeConfig};
 
-/// A command, which the log stores as opaque bytes.
+/// A command that the log stores as opaque bytes.
 ///
-/// `Debug` must hide its contents, as openraft logs proposals.
+/// The `Debug` implementation must hide the contents because openraft logs proposals.
 pub trait Payload: AppData + Sized {
-    /// The exact number of bytes that [`Self::encode`] appends. The store allocates them
-    /// beforehand, as a buffer that grows would leave copies of the plaintext behind.
+    /// Returns the exact number of bytes that [`Self::encode`] appends. The store allocates the
+    /// buffer up front because growing it would leave copies of the plaintext in memory.
     fn encoded_len(&self) -> usize;
 
     /// Appends the encoding to `out`, which the store then seals in place.
     fn encode(&self, out: &mut Vec<u8>);
 
-    /// Reads an encoding; the store wipes `bytes` afterwards.
+    /// Decodes a command. The store wipes `bytes` afterward.
     ///
     /// # Errors
-    /// [`PayloadError`], which stops the manager, as it must not skip an entry.
+    /// Returns a [`PayloadError`], which stops the manager because entries must never be skipped.
     fn decode(bytes: &[u8]) -> Result<Self, PayloadError>;
 }
 
-/// Why a command in the log cannot be read.
+/// An error from decoding a command in the log.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum PayloadError {
-    /// A newer program wrote it.
-    #[error("a command in the log has format {version}, this program reads up to {supported}")]
+    /// The command was written by a newer version of Waxseal.
+    #[error(
+        "a command in the Raft log uses format version {version}, but this binary only supports \
+         up to version {supported}"
+    )]
     TooNew {
-        /// The format that it names.
+        /// The command's format version.
         version: u32,
-        /// The newest format that this program reads.
+        /// The latest format version that this binary supports.
         supported: u32,
     },
-    /// It is not a command.
-    #[error("a command in the log is malformed")]
+    /// The bytes aren't a valid command.
+    #[error("a command in the Raft log is malformed")]
     Malformed,
 }
 
 /// A manager in the Raft membership.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Member {
-    /// The node's id in the cluster.
+    /// The manager's node ID.
     pub node_id: String,
-    /// Host and port at which other managers reach it.
+    /// Host and port that other managers connect to.
     pub addr: String,
 }
 

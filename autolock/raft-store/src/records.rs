@@ -1,5 +1,5 @@
-//! Protobuf messages for openraft's types, so that the format on disk does not depend on openraft's
-//! version. Fields may be added, but never renumbered.
+//! Protobuf messages for openraft's types, which keep the on-disk format independent of the
+//! openraft version. Fields may be added but must never be renumbered.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,11 +7,11 @@ use openraft::{CommittedLeaderId, LogId, Membership, SnapshotMeta, StoredMembers
 
 use crate::Member;
 
-/// The format of these messages, except [`DiskState`]. A newer one on disk is an error.
+/// Format version of all messages except [`DiskState`]. A newer version on disk is an error.
 pub(crate) const RECORDS_FORMAT: u32 = 1;
 
-/// The format of [`DiskState`]. Version 2 added the file's creation time and whether the log may
-/// lack entries.
+/// Format version of [`DiskState`]. Version 2 added the file's creation time and the flag for a log
+/// that may be missing entries.
 pub(crate) const STATE_FORMAT: u32 = 2;
 
 #[derive(Clone, Copy, PartialEq, prost::Message)]
@@ -65,7 +65,7 @@ pub(crate) struct DiskMember {
 pub(crate) struct DiskState {
     #[prost(uint32, tag = "1")]
     pub(crate) format: u32,
-    /// Raised by each write: of two copies, the one with the higher generation is newer.
+    /// Incremented on every write. Of the two copies, the one with the higher generation is newer.
     #[prost(uint64, tag = "2")]
     pub(crate) generation: u64,
     #[prost(message, optional, tag = "3")]
@@ -73,31 +73,31 @@ pub(crate) struct DiskState {
     /// The last entry that was purged.
     #[prost(message, optional, tag = "4")]
     pub(crate) purged: Option<DiskLogId>,
-    /// The first segment of the log; earlier files are left from a purge.
+    /// Sequence number of the log's first segment. Earlier files are left over from a purge.
     #[prost(uint64, tag = "5")]
     pub(crate) first_sequence: u64,
-    /// A position that the log has reached.
+    /// A position that the log is known to have reached.
     #[prost(message, optional, tag = "6")]
     pub(crate) head: Option<DiskHead>,
-    /// Creation time of the vote file, which differs in a copy. 0 if unknown.
+    /// Creation time of the vote file, used to detect copies. 0 if unknown.
     #[prost(fixed64, tag = "7")]
     pub(crate) born: u64,
-    /// The log may lack entries that this manager has acknowledged: it is a copy, or was truncated.
+    /// Whether acknowledged entries may be missing because the log was copied or truncated.
     #[prost(bool, tag = "8")]
     pub(crate) doubted: bool,
-    /// The log was closed cleanly and has nothing after the head.
+    /// Whether the log was closed cleanly, with no records after the head.
     #[prost(bool, tag = "9")]
     pub(crate) closed: bool,
-    /// Entries up to this index were committed some minutes before. A copy that took no longer must
-    /// have them.
+    /// Entries up to this index were committed several minutes before this write. Any copy that
+    /// finished within that time must contain them.
     #[prost(uint64, tag = "10")]
     pub(crate) settled: u64,
-    /// The first entry of each of the latest leaders, oldest first.
+    /// The first entry from each recent leader, oldest first.
     #[prost(message, repeated, tag = "11")]
     pub(crate) leaders: Vec<DiskLogId>,
 }
 
-/// The end of the log when the vote file was written.
+/// The end of the log at the time the vote file was written.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct DiskHead {
     #[prost(uint64, tag = "1")]
@@ -110,7 +110,7 @@ pub(crate) struct DiskHead {
     pub(crate) tag: Vec<u8>,
 }
 
-/// The last chunk of a snapshot.
+/// Snapshot metadata, stored as the last chunk of the file.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct DiskSnapshotMeta {
     #[prost(uint32, tag = "1")]
@@ -123,7 +123,7 @@ pub(crate) struct DiskSnapshotMeta {
     pub(crate) membership: Option<DiskMembership>,
     #[prost(string, tag = "5")]
     pub(crate) snapshot_id: String,
-    /// The number in the file's name.
+    /// The snapshot number from the file name.
     #[prost(uint64, tag = "6")]
     pub(crate) number: u64,
 }
@@ -270,7 +270,7 @@ mod tests {
         assert_eq!(SnapshotMeta::from(DiskSnapshotMeta::from(&empty)), empty);
     }
 
-    /// Messages as they were first written. Every later version must read them.
+    /// These messages are in the original format. Every later version must be able to read them.
     #[test]
     fn reads_the_golden_messages() {
         let state = DiskState {

@@ -1,8 +1,8 @@
-//! A simulated disk in memory, for tests of power failures.
+//! An in-memory simulated disk for testing power failures.
 //!
-//! At a power failure, a seeded generator decides which unsynced changes are lost: each 512-byte
-//! sector of a write, each change of a file's length and each name in a directory, independently of
-//! the others and of their order. A sector that was being written may be torn.
+//! On a power failure, a seeded generator decides which unsynced changes are lost. Each written
+//! 512-byte sector, file length change, and directory entry is kept or lost independently,
+//! regardless of order. A sector that was being written may be torn.
 
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,10 +14,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::{Disk, DiskFile, FileIdentity, OpenMode};
 
-/// Bytes that are usually written or lost as a whole.
+/// Sector size in bytes. A sector is usually written or lost atomically.
 const SECTOR: usize = 512;
 
-/// One sector in this many is torn.
+/// On average, one in this many sectors is torn.
 const TORN_ONE_IN: u64 = 16;
 
 /// A fault other than a power failure.
@@ -31,7 +31,7 @@ pub enum Fault {
     ShortWrites,
 }
 
-/// Number of the next disk.
+/// The number to assign to the next disk.
 static DISKS: AtomicU64 = AtomicU64::new(1);
 
 /// A simulated disk that loses unsynced writes. Cheap to clone; all clones share one disk.
@@ -45,15 +45,14 @@ struct Sim {
     durable_names: BTreeMap<PathBuf, usize>,
     unsynced_names: Vec<NameChange>,
     dirs: BTreeSet<PathBuf>,
-    /// Raised by each failure. File handles from before do not work any more.
+    /// Incremented on each simulated crash, which invalidates all open file handles.
     generation: u64,
-    /// Operations that still succeed before the power fails.
+    /// Number of operations left before the power fails.
     cut_after: Option<u64>,
     operations: u64,
     capacity: Option<u64>,
     fault: Option<(Fault, String)>,
-    /// The disk's number, which is also the creation time of its files: copies on another disk have
-    /// another one.
+    /// Unique disk number. Doubles as each file's creation time, so that copies can be detected.
     number: u64,
 }
 
@@ -101,10 +100,10 @@ impl NameChange {
 }
 
 impl DangerSimDisk {
-    /// An empty disk. Its behaviour depends only on the seed and the operations.
+    /// Creates an empty disk. Its behavior depends only on the seed and the operations.
     pub fn new(seed: u64) -> Self {
         Self(Arc::new(Mutex::new(Sim {
-            // Similar seeds must give different sequences, and zero would stay zero.
+            // Mix the seed so that similar seeds diverge. The state must never be zero.
             random: (seed ^ 0x9e37_79b9_7f4a_7c15).wrapping_mul(0xbf58_476d_1ce4_e5b9) | 1,
             inodes: Vec::new(),
             names: BTreeMap::new(),
@@ -120,36 +119,35 @@ impl DangerSimDisk {
         })))
     }
 
-    /// Lets the power fail after this many more operations; each later one fails.
+    /// Cuts the power after this many more operations. All later operations fail.
     pub fn cut_power_after(&self, operations: u64) {
         self.0.lock().cut_after = Some(operations);
     }
 
-    /// Loses some unsynced changes and turns the power on again. Files opened before do not work
-    /// any more.
+    /// Drops some unsynced changes and restores power. Invalidates all open files.
     pub fn power_cycle(&self) {
         self.0.lock().power_cycle();
     }
 
-    /// Simulates a killed process: files opened before do not work any more, and written data is
-    /// still there but unsynced.
+    /// Simulates a killed process. Invalidates all open files and leaves written data in place but
+    /// unsynced.
     pub fn kill(&self) {
         let mut sim = self.0.lock();
         sim.generation += 1;
         sim.cut_after = None;
     }
 
-    /// Sets a fault for files whose name contains the given text, until the next call.
+    /// Injects a fault into files whose names contain the given text, until the next call.
     pub fn set_fault(&self, fault: Option<(Fault, &str)>) {
         self.0.lock().fault = fault.map(|(fault, name)| (fault, name.to_owned()));
     }
 
-    /// Sets the capacity in bytes; `None` for no limit.
+    /// Sets the capacity in bytes. `None` means unlimited.
     pub fn set_capacity(&self, bytes: Option<u64>) {
         self.0.lock().capacity = bytes;
     }
 
-    /// Another disk with copies of the files, as in a backup.
+    /// Returns a new disk with copies of the files, like a backup.
     pub fn copy(&self) -> Self {
         let copy = Self::new(1);
         {
@@ -170,8 +168,7 @@ impl DangerSimDisk {
         copy
     }
 
-    /// Restores the disk from a copy, as from a snapshot of a volume: the files have the same
-    /// identity as before.
+    /// Restores the disk from a copy, like rolling back a volume. Files keep their identities.
     pub fn put_back(&self, copy: &Self) {
         let former = copy.copy();
         let (mut from, mut to) = (former.0.lock(), self.0.lock());
@@ -181,17 +178,17 @@ impl DangerSimDisk {
         to.unsynced_names.clear();
     }
 
-    /// Bytes used by all files.
+    /// Returns the total size of all files in bytes.
     pub fn used(&self) -> u64 {
         self.0.lock().used()
     }
 
-    /// Number of operations so far.
+    /// Returns the number of operations performed so far.
     pub fn operations(&self) -> u64 {
         self.0.lock().operations
     }
 
-    /// The contents of a file, as a program would read them.
+    /// Returns a file's contents, including unsynced writes.
     pub fn content(&self, path: &Path) -> Option<Vec<u8>> {
         let sim = self.0.lock();
         sim.names
@@ -221,7 +218,7 @@ impl fmt::Debug for DangerSimDisk {
 }
 
 impl Sim {
-    /// A random number by xorshift64*.
+    /// Returns the next random number (xorshift64*).
     fn random(&mut self) -> u64 {
         self.random ^= self.random >> 12;
         self.random ^= self.random << 25;
@@ -229,11 +226,11 @@ impl Sim {
         self.random.wrapping_mul(0x2545_f491_4f6c_dd1d)
     }
 
-    /// Counts an operation, which fails after a power failure.
+    /// Counts an operation. Returns an error if the power has failed.
     fn operate(&mut self) -> io::Result<()> {
         self.operations += 1;
         match &mut self.cut_after {
-            Some(0) => Err(io::Error::other("the power is gone")),
+            Some(0) => Err(io::Error::other("simulated power failure")),
             Some(left) => {
                 *left -= 1;
                 Ok(())
@@ -270,7 +267,7 @@ impl Sim {
     }
 
     fn power_cycle(&mut self) {
-        // The share of changes that survive differs between failures.
+        // The fraction of changes that survive varies from one failure to the next.
         let keep_of_8 = self.random() % 9;
         for change in std::mem::take(&mut self.unsynced_names) {
             if self.random() % 8 < keep_of_8 {
@@ -291,7 +288,7 @@ impl Sim {
         self.cut_after = None;
     }
 
-    /// Frees the memory of files without a name. No handle to them works any more.
+    /// Frees the memory of unlinked files. All handles to them are already invalid.
     fn forget_nameless(&mut self) {
         let named: BTreeSet<_> = self.names.values().copied().collect();
         for (number, inode) in self.inodes.iter_mut().enumerate() {
@@ -421,7 +418,6 @@ impl Disk for DangerSimDisk {
     }
 }
 
-/// An open file of a [`DangerSimDisk`].
 #[derive(Debug)]
 struct SimFile {
     disk: DangerSimDisk,
@@ -436,7 +432,9 @@ impl SimFile {
         sim.operate()?;
         match sim.generation == self.generation {
             true => Ok(sim),
-            false => Err(io::Error::other("opened by a process that has ended")),
+            false => Err(io::Error::other(
+                "the file was opened by a process that has exited",
+            )),
         }
     }
 }
@@ -454,7 +452,7 @@ impl DiskFile for SimFile {
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<usize> {
         let mut sim = self.disk.0.lock();
         if sim.cut_after == Some(0) && sim.generation == self.generation {
-            // A write that the power failure interrupts may be partly done.
+            // A write interrupted by the power failure may still be partly applied.
             sim.inodes[self.inode]
                 .unsynced
                 .push(Change::Write(offset as usize, bytes.to_vec()));

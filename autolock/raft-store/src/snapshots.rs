@@ -1,8 +1,8 @@
-//! Snapshots in sealed files.
+//! Encrypted snapshot files.
 //!
-//! A state machine writes a snapshot to a [`SnapshotDraft`] and makes it the newest with
-//! [`SnapshotStore::install`]. Snapshots from a leader are stored in the same way. At most one
-//! chunk is in memory as plaintext.
+//! The state machine writes a snapshot to a [`SnapshotDraft`] and then calls
+//! [`SnapshotStore::install`] to make it the latest snapshot. Snapshots received from a leader are
+//! stored the same way. At most one chunk of plaintext is in memory at a time.
 
 use parking_lot::Mutex;
 use std::path::{Path, PathBuf};
@@ -25,13 +25,13 @@ use crate::records::{DiskSnapshotMeta, RECORDS_FORMAT};
 use crate::wal::{Retired, set_aside};
 use crate::{Disk, DiskFile, Member, OpenMode, StoreError};
 
-/// openraft's description of a snapshot, with this store's types.
+/// openraft's snapshot metadata, using this store's types.
 pub type Meta = SnapshotMeta<u64, Member>;
 
 const PREFIX: &str = "snapshot-";
 const SUFFIX: &str = ".snap";
 
-/// The snapshots of one directory. Cheap to clone. All methods block.
+/// The snapshots in a directory. Cheap to clone. All methods block.
 #[derive(Debug, Clone)]
 pub struct SnapshotStore(Arc<Shared>);
 
@@ -43,17 +43,17 @@ struct Shared {
     keys: Arc<Keys>,
     latest: Mutex<Option<StoredSnapshot>>,
     older: Mutex<Older>,
-    /// The number of the next snapshot; a higher one is newer. Locked while one is installed.
+    /// Number of the next snapshot (higher is newer). Locked while a snapshot is being installed.
     next_number: Mutex<u64>,
     /// The next draft, whose space is already allocated.
     reserved: Mutex<Option<Draft>>,
     retired: Arc<Retired>,
 }
 
-/// Older snapshots, which operators may keep. The store does not read them.
+/// Older snapshots that the operator chose to keep. The store never reads them.
 #[derive(Debug, Default)]
 struct Older {
-    /// How many to keep.
+    /// Number of snapshots to keep.
     keep: usize,
     /// Oldest first.
     files: Vec<StoredSnapshot>,
@@ -62,18 +62,18 @@ struct Older {
 /// openraft's `SnapshotData`.
 #[derive(Debug, Clone)]
 pub enum SnapshotData {
-    /// Being written: by the state machine or with chunks from a leader.
+    /// A snapshot that is being written by the state machine or received from a leader.
     Draft(SnapshotDraft),
-    /// Complete, on disk.
+    /// A complete snapshot on disk.
     Stored(StoredSnapshot),
 }
 
-/// A snapshot that is being written, under a temporary name. If it is dropped before it is
-/// installed, its file is removed.
+/// A snapshot that is being written to a temporary file. Dropping the draft before it is installed
+/// removes the file.
 #[derive(Debug, Clone)]
 pub struct SnapshotDraft(Arc<Mutex<Option<Draft>>>);
 
-/// A complete snapshot on disk. It stays readable after a newer one has replaced it.
+/// A complete snapshot on disk. It remains readable after a newer snapshot replaces it.
 #[derive(Debug, Clone)]
 pub struct StoredSnapshot(Arc<Stored>);
 
@@ -122,7 +122,7 @@ impl SnapshotStore {
             }
             None => None,
         };
-        // The newest is intact, so older ones that cannot be read are removed.
+        // The latest snapshot is intact, so it's safe to remove unreadable older ones.
         let mut older = Older::default();
         for (number, name) in numbered {
             let path = options.dir.join(name);
@@ -148,7 +148,7 @@ impl SnapshotStore {
         })))
     }
 
-    /// Like [`Self::open`], but sets damaged snapshots aside, from the newest on, until one opens.
+    /// Like [`Self::open`], but sets aside damaged snapshots, newest first, until one opens.
     pub(crate) fn open_readable(
         options: &StoreOptions,
         keys: &Arc<Keys>,
@@ -164,7 +164,7 @@ impl SnapshotStore {
         loop {
             match Self::open(options, keys, &names, retired) {
                 Err(StoreError::Corrupt { .. }) if !names.is_empty() => {
-                    // The order of the names is that of the numbers.
+                    // Sorting by name also sorts by snapshot number.
                     if let Some(newest) = names.pop() {
                         set_aside(options, &newest)?;
                     }
@@ -174,26 +174,26 @@ impl SnapshotStore {
         }
     }
 
-    /// The newest snapshot.
+    /// Returns the latest snapshot.
     pub fn latest(&self) -> Option<StoredSnapshot> {
         self.0.latest.lock().clone()
     }
 
-    /// The path of the newest snapshot, and whether its file is still there.
+    /// Returns the path of the latest snapshot and whether its file still exists.
     pub(crate) fn latest_file(&self) -> Option<(PathBuf, bool)> {
         let latest = self.latest()?;
         let is_in_place = latest.0.named.is_in_place(&*self.0.disk);
-        // A newer one may have replaced it in the meantime.
+        // A newer snapshot may have replaced it in the meantime.
         let is_latest = self
             .latest()
             .is_some_and(|now| Arc::ptr_eq(&now.0, &latest.0));
         Some((latest.0.path.clone(), is_in_place || !is_latest))
     }
 
-    /// Begins a new snapshot, in the reserved space if there is any.
+    /// Starts a new snapshot, using the reserved space if available.
     ///
     /// # Errors
-    /// [`StoreError::Io`].
+    /// Returns [`StoreError::Io`] if the file can't be created.
     pub fn begin(&self) -> Result<SnapshotDraft, StoreError> {
         let reserved = self.0.reserved.lock().take();
         let draft = match reserved {
@@ -203,16 +203,16 @@ impl SnapshotStore {
         Ok(SnapshotDraft(Arc::new(Mutex::new(Some(draft)))))
     }
 
-    /// Allocates space for the next draft. A manager calls this before it triggers a snapshot, as
-    /// openraft stops if a snapshot cannot be written.
+    /// Allocates disk space for the next draft. The manager calls this before triggering a snapshot
+    /// because openraft stops if it can't write the snapshot.
     ///
     /// # Errors
-    /// [`StoreError::Io`]. If [`StoreError::is_full`], the manager tries again later.
+    /// Returns [`StoreError::Io`]. If [`StoreError::is_full`] is true, the manager retries later.
     pub fn reserve(&self, bytes: u64) -> Result<(), StoreError> {
         let overhead = SNAPSHOT_HEADER_LEN as u64 + MAX_CHUNK_BYTES as u64 / 4;
         let bytes = bytes + bytes / 64 + overhead;
         let draft = match Draft::create(&self.0, bytes) {
-            // Files that are kept for copies are removed if the disk is full.
+            // The disk is full, so remove the files kept for backups and retry.
             Err(err) if err.is_full() && self.0.retired.clear().is_ok() => {
                 Draft::create(&self.0, bytes)?
             }
@@ -222,22 +222,23 @@ impl SnapshotStore {
         Ok(())
     }
 
-    /// Sets how many snapshots are kept in addition to the newest; the default is none.
+    /// Sets how many snapshots to keep in addition to the latest. The default is zero.
     ///
     /// # Errors
-    /// [`StoreError::Io`] if a surplus one cannot be removed.
+    /// Returns [`StoreError::Io`] if an excess snapshot can't be removed.
     pub fn keep_older(&self, keep: usize) -> Result<(), StoreError> {
         let mut older = self.0.older.lock();
         older.keep = keep;
         self.prune(&mut older)
     }
 
-    /// Makes `data` the newest snapshot, which is durable when this returns, and removes older ones
-    /// beyond [`Self::keep_older`]. A stored snapshot that is not this store's newest, or that has
-    /// another description than `meta`, is copied.
+    /// Durably installs `data` as the latest snapshot and removes older snapshots beyond the
+    /// [`Self::keep_older`] limit. A stored snapshot is copied unless it is already this store's
+    /// latest snapshot and its metadata matches `meta`.
     ///
     /// # Errors
-    /// [`StoreError::Io`], and [`StoreError::Corrupt`] for a damaged source or a finished draft.
+    /// Returns [`StoreError::Io`], or [`StoreError::Corrupt`] for a damaged source or finished
+    /// draft.
     pub fn install(&self, meta: &Meta, data: SnapshotData) -> Result<StoredSnapshot, StoreError> {
         match data {
             SnapshotData::Draft(draft) => {
@@ -245,9 +246,9 @@ impl SnapshotStore {
                     .0
                     .lock()
                     .take()
-                    .ok_or_else(|| self.unusable("it is finished"))?;
+                    .ok_or_else(|| self.unusable("it is already finished"))?;
                 if !draft.store.ptr_eq(&Arc::downgrade(&self.0)) {
-                    return Err(self.unusable("it was begun in another store"));
+                    return Err(self.unusable("it belongs to a different store"));
                 }
                 self.finish(meta, draft)
             }
@@ -263,11 +264,11 @@ impl SnapshotStore {
         }
     }
 
-    /// Seals the newest snapshot again if it is under a retired key, and removes older ones under
-    /// such keys.
+    /// Re-encrypts the latest snapshot if it uses a retired key, and removes older snapshots that
+    /// use retired keys.
     ///
     /// # Errors
-    /// Those of [`Self::install`].
+    /// Same as [`Self::install`].
     pub fn reseal(&self) -> Result<(), StoreError> {
         let current = self.0.keys.ring().current().id();
         if let Some(latest) = self.latest().filter(|latest| latest.dek_id() != current) {
@@ -280,7 +281,7 @@ impl SnapshotStore {
         self.remove(&mut retired)
     }
 
-    /// The keys that snapshots on disk are sealed under.
+    /// Returns the IDs of the keys used by the snapshots on disk.
     pub fn deks_in_use(&self) -> Vec<DekId> {
         let latest = self.latest();
         let older = self.0.older.lock();
@@ -300,9 +301,9 @@ impl SnapshotStore {
     fn finish(&self, meta: &Meta, mut draft: Draft) -> Result<StoredSnapshot, StoreError> {
         let mut next_number = self.0.next_number.lock();
         let number = *next_number;
-        // 1. The complete file is durable under a temporary name.
+        // 1. Make the complete file durable under its temporary name.
         draft.describe(meta, number)?;
-        // 2. Then it gets its final name.
+        // 2. Rename it to its final name.
         let path = self.0.dir.join(snapshot_name(number));
         let fail = |err| StoreError::io(&path, "rename", err);
         self.0.disk.rename(&draft.path, &path).map_err(fail)?;
@@ -310,7 +311,7 @@ impl SnapshotStore {
         self.0.disk.sync_dir(&self.0.dir).map_err(fail)?;
         *next_number += 1;
         let stored = open_stored(&*self.0.disk, path, number, &self.0.keys, &self.0.owner)?;
-        // 3. Only now the former snapshot may be removed.
+        // 3. Only now is it safe to remove the previous snapshot.
         let former = self.0.latest.lock().replace(stored.clone());
         let mut older = self.0.older.lock();
         older.files.extend(former);
@@ -318,7 +319,7 @@ impl SnapshotStore {
         Ok(stored)
     }
 
-    /// Removes the oldest of the surplus snapshots.
+    /// Removes the oldest snapshots that exceed the retention limit.
     fn prune(&self, older: &mut Older) -> Result<(), StoreError> {
         let surplus = older.files.len().saturating_sub(older.keep);
         for stored in older.files.drain(..surplus) {
@@ -347,16 +348,16 @@ impl SnapshotStore {
         StoreError::corrupt(
             &self.0.dir,
             0,
-            format!("a snapshot draft cannot be used: {what}"),
+            format!("cannot use the snapshot draft: {what}"),
         )
     }
 }
 
 impl SnapshotDraft {
-    /// Appends plaintext of any length. It is sealed in chunks of 1 MiB, and wiped.
+    /// Appends plaintext of any length. The data is sealed in 1 MiB chunks and then wiped.
     ///
     /// # Errors
-    /// [`StoreError::Io`], as on a full disk; [`StoreError::Stopped`] once the draft is finished.
+    /// Returns [`StoreError::Io`] if a write fails, or [`StoreError::Stopped`] if already finished.
     pub fn write(&self, bytes: &[u8]) -> Result<(), StoreError> {
         self.0
             .lock()
@@ -369,7 +370,7 @@ impl SnapshotDraft {
 /// The file behind a draft.
 #[derive(Debug)]
 struct Draft {
-    /// The store that began it.
+    /// The store that created this draft.
     store: Weak<Shared>,
     disk: Arc<dyn Disk>,
     path: PathBuf,
@@ -377,7 +378,7 @@ struct Draft {
     cipher: SnapshotCipher,
     offset: u64,
     number: u32,
-    /// Space for a chunk's header, then the plaintext of the chunk so far.
+    /// Space for the chunk header, followed by the plaintext buffered so far.
     buffer: Zeroizing<Vec<u8>>,
     renamed: bool,
 }
@@ -465,7 +466,7 @@ impl Draft {
         Ok(())
     }
 
-    /// Writes the last chunk, the description, and syncs the file.
+    /// Writes the metadata as the last chunk and syncs the file.
     fn describe(&mut self, meta: &Meta, number: u64) -> Result<(), StoreError> {
         self.flush(ChunkKind::State)?;
         let description = DiskSnapshotMeta {
@@ -486,19 +487,19 @@ impl Draft {
 impl Drop for Draft {
     fn drop(&mut self) {
         if !self.renamed {
-            // If this fails, the next start removes the file.
+            // If this fails, the file is removed at the next startup.
             let _ = self.disk.remove(&self.path);
         }
     }
 }
 
 impl StoredSnapshot {
-    /// Its description.
+    /// Returns the snapshot's metadata.
     pub fn meta(&self) -> &Meta {
         &self.0.meta
     }
 
-    /// A reader of its plaintext, which begins at the first chunk.
+    /// Returns a reader for the plaintext, starting at the first chunk.
     pub fn reader(&self) -> SnapshotReader {
         let offset = SNAPSHOT_HEADER_LEN as u64;
         SnapshotReader {
@@ -509,12 +510,12 @@ impl StoredSnapshot {
         }
     }
 
-    /// Size of the file in bytes.
+    /// Returns the file size in bytes.
     pub fn file_bytes(&self) -> u64 {
         self.0.bytes
     }
 
-    /// The snapshot in openraft's form.
+    /// Converts the snapshot to openraft's type.
     pub fn to_openraft<C>(&self) -> Snapshot<C>
     where
         C: RaftTypeConfig<NodeId = u64, Node = Member, SnapshotData = SnapshotData>,
@@ -532,10 +533,10 @@ impl StoredSnapshot {
 }
 
 impl SnapshotReader {
-    /// The next chunk of at most 1 MiB; `None` after the last. Blocks.
+    /// Returns the next chunk (at most 1 MiB), or `None` after the last chunk. Blocks.
     ///
     /// # Errors
-    /// [`StoreError::Corrupt`], [`StoreError::Io`].
+    /// Returns [`StoreError::Corrupt`] or [`StoreError::Io`].
     pub fn next_chunk(&mut self) -> Result<Option<Zeroizing<Vec<u8>>>, StoreError> {
         if self.done {
             return Ok(None);
@@ -554,10 +555,10 @@ impl SnapshotReader {
         Ok(Some(body))
     }
 
-    /// All chunks in one buffer. Blocks.
+    /// Reads all chunks into one buffer. Blocks.
     ///
     /// # Errors
-    /// Those of [`Self::next_chunk`].
+    /// Same as [`Self::next_chunk`].
     pub fn read_to_end(mut self) -> Result<Zeroizing<Vec<u8>>, StoreError> {
         let capacity = usize::try_from(self.stored.file_bytes()).unwrap_or(0);
         let mut all = Zeroizing::new(Vec::with_capacity(capacity));
@@ -568,8 +569,8 @@ impl SnapshotReader {
     }
 }
 
-/// Opens a snapshot: verifies its header, finds the description by the chunk headers, and decrypts
-/// it. The other chunks are verified when they are read.
+/// Opens a snapshot by verifying its header, walking the chunk headers to find the metadata, and
+/// decrypting the metadata. The other chunks are verified when they are read.
 fn open_stored(
     disk: &dyn Disk,
     path: PathBuf,
@@ -596,7 +597,7 @@ fn open_stored(
     };
     let body = read_chunk(&*file, &path, &cipher, offset, &chunk)?;
     let meta = DiskSnapshotMeta::decode(&body[..])
-        .map_err(|_| StoreError::corrupt(&path, offset, "its description is malformed"))?;
+        .map_err(|_| StoreError::corrupt(&path, offset, "the snapshot metadata is malformed"))?;
     if meta.format > RECORDS_FORMAT {
         let (version, supported) = (meta.format, RECORDS_FORMAT);
         return Err(StoreError::TooNew {
@@ -606,7 +607,10 @@ fn open_stored(
         });
     }
     if meta.number != number {
-        let what = format!("it is snapshot {} under another name", meta.number);
+        let what = format!(
+            "the file contains snapshot {}, which doesn't match its name",
+            meta.number
+        );
         return Err(StoreError::corrupt(&path, offset, what));
     }
     let meta = meta.into();
@@ -659,7 +663,7 @@ fn read_chunk(
     let read = file
         .read_full_at(&mut bytes, offset + CHUNK_HEADER_LEN as u64)
         .map_err(|err| StoreError::io(path, "read", err))?;
-    let cut = || StoreError::corrupt(path, offset, "the file is cut short");
+    let cut = || StoreError::corrupt(path, offset, "the file is truncated");
     if read < bytes.len() {
         return Err(cut());
     }
@@ -682,7 +686,6 @@ fn parse_name(name: &str) -> Option<u64> {
     (snapshot_name(number) == name).then_some(number)
 }
 
-/// Whether a file name is that of a snapshot.
 pub(crate) fn is_snapshot_name(name: &str) -> bool {
     parse_name(name).is_some()
 }

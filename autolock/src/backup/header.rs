@@ -1,4 +1,4 @@
-//! The header of a backup: the key of the content, sealed once for each who can open it.
+//! The backup header, which holds the file key sealed once for each recipient.
 
 use std::fmt;
 
@@ -19,7 +19,7 @@ use super::recipient::{
     secret_of_passphrase, secret_of_unlock_key,
 };
 
-/// The most bytes of a header, enough for about 300 recipients.
+/// Maximum header size in bytes, enough for about 300 recipients.
 pub const MAX_HEADER_BYTES: usize = 64 * 1024;
 
 /// Maximum number of passphrases in one header. Each adds a slow key derivation to every attempt.
@@ -29,11 +29,10 @@ const MAX_PASSPHRASES: usize = 3;
 const INTRO: &str = "age-encryption.org/v1";
 const FILE_KEY_BYTES: usize = 16;
 const TAG_BYTES: usize = 16;
-/// Characters in each line of a stanza's body but the last, which has fewer.
+/// Line length in a stanza body. The last line is always shorter.
 const LINE: usize = 64;
 
-/// The key of one backup's content. It lies on the heap, as a value that is moved leaves copies on the
-/// stack.
+/// The key for a backup's contents. It is boxed because moves leave copies on the stack.
 pub struct FileKey(Box<Zeroizing<[u8; FILE_KEY_BYTES]>>);
 
 impl fmt::Debug for FileKey {
@@ -43,19 +42,19 @@ impl fmt::Debug for FileKey {
 }
 
 impl FileKey {
-    /// From random bytes, or from [`FileKey::expose_bytes`].
+    /// Creates a key from random bytes or from the output of [`FileKey::expose_bytes`].
     pub fn new(bytes: &[u8; FILE_KEY_BYTES]) -> FileKey {
         let mut key = Box::new(Zeroizing::new([0; FILE_KEY_BYTES]));
         key.copy_from_slice(bytes);
         FileKey(key)
     }
 
-    /// The bytes, for the daemon that restores the backup.
+    /// Returns the key bytes for the daemon that restores the backup.
     pub fn expose_bytes(&self) -> &[u8; FILE_KEY_BYTES] {
         &self.0
     }
 
-    /// A key for one purpose.
+    /// Derives a key for the given purpose.
     pub(super) fn derive(&self, salt: &[u8], purpose: &str) -> Zeroizing<[u8; 32]> {
         derive(self.expose_bytes(), salt, purpose)
     }
@@ -63,7 +62,9 @@ impl FileKey {
     fn mac(&self, header: &[u8]) -> [u8; 32] {
         let key = self.derive(&[], "header");
         let mac = <Hmac<Sha256> as KeyInit>::new_from_slice(&*key);
-        let mac = mac.expect("any length is valid").chain_update(header);
+        let mac = mac
+            .expect("HMAC accepts keys of any length")
+            .chain_update(header);
         mac.finalize().into_bytes().into()
     }
 }
@@ -72,11 +73,11 @@ fn derive(secret: &[u8], salt: &[u8], purpose: &str) -> Zeroizing<[u8; 32]> {
     let mut key = Zeroizing::new([0; 32]);
     Hkdf::<Sha256>::new(Some(salt), secret)
         .expand(purpose.as_bytes(), &mut *key)
-        .expect("32 bytes are a valid length");
+        .expect("32 bytes is a valid output length");
     key
 }
 
-/// The header for a new backup. `secrets` are random bytes, used once, one for each recipient.
+/// Builds the header for a new backup. Each recipient comes with a random, single-use secret.
 pub fn seal_header(file_key: &FileKey, recipients: &[(Recipient, Zeroizing<[u8; 32]>)]) -> Vec<u8> {
     let mut text = format!("{INTRO}\n");
     for (recipient, secret) in recipients {
@@ -91,7 +92,7 @@ pub fn seal_header(file_key: &FileKey, recipients: &[(Recipient, Zeroizing<[u8; 
                 &[],
                 body.as_mut_slice().into(),
             )
-            .expect("16 bytes are a valid length");
+            .expect("16 bytes is a valid length");
         body.extend_from_slice(&tag);
         let words = recipient.words.join(" ");
         let (share, body) = (
@@ -111,63 +112,69 @@ fn wrapping_key(shared: &[u8; 32], share: &[u8; 32], recipient: &[u8; 32]) -> Ze
     derive(shared, &salt, "age-encryption.org/v1/X25519")
 }
 
-/// One who can open the file.
+/// The header entry for one recipient.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Stanza {
     words: Vec<String>,
     body: Vec<u8>,
 }
 
-/// A header that was read.
+/// A parsed header.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Header {
     stanzas: Vec<Stanza>,
-    /// What the code below covers.
+    /// The bytes that the MAC covers.
     covered: Vec<u8>,
     mac: [u8; 32],
 }
 
-/// Why a header does not give the key.
+/// An error from parsing a header or recovering its key.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum HeaderError {
-    /// Another kind of file.
-    #[error("the file is no backup of waxseal")]
+    /// The file isn't a backup.
+    #[error("the file is not a Waxseal backup")]
     NoBackup,
-    /// Text instead of bytes, as `age -a` writes.
-    #[error("the file is armored text; decode it with `age -d` and encrypt it without `-a`")]
+    /// The file is ASCII-armored, as written by `age -a`.
+    #[error(
+        "the file is ASCII-armored; decrypt it with `age -d` and encrypt it again without `-a`"
+    )]
     Armored,
-    /// A part does not parse.
-    #[error("the header of the backup is damaged in line {line}")]
+    /// Part of the header can't be parsed.
+    #[error("the backup header is corrupt at line {line}")]
     Malformed {
-        /// From 1.
+        /// Line number, starting at 1.
         line: usize,
     },
-    /// It ends within the header.
-    #[error("the backup ends within its header, so only its beginning was copied")]
+    /// The file ends in the middle of the header.
+    #[error(
+        "the backup ends in the middle of its header; only the beginning of the file was copied"
+    )]
     Cut,
-    /// Too long.
-    #[error("the header of the backup has more than {MAX_HEADER_BYTES} bytes")]
+    /// The header exceeds the size limit.
+    #[error("the backup header is larger than {MAX_HEADER_BYTES} bytes")]
     TooLong,
-    /// It is sealed for something of this kind, but not for this one.
-    #[error("{given} is not the one that opens this backup")]
+    /// The backup accepts this kind of identity, but not this particular value.
+    #[error("{given} is not the right one for this backup")]
     Wrong {
-        /// What was tried.
+        /// The kind of identity that was tried.
         given: &'static str,
     },
-    /// Nothing in it fits what was given.
-    #[error("{given} does not open this backup; it opens with {openers}")]
+    /// The header has no entry for this kind of identity.
+    #[error("{given} cannot decrypt this backup; it requires {openers}")]
     Unopened {
-        /// What was tried.
+        /// The kind of identity that was tried.
         given: &'static str,
-        /// What the header names.
+        /// The kinds of identities that the header accepts.
         openers: String,
     },
-    /// The key opens, and the header was changed.
-    #[error("the header of the backup was changed after it was made")]
+    /// The key is correct, but the header has been modified.
+    #[error("the backup header was modified after the backup was created")]
     Changed,
-    /// It asks for more memory or time than any release does.
-    #[error("the backup asks for an unusual amount of memory to try a passphrase; it is damaged")]
+    /// The header requires more memory or time than any Waxseal release uses.
+    #[error(
+        "the backup is corrupt: checking a passphrase would require an unusual amount of memory"
+    )]
     Cost,
     /// Trying all of its passphrase entries would take too long.
     #[error("the backup has {found} passphrases, but the maximum is {MAX_PASSPHRASES}")]
@@ -180,12 +187,12 @@ pub enum HeaderError {
 /// Checks that a backup for these recipients stays within the limits of [`Header::open`].
 ///
 /// # Errors
-/// [`HeaderError::Cost`], [`HeaderError::TooManyPassphrases`].
+/// Returns [`HeaderError::Cost`] or [`HeaderError::TooManyPassphrases`].
 pub fn check_passphrase_cost(recipients: &[Recipient]) -> Result<(), HeaderError> {
     passphrase_work(recipients.iter().map(Recipient::words)).map(drop)
 }
 
-/// The work needed to try one passphrase on the stanzas with these words.
+/// Returns the work needed to try one passphrase against stanzas with these arguments.
 fn passphrase_work<'a>(stanzas: impl Iterator<Item = &'a [String]>) -> Result<u64, HeaderError> {
     let (mut found, mut work) = (0, 0);
     for words in stanzas.filter(|words| words[0] == PASSPHRASE_STANZA) {
@@ -203,10 +210,11 @@ fn passphrase_work<'a>(stanzas: impl Iterator<Item = &'a [String]>) -> Result<u6
 }
 
 impl Header {
-    /// Reads the header at the beginning of `bytes`, and its length; `None` if more bytes are needed.
+    /// Parses the header at the start of `bytes` and returns it with its length. Returns `None` if
+    /// more bytes are needed.
     ///
     /// # Errors
-    /// [`HeaderError`].
+    /// Returns a [`HeaderError`] if the header is invalid.
     pub fn parse(bytes: &[u8]) -> Result<Option<(Header, usize)>, HeaderError> {
         let mut stanzas: Vec<Stanza> = Vec::new();
         let (mut at, mut number, mut is_open) = (0, 0, false);
@@ -275,14 +283,14 @@ impl Header {
         }
     }
 
-    /// What opens the backup, in words.
+    /// Describes the kinds of identities that can decrypt the backup.
     pub fn openers(&self) -> String {
         let kinds = [
             (PASSPHRASE_STANZA, "a passphrase"),
-            (KEY_STANZA, "the secret key of a recipient"),
+            (KEY_STANZA, "a recipient's secret key"),
             (
                 UNLOCK_KEY_STANZA,
-                "the unlock key that the cluster had then",
+                "the cluster's unlock key from when the backup was created",
             ),
         ];
         let is_there = |kind: &str| self.stanzas.iter().any(|stanza| stanza.words[0] == kind);
@@ -292,7 +300,7 @@ impl Header {
             .map(|(_, text)| text)
             .collect();
         match found.is_empty() {
-            true => "nothing that this version knows".to_owned(),
+            true => "a type of key that this version does not support".to_owned(),
             false => found.join(", or "),
         }
     }
@@ -331,11 +339,11 @@ impl Header {
         }
     }
 
-    /// The key of the content.
+    /// Decrypts the file key.
     ///
     /// # Errors
-    /// [`HeaderError::Wrong`], [`HeaderError::Unopened`], [`HeaderError::Changed`], and the errors
-    /// of [`check_passphrase_cost`].
+    /// Returns [`HeaderError::Wrong`], [`HeaderError::Unopened`], [`HeaderError::Changed`], or an
+    /// error from [`check_passphrase_cost`].
     pub fn open(&self, identity: &Identity) -> Result<FileKey, HeaderError> {
         self.work_for(identity)?;
         let (kind, given) = match identity {
@@ -458,7 +466,7 @@ mod tests {
             told.contains("it opens with a passphrase, or the unlock key"),
             "{told}"
         );
-        // Every flipped bit is found, wherever it is.
+        // A flipped bit is detected at any position.
         for place in 0..header.len() {
             let mut changed = header.clone();
             changed[place] ^= 1;
@@ -499,7 +507,7 @@ mod tests {
         }
         let endless = [INTRO.as_bytes(), b"\n", &[b'x'; MAX_HEADER_BYTES]].concat();
         assert_eq!(Header::parse(&endless), Err(HeaderError::TooLong));
-        // A passphrase may not cost more than a host has.
+        // A passphrase entry can't demand more resources than a host has.
         let dear = b"age-encryption.org/v1\n-> waxseal/argon2id AQ 4000000000 1 AQ\nAA\n--- ";
         let dear = [dear.as_slice(), &[b'A'; 43], b"\n"].concat();
         assert_eq!(open(&dear, &passphrase("x")), Err(HeaderError::Cost));

@@ -1,7 +1,7 @@
-//! Selects the recipients, identities, or passphrase in a file.
+//! Extracts recipients, identities, or a passphrase from a file.
 //!
-//! Encrypting is strict, because a wrong line goes unnoticed until the backup is needed. Decrypting
-//! is lenient, because the backup itself shows which entry is right.
+//! Parsing for encryption is strict because a bad line would go unnoticed until the backup is
+//! needed. Parsing for decryption is lenient because the backup itself shows which entry is right.
 
 use zeroize::Zeroizing;
 
@@ -14,14 +14,14 @@ const RECIPIENT_CHARS: usize = 62;
 const SSH_PREFIXES: [&str; 3] = ["ssh-", "ecdsa-", "sk-"];
 /// Maximum number of lines to try as a passphrase. Each attempt is deliberately slow.
 const MAX_PASSPHRASE_LINES: usize = 3;
-/// Existing backups may be encrypted with the first line that occurs within this many bytes.
+/// Existing backups may use the first line within this many bytes as their passphrase.
 const FIRST_LINE_BYTES: usize = 4097;
 
-/// Why a file can't be used. The messages never include its contents.
+/// An error from reading a key or passphrase file. Messages never include the file's contents.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum KeyFileError {
-    /// It can't be decoded.
+    /// The file can't be decoded.
     #[error(transparent)]
     Text(#[from] SavedTextError),
     /// A key is malformed.
@@ -29,17 +29,17 @@ pub enum KeyFileError {
     Key {
         /// Line number.
         line: usize,
-        /// What is wrong with the key.
+        /// The parse error.
         problem: ParseKeyError,
     },
-    /// It has no usable recipient.
-    #[error("it has no public key of the supported type, X25519 (`age1…`, 62 characters)")]
+    /// The file has no usable recipient.
+    #[error("the file has no supported public key (X25519: `age1…`, 62 characters)")]
     NoRecipient,
-    /// It has no usable identity.
-    #[error("it has no secret key of the supported type, X25519 (`AGE-SECRET-KEY-1…`)")]
+    /// The file has no usable identity.
+    #[error("the file has no supported secret key (X25519: `AGE-SECRET-KEY-1…`)")]
     NoIdentity,
-    /// It is empty, or has only comments.
-    #[error("it has no passphrase; lines that start with `# ` are comments")]
+    /// The file is empty or contains only comments.
+    #[error("the file has no passphrase; lines that start with `# ` are comments")]
     NoPassphrase,
     /// The first of several lines starts with `#`, but not with `# `.
     #[error(
@@ -50,7 +50,7 @@ pub enum KeyFileError {
         /// Line number.
         line: usize,
     },
-    /// The passphrase has bytes that nobody could type again.
+    /// The passphrase contains bytes that can't be typed.
     #[error("the passphrase on line {line} is not valid text; save the file as UTF-8")]
     Encoding {
         /// Line number.
@@ -58,33 +58,34 @@ pub enum KeyFileError {
     },
 }
 
-/// A part of a file that wasn't used. The operator must be told about it.
+/// A warning about an unused part of a file. It must be shown to the operator.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum KeyFileWarning {
-    /// The line has a recipient of another type than X25519.
+    /// The line contains a recipient whose type isn't X25519.
     #[error(
-        "line {0} was skipped because its key type is not supported; that key can't open the backup"
+        "line {0} was skipped because its key type is not supported; that key can't decrypt the \
+         backup"
     )]
     UnsupportedRecipient(usize),
-    /// The line has a damaged identity.
-    #[error("line {0} was skipped because its key is damaged")]
+    /// The line contains a malformed identity.
+    #[error("line {0} was skipped because its key is malformed")]
     DamagedIdentity(usize),
-    /// Other lines follow this one.
+    /// The passphrase on this line is followed by other lines.
     #[error(
         "the file has several lines, and only line {0} is the passphrase; start the other lines \
          with `# ` to mark them as comments"
     )]
     SeveralLines(usize),
-    /// This line and the following ones aren't tried.
+    /// This line and all later lines aren't tried.
     #[error("line {0} and the lines after it are not tried as passphrases")]
     UntriedLines(usize),
 }
 
-/// Reads the public keys in a recipients file, or in the saved output of `age-keygen`.
+/// Reads the public keys from a recipients file or from the saved output of `age-keygen`.
 ///
 /// # Errors
-/// [`KeyFileError`], also for a line without a key, because it may be a damaged one.
+/// Returns a [`KeyFileError`]. A line without a key is an error because it may be a mangled key.
 pub fn read_recipients(
     bytes: &[u8],
     mut warn: impl FnMut(KeyFileWarning),
@@ -115,20 +116,20 @@ pub fn read_recipients(
     Ok(recipients)
 }
 
-/// Returns true for `age1TYPE1…`. Bech32 data never contains `1`, so a second one ends a type name.
+/// Returns true for `age1TYPE1…`. Bech32 data never contains `1`, so a second `1` ends a type name.
 fn is_other_age_recipient(word: &str) -> bool {
     let parts = word
         .strip_prefix("age1")
         .and_then(|rest| rest.split_once('1'));
-    // Two X25519 keys without a line break between them are damage, not another type.
+    // Two X25519 keys joined without a line break are malformed, not a different key type.
     parts.is_some_and(|(name, _)| !name.ends_with("age")) && word.len() > RECIPIENT_CHARS
 }
 
-/// Reads the secret keys in an identity file. Keys of other types are skipped, as age skips keys
-/// that don't match.
+/// Reads the secret keys from an identity file. Keys of other types are skipped, just as age skips
+/// keys that don't match.
 ///
 /// # Errors
-/// [`KeyFileError`] if there is no usable key.
+/// Returns a [`KeyFileError`] if there is no usable key.
 pub fn read_identities(
     bytes: &[u8],
     mut warn: impl FnMut(KeyFileWarning),
@@ -154,10 +155,10 @@ pub fn read_identities(
     Ok(identities)
 }
 
-/// Reads the passphrase for a new backup: the first line that isn't a comment.
+/// Reads the passphrase for a new backup from the first line that isn't a comment.
 ///
 /// # Errors
-/// [`KeyFileError`].
+/// Returns a [`KeyFileError`] if there is no usable passphrase.
 pub fn read_new_passphrase(
     bytes: &[u8],
     mut warn: impl FnMut(KeyFileWarning),
@@ -180,11 +181,11 @@ pub fn read_new_passphrase(
 
 /// Reads the passphrases to try on an existing backup.
 ///
-/// They include the first line even if it's a comment, because existing backups may be encrypted
+/// The first line is included even if it's a comment, because existing backups may be encrypted
 /// with it.
 ///
 /// # Errors
-/// [`KeyFileError`] if there is nothing to try.
+/// Returns a [`KeyFileError`] if there is nothing to try.
 pub fn read_passphrases(
     bytes: &[u8],
     mut warn: impl FnMut(KeyFileWarning),
@@ -201,7 +202,7 @@ pub fn read_passphrases(
     if let Some(first) = head_lines.find(|line| !line.is_empty())
         && !found.contains(&first)
     {
-        // This must not come after lines that are only guesses, which could use up the work limit.
+        // Try this before the lines that are only guesses, which could exhaust the work limit.
         found.insert(found.len().min(1), first);
     }
     if found.is_empty() {
@@ -214,8 +215,8 @@ pub fn read_passphrases(
     Ok(owned.map(Identity::Passphrase).collect())
 }
 
-/// A passphrase can contain `#` or start with it, so a comment must be a full line that has
-/// whitespace or nothing after its `#` signs.
+/// Returns the lines that aren't comments. A passphrase can contain or start with `#`, so a comment
+/// must be a full line whose leading `#` signs are followed by whitespace or nothing.
 fn passphrase_lines(text: &SavedText) -> impl Iterator<Item = Entry<'_>> {
     text.lines().filter(|entry| {
         let mut words = entry.text.split_whitespace();

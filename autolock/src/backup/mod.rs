@@ -1,9 +1,9 @@
-//! Sealed backup files.
+//! Encrypted backup files.
 //!
-//! A file has the format `age-encryption.org/v1`: a text header with one stanza for each who can
-//! open it, then the content in chunks of 64 KiB. Public keys get a stanza that `age` and `rage` know
-//! too; passphrases and unlock keys have types of stanzas of our own. Whoever seals needs no secret:
-//! a passphrase or an unlock key becomes a public key first.
+//! Backups use the `age-encryption.org/v1` format: a text header with one stanza per recipient,
+//! followed by the contents in 64 KiB chunks. Public keys use the standard stanza that `age` and
+//! `rage` support, while passphrases and unlock keys use Waxseal-specific stanza types. Encrypting
+//! requires no secrets because a passphrase or unlock key is first converted to a public key.
 
 mod header;
 mod key_files;
@@ -20,5 +20,5 @@ pub use key_files::{
 pub use recipient::{Identity, ParseKeyError, PassphraseCost, Recipient, SALT_BYTES};
 pub use stream::{OpenReader, SealWriter, StreamError};
 
-/// Bytes of the random input that [`seal_header`] needs for each recipient.
+/// Number of random bytes that [`seal_header`] needs for each recipient.
 pub const SECRET_BYTES: usize = 32;

@@ -1,4 +1,4 @@
-//! Who can open a backup: public keys, and the secrets behind them.
+//! Backup recipients (public keys) and their corresponding secrets.
 
 use std::fmt;
 
@@ -12,36 +12,36 @@ use zeroize::Zeroizing;
 
 use crate::UnlockKey;
 
-/// Bytes of a passphrase's salt.
+/// Length of a passphrase salt in bytes.
 pub const SALT_BYTES: usize = 16;
 
 const PUBLIC_PREFIX: &str = "age";
 const SECRET_PREFIX: &str = "age-secret-key-";
 
-/// The type of a public key's stanza, which `age` defines.
+/// The stanza type that `age` defines for public keys.
 pub(super) const KEY_STANZA: &str = "X25519";
 pub(super) const PASSPHRASE_STANZA: &str = "waxseal/argon2id";
 pub(super) const UNLOCK_KEY_STANZA: &str = "waxseal/unlock-key";
 
-/// A public key that a backup is sealed for.
+/// A public key that a backup is encrypted to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Recipient {
-    /// Type and arguments of its stanza, without the last one, which differs in each file.
+    /// The stanza's type and arguments, except for the last argument, which is unique to each file.
     pub(super) words: Vec<String>,
     pub(super) key: [u8; 32],
 }
 
-/// The cost of trying one passphrase. It stands in the header, so that later releases may raise it.
+/// The cost of trying a passphrase. It is stored in the header so that later releases can raise it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PassphraseCost {
     /// Memory in KiB.
     pub memory_kib: u32,
-    /// Passes over the memory.
+    /// Number of passes over the memory.
     pub passes: u32,
 }
 
 impl Default for PassphraseCost {
-    /// The second recommendation of RFC 9106, for hosts with little memory.
+    /// Uses the second recommended option in RFC 9106, which is meant for hosts with little memory.
     fn default() -> PassphraseCost {
         PassphraseCost {
             memory_kib: 64 * 1024,
@@ -51,7 +51,7 @@ impl Default for PassphraseCost {
 }
 
 impl PassphraseCost {
-    /// A file that asks for more is refused: it would only keep its reader busy.
+    /// The maximum cost. Files that require more are rejected because they would tie up the reader.
     const MOST: PassphraseCost = PassphraseCost {
         memory_kib: 1024 * 1024,
         passes: 16,
@@ -60,7 +60,7 @@ impl PassphraseCost {
     /// Limit on the total [`PassphraseCost::work`] that is spent on one file.
     pub(super) const MAX_WORK: u64 = Self::MOST.work();
 
-    /// A measure that is proportional to the time of one attempt.
+    /// Returns a value proportional to the time that one attempt takes.
     pub(super) const fn work(self) -> u64 {
         self.memory_kib as u64 * self.passes as u64
     }
@@ -70,13 +70,13 @@ impl PassphraseCost {
     }
 }
 
-/// What opens a backup.
+/// A secret that can decrypt a backup.
 pub enum Identity {
-    /// The secret of a public key: `AGE-SECRET-KEY-1…`.
+    /// An age secret key (`AGE-SECRET-KEY-1…`).
     Key(Box<StaticSecret>),
     /// A passphrase.
     Passphrase(Zeroizing<String>),
-    /// The unlock key that the cluster had when the backup was made.
+    /// The cluster's unlock key at the time of the backup.
     UnlockKey(UnlockKey),
 }
 
@@ -90,32 +90,32 @@ impl fmt::Debug for Identity {
     }
 }
 
-/// Why a text is no key.
+/// An error from parsing a key.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ParseKeyError {
-    /// Not an X25519 key of age, or mistyped.
-    #[error("it is no public key of age (`age1…`, 62 characters); copy the whole key")]
+    /// The text is mistyped or isn't an age X25519 public key.
+    #[error("not a valid age public key (`age1…`, 62 characters); copy the entire key")]
     Public,
-    /// A secret key where a public one belongs.
+    /// A secret key was given instead of a public key.
     #[error(
-        "it is a secret key; a backup is sealed for the public one, `age1…`, which `age-keygen -y` \
-         prints"
+        "this is a secret key, but backups are encrypted with the public key (`age1…`); run \
+         `age-keygen -y` to print it"
     )]
     SecretGiven,
-    /// Not a secret key of age, or mistyped.
-    #[error("it is no secret key of age (`AGE-SECRET-KEY-1…`, 74 characters); copy the whole key")]
+    /// The text is mistyped or isn't an age secret key.
+    #[error("not a valid age secret key (`AGE-SECRET-KEY-1…`, 74 characters); copy the entire key")]
     Secret,
-    /// Words that are no type and arguments of a stanza.
-    #[error("the description of who can open the backup is malformed")]
+    /// The stanza type or arguments are invalid.
+    #[error("the backup recipient is malformed")]
     Stanza,
 }
 
 impl Recipient {
-    /// Reads `age1…`.
+    /// Parses an `age1…` public key.
     ///
     /// # Errors
-    /// [`ParseKeyError`], without the text.
+    /// Returns a [`ParseKeyError`], which never includes the input.
     pub fn parse(text: &str) -> Result<Recipient, ParseKeyError> {
         if text.to_ascii_lowercase().starts_with(SECRET_PREFIX) {
             return Err(ParseKeyError::SecretGiven);
@@ -127,14 +127,14 @@ impl Recipient {
         })
     }
 
-    /// The public key of a passphrase. Takes `cost`.
+    /// Derives the public key for a passphrase, using the time and memory set by `cost`.
     pub fn of_passphrase(
         passphrase: &str,
         salt: [u8; SALT_BYTES],
         cost: PassphraseCost,
     ) -> Recipient {
         let secret = secret_of_passphrase(passphrase, &salt, cost)
-            .expect("the salt has a valid length, and the cost is the default's or lower");
+            .expect("the salt length is valid, and the cost is at most the default");
         Recipient {
             words: vec![
                 PASSPHRASE_STANZA.to_owned(),
@@ -146,7 +146,7 @@ impl Recipient {
         }
     }
 
-    /// The public key of an unlock key.
+    /// Derives the public key for an unlock key.
     pub fn of_unlock_key(key: &UnlockKey) -> Recipient {
         Recipient {
             words: vec![UNLOCK_KEY_STANZA.to_owned()],
@@ -154,10 +154,10 @@ impl Recipient {
         }
     }
 
-    /// Reads what [`Recipient::words`] and [`Recipient::key`] gave.
+    /// Rebuilds a recipient from the output of [`Recipient::words`] and [`Recipient::key`].
     ///
     /// # Errors
-    /// [`ParseKeyError::Stanza`].
+    /// Returns [`ParseKeyError::Stanza`] if `words` is invalid.
     pub fn from_parts(words: Vec<String>, key: [u8; 32]) -> Result<Recipient, ParseKeyError> {
         let known = matches!(
             words.first().map(String::as_str),
@@ -172,29 +172,29 @@ impl Recipient {
         }
     }
 
-    /// Type and arguments of its stanza.
+    /// Returns the stanza's type and arguments.
     pub fn words(&self) -> &[String] {
         &self.words
     }
 
-    /// The public key.
+    /// Returns the public key.
     pub fn key(&self) -> &[u8; 32] {
         &self.key
     }
 }
 
 impl Identity {
-    /// Reads `AGE-SECRET-KEY-1…`.
+    /// Parses an `AGE-SECRET-KEY-1…` secret key.
     ///
     /// # Errors
-    /// [`ParseKeyError::Secret`], without the text.
+    /// Returns [`ParseKeyError::Secret`], which never includes the input.
     pub fn parse(text: &str) -> Result<Identity, ParseKeyError> {
         let key = decode(SECRET_PREFIX, text).ok_or(ParseKeyError::Secret)?;
         Ok(Identity::Key(Box::new(StaticSecret::from(*key))))
     }
 }
 
-/// Decodes 32 bytes of Bech32 with this prefix.
+/// Decodes a 32-byte Bech32 value with the given prefix.
 fn decode(prefix: &str, text: &str) -> Option<Zeroizing<[u8; 32]>> {
     let checked = CheckedHrpstring::new::<Bech32>(text).ok()?;
     if checked.hrp() != Hrp::parse(prefix).ok()? {
@@ -208,7 +208,7 @@ fn decode(prefix: &str, text: &str) -> Option<Zeroizing<[u8; 32]>> {
     bytes.next().is_none().then_some(key)
 }
 
-/// The secret key of a passphrase; `None` for parameters that argon2 does not take.
+/// Derives the secret key for a passphrase. Returns `None` if Argon2 rejects the parameters.
 pub(super) fn secret_of_passphrase(
     passphrase: &str,
     salt: &[u8],
@@ -226,7 +226,7 @@ pub(super) fn secret_of_unlock_key(key: &UnlockKey) -> StaticSecret {
     let mut secret = Zeroizing::new([0; 32]);
     Hkdf::<Sha256>::new(None, key.expose_bytes())
         .expand(b"waxseal backup for an unlock key, version 1", &mut *secret)
-        .expect("32 bytes are a valid length");
+        .expect("32 bytes is a valid output length");
     StaticSecret::from(*secret)
 }
 
@@ -234,7 +234,7 @@ pub(super) fn secret_of_unlock_key(key: &UnlockKey) -> StaticSecret {
 mod tests {
     use super::*;
 
-    // The secret is 32 times 0x42.
+    // The secret key is 32 bytes of 0x42.
     const PUBLIC: &str = "age1zvkyg2lqzraa2lnjvqej32nkuu0ues2s82hzrye869xeexvn73equnujwj";
     const SECRET: &str =
         "AGE-SECRET-KEY-1GFPYYSJZGFPYYSJZGFPYYSJZGFPYYSJZGFPYYSJZGFPYYSJZGFPQ4EGAEX";

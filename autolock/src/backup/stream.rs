@@ -1,4 +1,4 @@
-//! The content of a backup: chunks of 64 KiB, each sealed with its number and whether it is the last.
+//! The backup payload: 64 KiB chunks, each sealed with its number and a last-chunk flag.
 
 use std::io::{self, Read, Write};
 
@@ -15,20 +15,20 @@ const CHUNK_BYTES: usize = 64 * 1024;
 const TAG_BYTES: usize = 16;
 const SALT_BYTES: usize = 16;
 
-/// Seals what is written. Without [`SealWriter::finish`] the file is cut, and its readers notice.
+/// An encrypting writer. Unless [`SealWriter::finish`] is called, readers see a truncated file.
 pub struct SealWriter<W> {
     out: W,
     cipher: Box<ChaCha20Poly1305>,
     number: u64,
-    /// The present chunk, with room for its tag.
+    /// The current chunk, with spare capacity for its tag.
     chunk: Zeroizing<Vec<u8>>,
 }
 
 impl<W: Write> SealWriter<W> {
-    /// Begins the content behind the header. `salt` is random.
+    /// Starts the payload after the header. `salt` must be random.
     ///
     /// # Errors
-    /// That of `out`.
+    /// Returns any error from `out`.
     pub fn new(mut out: W, key: &FileKey, salt: [u8; SALT_BYTES]) -> io::Result<SealWriter<W>> {
         out.write_all(&salt)?;
         Ok(SealWriter {
@@ -44,7 +44,7 @@ impl<W: Write> SealWriter<W> {
         let tag = self
             .cipher
             .encrypt_inout_detached(&nonce, &[], self.chunk.as_mut_slice().into())
-            .expect("a chunk is short");
+            .expect("chunks are within the cipher's size limit");
         scrub_stack();
         self.chunk.extend_from_slice(&tag);
         self.out.write_all(&self.chunk)?;
@@ -56,7 +56,7 @@ impl<W: Write> SealWriter<W> {
     /// Seals the last chunk.
     ///
     /// # Errors
-    /// That of the writer below.
+    /// Returns any error from the underlying writer.
     pub fn finish(mut self) -> io::Result<W> {
         self.seal(true)?;
         self.out.flush()?;
@@ -66,7 +66,7 @@ impl<W: Write> SealWriter<W> {
 
 impl<W: Write> Write for SealWriter<W> {
     fn write(&mut self, plain: &[u8]) -> io::Result<usize> {
-        // A full chunk waits: it may be the last.
+        // A full chunk is held until more data arrives because it might be the last one.
         if self.chunk.len() == CHUNK_BYTES && !plain.is_empty() {
             self.seal(false)?;
         }
@@ -80,40 +80,40 @@ impl<W: Write> Write for SealWriter<W> {
     }
 }
 
-/// Why sealed content does not open.
+/// An error from decrypting the payload.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum StreamError {
-    /// Bytes changed, or are those of another file.
+    /// The data was modified or comes from a different file.
     #[error(
-        "the backup is damaged between bytes {from} and {to} behind its header: bytes changed, are \
-         missing, or belong to another file"
+        "the backup is corrupt between bytes {from} and {to} after the header: the data was \
+         modified, is missing, or belongs to another file"
     )]
     Damaged {
-        /// First byte of the chunk.
+        /// Offset of the start of the chunk.
         from: u64,
-        /// First byte behind it.
+        /// Offset just past the end of the chunk.
         to: u64,
     },
     /// The last chunk is missing.
-    #[error("the backup ends early, after {bytes} bytes behind its header: it was cut")]
+    #[error("the backup is truncated: it ends {bytes} bytes after the header")]
     Cut {
-        /// What was there.
+        /// Number of payload bytes found.
         bytes: u64,
     },
-    /// Something follows the last chunk.
-    #[error("the backup has more bytes behind its end: two files were joined")]
+    /// There is data after the last chunk.
+    #[error("the backup has extra data at the end, as if two files were concatenated")]
     Trailing,
 }
 
-/// Opens sealed content. Nothing of a chunk is given out before it was checked.
+/// A decrypting reader. It authenticates each chunk before returning any of its data.
 pub struct OpenReader<R> {
     source: R,
     cipher: Box<ChaCha20Poly1305>,
     number: u64,
-    /// The present chunk, sealed.
+    /// The current chunk, still sealed.
     sealed: Vec<u8>,
-    /// The one that follows: the last chunk is known by the end behind it.
+    /// The next chunk, read ahead to detect whether the current chunk is the last.
     next: Vec<u8>,
     plain: Zeroizing<Vec<u8>>,
     taken: usize,
@@ -121,10 +121,10 @@ pub struct OpenReader<R> {
 }
 
 impl<R: Read> OpenReader<R> {
-    /// Opens the content that follows a header.
+    /// Opens the payload that follows a header.
     ///
     /// # Errors
-    /// That of `source`, and [`StreamError::Cut`] in an [`io::Error`].
+    /// Returns any error from `source`, or [`StreamError::Cut`] wrapped in an [`io::Error`].
     pub fn new(mut source: R, key: &FileKey) -> io::Result<OpenReader<R>> {
         let mut salt = Vec::with_capacity(SALT_BYTES);
         source
@@ -175,7 +175,7 @@ impl<R: Read> OpenReader<R> {
             self.number += 1;
             return Ok(());
         }
-        // Whole chunks of which one too few or too many is there open with the other mark.
+        // If the chunk opens with the opposite last-chunk flag, entire chunks were cut or appended.
         let error = match (self.open_as(!is_last), is_last) {
             (true, true) => StreamError::Cut { bytes: to },
             (true, false) => StreamError::Trailing,
@@ -185,7 +185,7 @@ impl<R: Read> OpenReader<R> {
         Err(io::Error::other(error))
     }
 
-    /// Opens the present chunk as the last one, or as one before it.
+    /// Tries to open the current chunk with the given last-chunk flag.
     fn open_as(&mut self, is_last: bool) -> bool {
         self.plain.clear();
         self.plain.extend_from_slice(&self.sealed);
@@ -221,7 +221,7 @@ impl<R: Read> Read for OpenReader<R> {
     }
 }
 
-/// The cipher with the key of the content, which lies on the heap as the key of the file does.
+/// Returns the payload cipher. Like the file key, it is kept on the heap.
 fn cipher(key: &FileKey, salt: &[u8]) -> Box<ChaCha20Poly1305> {
     let cipher = boxed_cipher(key, salt);
     scrub_stack();
@@ -234,7 +234,7 @@ fn boxed_cipher(key: &FileKey, salt: &[u8]) -> Box<ChaCha20Poly1305> {
     Box::new(ChaCha20Poly1305::new((&*key).into()))
 }
 
-/// 11 bytes with the chunk's number, then 1 for the last chunk.
+/// Builds a nonce from the 11-byte chunk number and a final byte that is 1 for the last chunk.
 fn nonce(number: u64, is_last: bool) -> Nonce<ChaCha20Poly1305> {
     let mut nonce = Nonce::<ChaCha20Poly1305>::default();
     nonce[3..11].copy_from_slice(&number.to_be_bytes());

@@ -1,20 +1,21 @@
-//! The key file of a node: its TLS key and, on a manager, the DEKs of its log.
+//! A node's key file, which holds its TLS key and, on a manager, the DEKs for its log.
 //!
-//! It is one PEM text, so that a rename replaces all keys at once. An open file has a `PRIVATE KEY`
-//! block, which openssl reads, and a `WAXSEAL KEY CHAIN` block. A sealed file has a single
-//! `WAXSEAL SEALED KEY CHAIN` block with all keys. The `WAXSEAL` blocks have this format:
+//! All keys are in a single PEM file so that one rename replaces them atomically. An unsealed file
+//! has a `PRIVATE KEY` block, which OpenSSL can read, and a `WAXSEAL KEY CHAIN` block. A sealed
+//! file has a single `WAXSEAL SEALED KEY CHAIN` block with all keys. The `WAXSEAL` blocks use this
+//! format:
 //!
-//! | offset | length | meaning |
+//! | Offset | Length | Contents |
 //! |---|---|---|
-//! | 0 | 16 | preamble: magic `WXSKEYCH`, format, CRC-32 |
-//! | 16 | 1 | 0 open, 1 sealed |
-//! | 17 | 8 | epoch of the unlock key |
-//! | 25 | 2 + n | cluster id, empty before the node has one |
-//! | | 2 + n | node id, likewise |
-//! | | 32 | sealed: salt; open: SHA-256 over the rest of the block and the PKCS#8 DER |
-//! | | 16 | sealed: key-check value |
-//! | | rest | the keys; sealed: AES-256-GCM under the KEK, then its tag, all of the above in the AAD |
-//! | | 4 | sealed: CRC-32 over all before, which distinguishes damage from a wrong key |
+//! | 0 | 16 | preamble: magic `WXSKEYCH`, format version, CRC-32 |
+//! | 16 | 1 | 0 if unsealed, 1 if sealed |
+//! | 17 | 8 | unlock key epoch |
+//! | 25 | 2 + n | cluster ID, empty until the node has one |
+//! | | 2 + n | node ID, empty until the node has one |
+//! | | 32 | salt if sealed, otherwise SHA-256 of the rest of the block and the PKCS#8 DER |
+//! | | 16 | key check value, if sealed |
+//! | | rest | the keys; if sealed, AES-256-GCM under the KEK plus its tag, with the above as AAD |
+//! | | 4 | CRC-32 of all preceding bytes, if sealed; distinguishes corruption from a wrong key |
 
 mod pem;
 
@@ -29,13 +30,13 @@ use crate::codec::{FormatError, PREAMBLE_LEN, Reader};
 use crate::keys::{Dek, DekRing, Kek, KeyCheck, SALT_LEN};
 use crate::{UnlockKey, codec};
 
-/// The format that this program writes.
+/// The format version that this binary writes.
 pub const KEY_FILE_FORMAT: u16 = 1;
 
-/// Largest key file that is read. A PKCS#8 key, 17 DEKs and two ids need about 2 KiB.
+/// Maximum key file size. A PKCS#8 key, 17 DEKs, and two IDs take about 2 KiB.
 pub const MAX_KEY_FILE_BYTES: usize = 64 * 1024;
 
-/// Most DEKs of unfinished rotations. A rotation finishes with a snapshot of the log.
+/// Maximum number of DEKs from unfinished rotations. Taking a snapshot finishes a rotation.
 pub const MAX_RETIRED_DEKS: usize = 16;
 
 const MAGIC: &[u8; 8] = b"WXSKEYCH";
@@ -44,40 +45,40 @@ const LABEL_OPEN: &str = "WAXSEAL KEY CHAIN";
 const LABEL_SEALED: &str = "WAXSEAL SEALED KEY CHAIN";
 const WHAT: &str = "the key file";
 
-/// The decrypted key file of a node.
+/// A node's decrypted key file.
 pub struct KeyFile {
     /// The unencrypted header.
     pub header: KeyFileHeader,
-    /// The TLS key, PKCS#8 DER.
+    /// The TLS key in PKCS#8 DER format.
     node_key: Zeroizing<Vec<u8>>,
-    /// The keys of the Raft log; `None` on a worker.
+    /// The keys for the Raft log, or `None` on a worker.
     pub raft: Option<RaftKeys>,
 }
 
-/// The unencrypted header of a key file; it is authenticated if the file is sealed.
+/// The unencrypted header of a key file. It is authenticated if the file is sealed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KeyFileHeader {
-    /// The cluster; empty before the node has been accepted.
+    /// The cluster ID. Empty until the node has been accepted.
     pub cluster_id: String,
-    /// The node; empty before the node has been accepted.
+    /// The node ID. Empty until the node has been accepted.
     pub node_id: String,
-    /// The epoch of the unlock key (or of its absence), see [`crate::UnlockState`].
+    /// The unlock key epoch, which is tracked even without a key. See [`crate::UnlockState`].
     pub kek_epoch: u64,
 }
 
-/// The keys of a manager's Raft log.
+/// The keys for a manager's Raft log.
 #[derive(Debug)]
 pub struct RaftKeys {
-    /// The random Raft id of this membership.
+    /// The random Raft ID for this membership.
     pub raft_id: u64,
-    /// The key that seals.
+    /// The key used to seal new data.
     pub current: Dek,
-    /// Keys of unfinished rotations, newest first: files on disk may still need them.
+    /// Keys from unfinished rotations, newest first. Files on disk may still use them.
     pub retired: Vec<Dek>,
 }
 
 impl RaftKeys {
-    /// Copies of all DEKs, to open the log with.
+    /// Returns copies of all DEKs for opening the log.
     pub fn deks(&self) -> DekRing {
         DekRing::new(
             self.current.duplicate(),
@@ -86,58 +87,61 @@ impl RaftKeys {
     }
 }
 
-/// Why a key file cannot be opened.
+/// An error from opening a key file.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum OpenError {
-    /// It is sealed, and no unlock key was given.
+    /// The file is sealed, but no unlock key was given.
     #[error("the key file is locked; unlock it with `docker swarm unlock`")]
     Locked(KeyFileHeader),
-    /// The key given is not the one that sealed it.
+    /// The file was sealed with a different key.
     #[error(
-        "the key file does not open with this unlock key; give the key of epoch {}, which this \
-         node saw last",
+        "this unlock key cannot decrypt the key file; use the key from epoch {}, which is the \
+         last key that this node received",
         .0.kek_epoch
     )]
     WrongKey(KeyFileHeader),
-    /// An unlock key was given, but the file is not sealed. An attacker may have replaced it, so it
-    /// is refused.
+    /// An unlock key was given, but the file isn't sealed. The file is rejected because an attacker
+    /// may have replaced it.
     #[error(
-        "an unlock key was given but the key file is not sealed; start without a key if autolock \
-         was turned off"
+        "an unlock key was given, but the key file is not encrypted; if autolock was disabled, \
+         start without a key"
     )]
     NotSealed(KeyFileHeader),
-    /// It is damaged.
+    /// The file is corrupt.
     #[error(
-        "the key file is damaged ({what}); restore it from a backup, which may be older than the \
-         log unless the unlock key was changed since"
+        "the key file is corrupt ({what}); restore it from a backup, which can be older than the \
+         log as long as the unlock key hasn't changed since"
     )]
     Damaged {
-        /// Which part.
+        /// Description of the problem.
         what: &'static str,
     },
-    /// A newer program wrote it.
+    /// The file was written by a newer version of Waxseal.
     #[error(
-        "the key file has format {version}, this program reads up to {supported}; start the newer program"
+        "the key file uses format version {version}, but this binary only supports up to version \
+         {supported}; run a newer version of Waxseal"
     )]
     TooNew {
-        /// The format that it names.
+        /// The file's format version.
         version: u16,
-        /// The newest format that this program reads.
+        /// The latest format version that this binary supports.
         supported: u16,
     },
 }
 
 /// Too many DEK rotations are unfinished.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("{MAX_RETIRED_DEKS} rotations of the log's key are unfinished; wait for a snapshot")]
+#[error(
+    "{MAX_RETIRED_DEKS} rotations of the Raft log key are unfinished; wait for the next snapshot"
+)]
 pub struct TooManyRetiredDeks;
 
 impl KeyFile {
-    /// A key file for a node's TLS key, given as PKCS#8 PEM.
+    /// Creates a key file from a node's TLS key in PKCS#8 PEM format.
     ///
     /// # Errors
-    /// [`OpenError::Damaged`] if `pkcs8_pem` is not one `PRIVATE KEY` block.
+    /// Returns [`OpenError::Damaged`] if `pkcs8_pem` isn't a single `PRIVATE KEY` block.
     pub fn new(
         header: KeyFileHeader,
         pkcs8_pem: &str,
@@ -152,19 +156,19 @@ impl KeyFile {
         Ok(file)
     }
 
-    /// The TLS key as PKCS#8 PEM.
+    /// Returns the TLS key in PKCS#8 PEM format.
     pub fn node_key_pkcs8_pem(&self) -> Zeroizing<String> {
         let mut text = Zeroizing::default();
         pem::encode(&mut text, LABEL_PKCS8, &self.node_key);
         text
     }
 
-    /// Replaces the TLS key.
+    /// Replaces the TLS key. On error, the key is unchanged.
     ///
     /// # Errors
-    /// [`OpenError::Damaged`] if `pkcs8_pem` is not one `PRIVATE KEY` block; nothing changes.
+    /// Returns [`OpenError::Damaged`] if `pkcs8_pem` isn't a single `PRIVATE KEY` block.
     pub fn replace_node_key(&mut self, pkcs8_pem: &str) -> Result<(), OpenError> {
-        let what = "not one PKCS#8 private key";
+        let what = "expected exactly one PKCS#8 private key";
         let blocks = parse_bounded(pkcs8_pem)?;
         match <[pem::Block; 1]>::try_from(blocks) {
             Ok([block]) if block.label == LABEL_PKCS8 && !block.bytes.is_empty() => {
@@ -175,12 +179,12 @@ impl KeyFile {
         }
     }
 
-    /// Makes `new` the current DEK, and keeps the former one for the files that it sealed. Write
-    /// the key file before you give the key to the store. Does nothing on a worker, or if `new` is
-    /// the current key.
+    /// Makes `new` the current DEK and keeps the previous DEK for the files that still use it.
+    /// Write the key file before passing the new key to the store. Does nothing on a worker or if
+    /// `new` is already the current key.
     ///
     /// # Errors
-    /// [`TooManyRetiredDeks`]; nothing changes.
+    /// Returns [`TooManyRetiredDeks`] without changing anything.
     pub fn rotate_dek(&mut self, new: Dek) -> Result<(), TooManyRetiredDeks> {
         let Some(raft) = &mut self.raft else {
             return Ok(());
@@ -196,7 +200,7 @@ impl KeyFile {
         Ok(())
     }
 
-    /// The file as unsealed PEM text.
+    /// Encodes the file as unsealed PEM.
     pub fn encode_open(&self) -> Zeroizing<String> {
         let mut head = self.encode_header(false);
         let keys = self.encode_raft_keys();
@@ -209,7 +213,7 @@ impl KeyFile {
         text
     }
 
-    /// The file as PEM text sealed under the unlock key. `salt` must be random and used only once.
+    /// Encodes the file as PEM, sealed with the unlock key. `salt` must be random and never reused.
     pub fn encode_sealed(
         &self,
         unlock_key: &UnlockKey,
@@ -233,11 +237,11 @@ impl KeyFile {
         text
     }
 
-    /// The header of a file and whether it is sealed, without a key and unauthenticated. For status
-    /// and messages.
+    /// Returns a file's header and whether the file is sealed. This needs no key and isn't
+    /// authenticated, so use it only for status output and messages.
     ///
     /// # Errors
-    /// [`OpenError::Damaged`] or [`OpenError::TooNew`].
+    /// Returns [`OpenError::Damaged`] or [`OpenError::TooNew`].
     pub fn peek(text: &str) -> Result<(KeyFileHeader, Sealing), OpenError> {
         let parts = Parts::split(text)?;
         let mut reader = Reader(&parts.block);
@@ -252,10 +256,10 @@ impl KeyFile {
         ))
     }
 
-    /// Opens a file. With an unlock key it must be sealed, without one it must not be.
+    /// Opens a key file. The file must be sealed if an unlock key is given, and unsealed otherwise.
     ///
     /// # Errors
-    /// See [`OpenError`]; only [`OpenError::Locked`] and [`OpenError::WrongKey`] mean "locked".
+    /// See [`OpenError`]. Only [`OpenError::Locked`] and [`OpenError::WrongKey`] mean "locked".
     pub fn open(text: &str, unlock_key: Option<&UnlockKey>) -> Result<Self, OpenError> {
         let parts = Parts::split(text)?;
         let mut reader = Reader(&parts.block);
@@ -269,7 +273,7 @@ impl KeyFile {
                 Self::open_plain(header, &parts.block, head_len, node_key)
             }
             _ => Err(OpenError::Damaged {
-                what: "its label and its content disagree",
+                what: "the PEM label does not match the contents",
             }),
         }
     }
@@ -281,13 +285,13 @@ impl KeyFile {
         unlock_key: &UnlockKey,
     ) -> Result<Self, OpenError> {
         let short = OpenError::Damaged {
-            what: "it is cut short",
+            what: "the file is truncated",
         };
-        // 1. The checksum detects damage.
+        // 1. The checksum detects corruption.
         let (block, crc) = block.split_last_chunk::<4>().ok_or(short.clone())?;
         if crc32fast::hash(block) != u32::from_be_bytes(*crc) {
             return Err(OpenError::Damaged {
-                what: "its checksum does not fit",
+                what: "checksum mismatch",
             });
         }
         let (head, rest) = block.split_at_checked(head_len).ok_or(short.clone())?;
@@ -295,7 +299,7 @@ impl KeyFile {
         let salt: [u8; SALT_LEN] = reader.array().ok_or(short.clone())?;
         let check = KeyCheck(reader.array().ok_or(short.clone())?);
         let (body, tag) = reader.0.split_last_chunk::<TAG_LEN>().ok_or(short)?;
-        // 2. The key-check value detects a wrong key. 3. The tag detects changes by an attacker.
+        // 2. The key check value detects a wrong key. 3. The tag detects tampering.
         let kek = Kek::derive(unlock_key, &salt, &[head]);
         if kek.check() != check {
             return Err(OpenError::WrongKey(header));
@@ -305,10 +309,10 @@ impl KeyFile {
         kek.sealer()
             .open(HEADER_NONCE, aad, &mut keys, tag)
             .map_err(|_| OpenError::Damaged {
-                what: "its authentication tag does not fit",
+                what: "authentication tag mismatch",
             })?;
         let mut reader = Reader(&keys);
-        let what = "its sealed keys";
+        let what = "the encrypted keys are malformed";
         let node_key = reader.short_bytes().ok_or(OpenError::Damaged { what })?;
         let node_key = Zeroizing::new(node_key.to_vec());
         let raft = read_raft_keys(&mut reader).ok_or(OpenError::Damaged { what })?;
@@ -328,7 +332,7 @@ impl KeyFile {
         let (head, rest) = block.split_at(head_len);
         let mut reader = Reader(rest);
         let digest: [u8; 32] = reader.array().ok_or(OpenError::Damaged {
-            what: "it is cut short",
+            what: "the file is truncated",
         })?;
         let keys = reader.0;
         let raft = read_raft_keys(&mut reader);
@@ -339,11 +343,11 @@ impl KeyFile {
         };
         if !bool::from(file.digest_open(head, keys).ct_eq(&digest)) {
             return Err(OpenError::Damaged {
-                what: "its digest does not fit",
+                what: "digest mismatch",
             });
         }
         let raft = raft.ok_or(OpenError::Damaged {
-            what: "its raft keys",
+            what: "the Raft keys are malformed",
         })?;
         Ok(Self { raft, ..file })
     }
@@ -407,11 +411,11 @@ impl fmt::Debug for KeyFile {
 pub enum Sealing {
     /// Readable without a key.
     Open,
-    /// Needs the unlock key.
+    /// Requires the unlock key.
     Sealed,
 }
 
-/// The blocks of a key file.
+/// The PEM blocks in a key file.
 struct Parts {
     block: Zeroizing<Vec<u8>>,
     node_key: Option<Zeroizing<Vec<u8>>>,
@@ -426,18 +430,18 @@ impl Parts {
                 LABEL_PKCS8 => &mut node_key,
                 _ => {
                     return Err(OpenError::Damaged {
-                        what: "a block of an unknown kind",
+                        what: "unknown PEM block type",
                     });
                 }
             };
             if place.replace(block.bytes).is_some() {
                 return Err(OpenError::Damaged {
-                    what: "two blocks of one kind",
+                    what: "duplicate PEM block",
                 });
             }
         }
         let block = ours.ok_or(OpenError::Damaged {
-            what: "no block of ours",
+            what: "the WAXSEAL block is missing",
         })?;
         Ok(Self { block, node_key })
     }
@@ -446,14 +450,16 @@ impl Parts {
 fn parse_bounded(text: &str) -> Result<Vec<pem::Block>, OpenError> {
     if text.len() > MAX_KEY_FILE_BYTES {
         return Err(OpenError::Damaged {
-            what: "longer than any key file",
+            what: "the file is too large",
         });
     }
-    pem::parse(text).ok_or(OpenError::Damaged { what: "not PEM" })
+    pem::parse(text).ok_or(OpenError::Damaged {
+        what: "invalid PEM",
+    })
 }
 
 fn read_header(reader: &mut Reader<'_>) -> Result<(KeyFileHeader, bool), OpenError> {
-    let what = "its header";
+    let what = "invalid header";
     codec::check_preamble(reader.0, MAGIC, KEY_FILE_FORMAT, WHAT).map_err(|err| match err {
         FormatError::TooNew {
             version, supported, ..
@@ -482,7 +488,7 @@ fn read_header(reader: &mut Reader<'_>) -> Result<(KeyFileHeader, bool), OpenErr
     read().ok_or(OpenError::Damaged { what })
 }
 
-/// Reads the output of [`KeyFile::encode_raft_keys`]; `None` if it is malformed.
+/// Parses the output of [`KeyFile::encode_raft_keys`]. Returns `None` if it is malformed.
 fn read_raft_keys(reader: &mut Reader<'_>) -> Option<Option<RaftKeys>> {
     fn dek(reader: &mut Reader<'_>) -> Option<Dek> {
         Some(Dek::from_bytes(reader.take(32)?.try_into().ok()?))

@@ -4,16 +4,15 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use zeroize::Zeroizing;
 
-/// Characters of base64 in a line, as RFC 7468 requires.
+/// Number of base64 characters per line, as required by RFC 7468.
 const LINE_CHARS: usize = 64;
 
-/// A decoded block.
 pub(crate) struct Block {
     pub(crate) label: String,
     pub(crate) bytes: Zeroizing<Vec<u8>>,
 }
 
-/// The blocks of a text, in order. Text outside of blocks is skipped, as openssl does.
+/// Parses all PEM blocks in order. Like OpenSSL, it skips text outside of blocks.
 pub(crate) fn parse(text: &str) -> Option<Vec<Block>> {
     let mut blocks = Vec::new();
     let mut lines = text.lines();
@@ -49,7 +48,7 @@ pub(crate) fn encode(out: &mut Zeroizing<String>, label: &str, bytes: &[u8]) {
     STANDARD.encode_string(bytes, &mut encoded);
     let added = encoded_len + encoded_len.div_ceil(LINE_CHARS) + 2 * (label.len() + 20);
     if out.capacity() - out.len() < added {
-        // A `String` that grows by itself would leave an unwiped copy behind.
+        // Letting the `String` grow would leave an unwiped copy in memory.
         let mut larger = Zeroizing::new(String::with_capacity(out.len() + added));
         larger.push_str(out);
         *out = larger;

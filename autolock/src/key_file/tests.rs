@@ -68,37 +68,34 @@ fn a_stripped_or_mixed_file_is_damaged() {
         OpenError::Damaged { what } => what,
         other => panic!("{other:?}"),
     };
-    assert_eq!(damaged(""), "no block of ours");
-    assert_eq!(damaged(PKCS8), "no block of ours");
+    assert_eq!(damaged(""), "the WAXSEAL block is missing");
+    assert_eq!(damaged(PKCS8), "the WAXSEAL block is missing");
     let sealed = manager().encode_sealed(&unlock_key(7), &[9; SALT_LEN]);
     assert_eq!(
         damaged(&format!("{PKCS8}{}", &*sealed)),
-        "its label and its content disagree"
+        "the PEM label does not match the contents"
     );
     assert_eq!(
         damaged(&format!("{}{}", &*sealed, &*sealed)),
-        "two blocks of one kind"
+        "duplicate PEM block"
     );
     let open = manager().encode_open();
     assert_eq!(
         damaged(open.strip_prefix(PKCS8).unwrap()),
-        "its label and its content disagree"
+        "the PEM label does not match the contents"
     );
     let foreign = open.replace("WAXSEAL KEY CHAIN", "EC PRIVATE KEY");
-    assert_eq!(damaged(&foreign), "a block of an unknown kind");
+    assert_eq!(damaged(&foreign), "unknown PEM block type");
     assert_eq!(
         damaged(&"x".repeat(MAX_KEY_FILE_BYTES + 1)),
-        "longer than any key file"
+        "the file is too large"
     );
-    // The key chain belongs to another TLS key.
+    // The key chain belongs to a different TLS key.
     let other = PKCS8.replace("aXQ=", "aXU=");
-    assert_eq!(
-        damaged(&open.replace(PKCS8, &other)),
-        "its digest does not fit"
-    );
+    assert_eq!(damaged(&open.replace(PKCS8, &other)), "digest mismatch");
 }
 
-/// Changes one byte of a block and keeps the PEM around it valid.
+/// Changes one byte of a block while keeping the PEM encoding valid.
 fn flipped(text: &str, label: &str, at: usize) -> Option<String> {
     let mut out = Zeroizing::new(String::new());
     for mut block in pem::parse(text).unwrap() {
@@ -132,7 +129,7 @@ fn every_changed_byte_is_detected() {
     }
 }
 
-/// A changed sealed file does not open even if its checksum is correct.
+/// A modified sealed file doesn't open, even if its checksum is correct.
 #[test]
 fn every_forged_byte_is_detected() {
     let key = unlock_key(7);
@@ -255,7 +252,7 @@ fn debug_hides_all_keys() {
     );
 }
 
-/// Files of format 1 as they were first written. Every later version must read them.
+/// These files are in the original format 1. Every later version must be able to read them.
 #[test]
 fn reads_the_golden_files() {
     let open = include_str!("../../tests/golden/key-file-v1-open.pem");

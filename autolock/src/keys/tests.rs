@@ -24,7 +24,7 @@ fn a_dek_opens_nothing_of_another_owner() {
         seal(&owner("c", "n", 2), "p", b"id"),
         seal(&owner("c", "n", 1), "q", b"id"),
         seal(&owner("c", "n", 1), "p", b"ie"),
-        // The parts are length-prefixed, so moving a byte between them gives another key.
+        // The parts are length-prefixed, so moving a byte between them gives a different key.
         seal(&owner("cn", "", 1), "p", b"id"),
         seal(&owner("", "cn", 1), "p", b"id"),
     ] {

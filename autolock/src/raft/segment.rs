@@ -1,39 +1,40 @@
-//! The sealed log format: segments of records. Each record is bound to its position and to the
-//! record before.
+//! The sealed log format. A log consists of segments of records, and each record is bound to its
+//! position and to the previous record.
 //!
-//! Header, [`SEGMENT_HEADER_LEN`] bytes:
+//! The segment header is [`SEGMENT_HEADER_LEN`] bytes long:
 //!
-//! | offset | length | meaning |
+//! | Offset | Length | Contents |
 //! |---|---|---|
-//! | 0 | 16 | preamble: magic `WXSLOGSG`, format, CRC-32 |
-//! | 16 | 8 | id of the DEK |
-//! | 24 | 32 | digest of the owner |
-//! | 56 | 16 | random segment id |
-//! | 72 | 8 | sequence number of the segment |
-//! | 80 | 8 | index of the first entry that it may hold |
+//! | 0 | 16 | preamble: magic `WXSLOGSG`, format version, CRC-32 |
+//! | 16 | 8 | DEK ID |
+//! | 24 | 32 | owner digest |
+//! | 56 | 16 | random segment ID |
+//! | 72 | 8 | segment sequence number |
+//! | 80 | 8 | index of the first entry that the segment may hold |
 //! | 88 | 1 | 1 if there is a previous segment |
 //! | 89 | 7 | zero |
-//! | 96 | 16 | id of the previous segment |
-//! | 112 | 8 | records in it |
-//! | 120 | 16 | its last tag |
+//! | 96 | 16 | ID of the previous segment |
+//! | 112 | 8 | number of records in the previous segment |
+//! | 120 | 16 | last tag in the previous segment |
 //! | 136 | 36 | zero |
-//! | 172 | 4 | CRC-32 of all before, which distinguishes damage from another key or owner |
-//! | 176 | 16 | tag over all before, under the segment's key |
+//! | 172 | 4 | CRC-32 of the preceding bytes; tells corruption from a wrong key or owner |
+//! | 176 | 16 | tag over the preceding bytes, using the segment's key |
 //!
-//! Record: [`RECORD_HEADER_LEN`] bytes header, the sealed body, its tag, zeros up to 8 bytes:
+//! A record is a [`RECORD_HEADER_LEN`]-byte header, a sealed body, and a tag, zero-padded to a
+//! multiple of 8 bytes:
 //!
-//! | offset | length | meaning |
+//! | Offset | Length | Contents |
 //! |---|---|---|
 //! | 0 | 2 | `WX` |
 //! | 2 | 1 | kind |
 //! | 3 | 1 | zero |
-//! | 4 | 4 | length of the body |
-//! | 8 | 8 | number in the segment, from 0: the nonce |
+//! | 4 | 4 | body length |
+//! | 8 | 8 | zero-based record number in the segment, used as the nonce |
 //! | 16 | 8 | index |
 //! | 24 | 8 | term |
-//! | 32 | 8 | Raft id of the term's leader |
-//! | 40 | 4 | offset up to which the segment was synced before this was written |
-//! | 44 | 4 | CRC-32 of the 44 bytes, seeded with the segment id |
+//! | 32 | 8 | Raft ID of the term's leader |
+//! | 40 | 4 | offset up to which the segment was synced before this record was written |
+//! | 44 | 4 | CRC-32 of the preceding 44 bytes, seeded with the segment ID |
 //!
 //! All numbers are big-endian.
 
@@ -41,16 +42,16 @@ use crate::aead::{Aad, HEADER_NONCE, Sealer, TAG_LEN, Tag, counter_nonce};
 use crate::codec::{self, FormatError, PREAMBLE_LEN, Reader};
 use crate::{Dek, DekId, DekRing, Owner};
 
-/// The format that this program writes.
+/// The format version that this binary writes.
 pub const SEGMENT_FORMAT: u16 = 1;
 
-/// Bytes of a segment's header.
+/// Length of a segment header in bytes.
 pub const SEGMENT_HEADER_LEN: usize = 192;
 
-/// Bytes of a record's header.
+/// Length of a record header in bytes.
 pub const RECORD_HEADER_LEN: usize = 48;
 
-/// Records start at multiples of this, which shortens the search for the next one.
+/// Record alignment in bytes. Aligning records speeds up scanning for the next record.
 pub const RECORD_ALIGN: usize = 8;
 
 const MAGIC: &[u8; 8] = b"WXSLOGSG";
@@ -60,47 +61,47 @@ const SIGNED_LEN: usize = SEGMENT_HEADER_LEN - TAG_LEN;
 const HEADER_CRC_AT: usize = SIGNED_LEN - 4;
 const CRC_AT: usize = RECORD_HEADER_LEN - 4;
 
-/// The random id of a segment.
+/// A segment's random ID.
 pub type SegmentId = [u8; 16];
 
 /// The end of the previous segment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ChainLink {
-    /// Its id.
+    /// ID of the previous segment.
     pub segment_id: SegmentId,
-    /// Number of its valid records; a torn tail may follow them.
+    /// Number of valid records in that segment. A torn tail may follow them.
     pub records: u64,
-    /// The tag of the last of them, or of the header if there is none.
+    /// Tag of the last valid record, or of the header if there are no records.
     pub tag: Tag,
 }
 
 /// The header of a segment.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SegmentHeader {
-    /// The key that seals it.
+    /// ID of the key that seals the segment.
     pub dek_id: DekId,
-    /// Its random id.
+    /// The segment's random ID.
     pub segment_id: SegmentId,
-    /// Its number in the order of segments, from 1.
+    /// The segment's sequence number, starting at 1.
     pub sequence: u64,
-    /// The index of the first entry that it may hold.
+    /// Index of the first entry that the segment may hold.
     pub first_index: u64,
-    /// The previous segment; `None` for the first of a log.
+    /// The previous segment, or `None` for the first segment in a log.
     pub previous: Option<ChainLink>,
 }
 
 /// The kind of a record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RecordKind {
-    /// An entry without content, the first of a new leader.
+    /// An empty entry, which a new leader writes first.
     Blank,
-    /// An entry with a command.
+    /// An entry that contains a command.
     Normal,
-    /// An entry with a membership.
+    /// An entry that contains a membership configuration.
     Membership,
-    /// Deletes all entries from this index on.
+    /// Deletes all entries at or after this index.
     Truncate,
-    /// Notes that entries up to this one are committed.
+    /// Marks the entries up to this index as committed.
     Committed,
 }
 
@@ -126,39 +127,39 @@ impl RecordKind {
         }
     }
 
-    /// Whether it is an entry of the Raft log.
+    /// Returns whether the record is a Raft log entry.
     pub fn is_entry(self) -> bool {
         matches!(self, Self::Blank | Self::Normal | Self::Membership)
     }
 }
 
-/// The unencrypted header of a record, with its position.
+/// A record's unencrypted header, which includes its position.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RecordHeader {
-    /// Its kind.
+    /// The record kind.
     pub kind: RecordKind,
-    /// Bytes of the body, without tag.
+    /// Length of the body in bytes, excluding the tag.
     pub body_len: u32,
-    /// Its number in the segment, from 0.
+    /// The record's number within the segment, starting at 0.
     pub number: u64,
     /// The Raft index.
     pub index: u64,
     /// The Raft term.
     pub term: u64,
-    /// The Raft id of the term's leader.
+    /// The Raft ID of the term's leader.
     pub leader: u64,
-    /// The offset up to which the segment was synced before this record was written. It is not
-    /// authenticated, as it only distinguishes a torn tail from damage.
+    /// The offset up to which the segment was synced before this record was written. It isn't
+    /// authenticated because it is used only to distinguish a torn tail from corruption.
     pub synced_to: u32,
 }
 
-/// Bytes that a record with a body of this length takes in the segment.
+/// Returns the on-disk size of a record with the given body length.
 pub fn record_disk_len(body_len: usize) -> usize {
     (RECORD_HEADER_LEN + body_len + TAG_LEN).next_multiple_of(RECORD_ALIGN)
 }
 
 impl RecordHeader {
-    /// The header's bytes.
+    /// Encodes the header.
     pub fn encode(&self, segment_id: &SegmentId) -> [u8; RECORD_HEADER_LEN] {
         let mut out = [0; RECORD_HEADER_LEN];
         out[..2].copy_from_slice(&RECORD_MAGIC);
@@ -172,8 +173,8 @@ impl RecordHeader {
         out
     }
 
-    /// Sets in an encoded header the offset up to which the segment is synced, which is only known
-    /// when the batch is written.
+    /// Sets the synced offset in an encoded header. The offset isn't known until the batch is
+    /// written.
     pub fn set_synced_to(
         header: &mut [u8; RECORD_HEADER_LEN],
         segment_id: &SegmentId,
@@ -184,7 +185,7 @@ impl RecordHeader {
         header[CRC_AT..].copy_from_slice(&crc.to_be_bytes());
     }
 
-    /// Reads a header; `None` if the bytes are not a record header of this segment.
+    /// Decodes a header. Returns `None` if the bytes aren't a record header from this segment.
     pub fn decode(bytes: &[u8], segment_id: &SegmentId) -> Option<Self> {
         let bytes: &[u8; RECORD_HEADER_LEN] = bytes.first_chunk()?;
         let mut reader = Reader(bytes);
@@ -207,7 +208,7 @@ impl RecordHeader {
         (reader.u32()? == record_crc(bytes, segment_id)).then_some(header)
     }
 
-    /// Bytes that the record takes in the segment.
+    /// Returns the record's on-disk size in bytes.
     pub fn disk_len(&self) -> u64 {
         record_disk_len(self.body_len as usize) as u64
     }
@@ -221,7 +222,7 @@ fn record_crc(header: &[u8; RECORD_HEADER_LEN], segment_id: &SegmentId) -> u32 {
 }
 
 impl SegmentHeader {
-    /// The header's bytes and the cipher of its records.
+    /// Returns the encoded header and the cipher for the segment's records.
     pub fn seal(&self, dek: &Dek, owner: &Owner) -> ([u8; SEGMENT_HEADER_LEN], SegmentCipher) {
         let mut out = [0; SEGMENT_HEADER_LEN];
         out[..PREAMBLE_LEN].copy_from_slice(&codec::preamble(MAGIC, SEGMENT_FORMAT));
@@ -243,10 +244,10 @@ impl SegmentHeader {
         (out, SegmentCipher::new(sealer, self, tag))
     }
 
-    /// Reads a header, and verifies it with the key that it names.
+    /// Decodes a header and verifies it with the key that it refers to.
     ///
     /// # Errors
-    /// Every [`FormatError`].
+    /// Can return any [`FormatError`].
     pub fn open(
         bytes: &[u8],
         deks: &DekRing,
@@ -325,22 +326,22 @@ impl SegmentCipher {
         }
     }
 
-    /// The segment's id.
+    /// Returns the segment's ID.
     pub fn segment_id(&self) -> &SegmentId {
         &self.segment_id
     }
 
-    /// The key that the segment is sealed under.
+    /// Returns the ID of the key that seals the segment.
     pub fn dek_id(&self) -> DekId {
         self.dek_id
     }
 
-    /// The header's tag, which the first record is chained to.
+    /// Returns the header's tag, which the first record is chained to.
     pub fn header_tag(&self) -> Tag {
         self.header_tag
     }
 
-    /// Seals the body in place. Each number must be used only once in a segment.
+    /// Seals the body in place. A record number must never be reused within a segment.
     pub fn seal(&self, header: &RecordHeader, previous: &Tag, body: &mut [u8]) -> Tag {
         let aad = self.place(header, previous);
         self.sealer
@@ -350,7 +351,7 @@ impl SegmentCipher {
     /// Opens the body in place.
     ///
     /// # Errors
-    /// [`FormatError::Unauthentic`].
+    /// Returns [`FormatError::Unauthentic`] if the tag doesn't match.
     pub fn open(
         &self,
         header: &RecordHeader,
@@ -364,7 +365,7 @@ impl SegmentCipher {
             .map_err(|_| FormatError::Unauthentic { what: "the record" })
     }
 
-    /// The AAD: format and key, then the record's position.
+    /// Builds the AAD from the format version, the key ID, and the record's position.
     fn place(&self, header: &RecordHeader, previous: &Tag) -> Aad {
         Aad::new("waxseal record")
             .part(&SEGMENT_FORMAT.to_be_bytes())

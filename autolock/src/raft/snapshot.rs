@@ -1,32 +1,33 @@
-//! The sealed snapshot format: chunks with the state, then one with the snapshot's description.
+//! The sealed snapshot format: chunks of state, followed by one chunk of metadata.
 //!
-//! Header, [`SNAPSHOT_HEADER_LEN`] bytes: preamble (magic `WXSSNAPS`), DEK id (8), digest of the
-//! owner (32), random snapshot id (16), CRC-32 of all before (4), zero (4), tag over all before (16).
+//! The header is [`SNAPSHOT_HEADER_LEN`] bytes long: preamble (magic `WXSSNAPS`), DEK ID (8), owner
+//! digest (32), random snapshot ID (16), CRC-32 of the preceding bytes (4), zeros (4), and a tag
+//! over the preceding bytes (16).
 //!
-//! Chunk: 16 bytes header, the sealed body, its tag:
+//! A chunk consists of a 16-byte header, a sealed body, and a tag:
 //!
-//! | offset | length | meaning |
+//! | Offset | Length | Contents |
 //! |---|---|---|
-//! | 0 | 4 | length of the body |
-//! | 4 | 1 | 0 state, 1 description; the description is the last chunk |
+//! | 0 | 4 | body length |
+//! | 4 | 1 | 0 for state, 1 for metadata (always the last chunk) |
 //! | 5 | 3 | zero |
-//! | 8 | 4 | number, from 0: the nonce |
-//! | 12 | 4 | CRC-32 of the 12 bytes, seeded with the snapshot id |
+//! | 8 | 4 | zero-based chunk number, used as the nonce |
+//! | 12 | 4 | CRC-32 of the preceding 12 bytes, seeded with the snapshot ID |
 
 use crate::aead::{Aad, HEADER_NONCE, Sealer, TAG_LEN, Tag, counter_nonce};
 use crate::codec::{self, FormatError, PREAMBLE_LEN, Reader};
 use crate::{Dek, DekId, DekRing, Owner};
 
-/// The format that this program writes.
+/// The format version that this binary writes.
 pub const SNAPSHOT_FORMAT: u16 = 1;
 
-/// Bytes of a snapshot's header.
+/// Length of a snapshot header in bytes.
 pub const SNAPSHOT_HEADER_LEN: usize = 96;
 
-/// Bytes of a chunk's header.
+/// Length of a chunk header in bytes.
 pub const CHUNK_HEADER_LEN: usize = 16;
 
-/// Largest plaintext of a chunk, which fits in one message between managers.
+/// Maximum plaintext size of a chunk, chosen to fit in one message between managers.
 pub const MAX_CHUNK_BYTES: usize = 1024 * 1024;
 
 const MAGIC: &[u8; 8] = b"WXSSNAPS";
@@ -35,40 +36,40 @@ const WHAT: &str = "the snapshot header";
 const SIGNED_LEN: usize = SNAPSHOT_HEADER_LEN - TAG_LEN;
 const HEADER_CRC_AT: usize = SIGNED_LEN - 8;
 
-/// The random id of a snapshot.
+/// A snapshot's random ID.
 pub type SnapshotId = [u8; 16];
 
 /// The unencrypted header of a snapshot.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SnapshotHeader {
-    /// The key that seals it.
+    /// ID of the key that seals the snapshot.
     pub dek_id: DekId,
-    /// Its random id.
+    /// The snapshot's random ID.
     pub snapshot_id: SnapshotId,
 }
 
-/// The contents of a chunk.
+/// The kind of data in a chunk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ChunkKind {
     /// A part of the state.
     State,
-    /// The description of the snapshot. It is the last chunk; without it the file is incomplete.
+    /// The snapshot's metadata. This is always the last chunk; a file without it is incomplete.
     Description,
 }
 
 /// The unencrypted header of a chunk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ChunkHeader {
-    /// Its contents.
+    /// The chunk kind.
     pub kind: ChunkKind,
-    /// Its number, from 0.
+    /// The chunk number, starting at 0.
     pub number: u32,
-    /// Bytes of the body, without tag.
+    /// Length of the body in bytes, excluding the tag.
     pub body_len: u32,
 }
 
 impl SnapshotHeader {
-    /// The header's bytes and the cipher of its chunks.
+    /// Returns the encoded header and the cipher for the snapshot's chunks.
     pub fn seal(&self, dek: &Dek, owner: &Owner) -> ([u8; SNAPSHOT_HEADER_LEN], SnapshotCipher) {
         let mut out = [0; SNAPSHOT_HEADER_LEN];
         out[..PREAMBLE_LEN].copy_from_slice(&codec::preamble(MAGIC, SNAPSHOT_FORMAT));
@@ -88,10 +89,10 @@ impl SnapshotHeader {
         )
     }
 
-    /// Reads a header, and verifies it with the key that it names.
+    /// Decodes a header and verifies it with the key that it refers to.
     ///
     /// # Errors
-    /// Every [`FormatError`].
+    /// Can return any [`FormatError`].
     pub fn open(
         bytes: &[u8],
         deks: &DekRing,
@@ -127,7 +128,7 @@ impl SnapshotHeader {
 }
 
 impl ChunkHeader {
-    /// The header's bytes.
+    /// Encodes the header.
     pub fn encode(&self, snapshot_id: &SnapshotId) -> [u8; CHUNK_HEADER_LEN] {
         let mut out = [0; CHUNK_HEADER_LEN];
         out[..4].copy_from_slice(&self.body_len.to_be_bytes());
@@ -138,10 +139,10 @@ impl ChunkHeader {
         out
     }
 
-    /// Reads a header.
+    /// Decodes a header.
     ///
     /// # Errors
-    /// [`FormatError::Damaged`], also for a body longer than [`MAX_CHUNK_BYTES`].
+    /// Returns [`FormatError::Damaged`] if it is corrupt or the body exceeds [`MAX_CHUNK_BYTES`].
     pub fn decode(bytes: &[u8], snapshot_id: &SnapshotId) -> Result<Self, FormatError> {
         Self::read(bytes, snapshot_id)
             .filter(|header| header.body_len as usize <= MAX_CHUNK_BYTES)
@@ -182,12 +183,12 @@ pub struct SnapshotCipher {
 }
 
 impl SnapshotCipher {
-    /// The header that it came from.
+    /// Returns the snapshot's header.
     pub fn header(&self) -> &SnapshotHeader {
         &self.header
     }
 
-    /// Seals a chunk in place. Each number must be used only once in a snapshot.
+    /// Seals a chunk in place. A chunk number must never be reused within a snapshot.
     pub fn seal(&self, header: &ChunkHeader, body: &mut [u8]) -> Tag {
         let aad = self.place(header);
         self.sealer
@@ -197,7 +198,7 @@ impl SnapshotCipher {
     /// Opens a chunk in place.
     ///
     /// # Errors
-    /// [`FormatError::Unauthentic`].
+    /// Returns [`FormatError::Unauthentic`] if the tag doesn't match.
     pub fn open(
         &self,
         header: &ChunkHeader,

@@ -1,14 +1,14 @@
-//! The sealed format of the vote, a small value that is overwritten in place.
+//! The sealed format for the vote, a small value that is overwritten in place.
 //!
-//! | offset | length | meaning |
+//! | Offset | Length | Contents |
 //! |---|---|---|
-//! | 0 | 16 | preamble: magic `WXSVOTES`, format, CRC-32 |
-//! | 16 | 8 | id of the DEK |
-//! | 24 | 32 | digest of the owner |
-//! | 56 | 32 | random salt, new for each write; the key is derived from it |
-//! | 88 | 4 | length of the value |
-//! | 92 | 4 | CRC-32 of all before |
-//! | 96 | n | the value, sealed; all of the above is in the AAD |
+//! | 0 | 16 | preamble: magic `WXSVOTES`, format version, CRC-32 |
+//! | 16 | 8 | DEK ID |
+//! | 24 | 32 | owner digest |
+//! | 56 | 32 | random salt for deriving the key, regenerated on each write |
+//! | 88 | 4 | value length |
+//! | 92 | 4 | CRC-32 of the preceding bytes |
+//! | 96 | n | sealed value, with all of the above as AAD |
 //! | | 16 | tag |
 
 use zeroize::Zeroizing;
@@ -18,26 +18,26 @@ use crate::codec::{self, FormatError, PREAMBLE_LEN, Reader};
 use crate::keys::SALT_LEN;
 use crate::{Dek, DekId, DekRing, Owner};
 
-/// The format that this program writes.
+/// The format version that this binary writes.
 pub const SLOT_FORMAT: u16 = 1;
 
-/// Bytes of a slot in addition to its value.
+/// Number of bytes that a slot adds to its value.
 pub const SLOT_OVERHEAD: usize = HEAD_LEN + TAG_LEN;
 
 const HEAD_LEN: usize = CRC_AT + 4;
 const CRC_AT: usize = 92;
 const MAGIC: &[u8; 8] = b"WXSVOTES";
 const PURPOSE: &str = "waxseal vote v1";
-const WHAT: &str = "the vote";
+const WHAT: &str = "the vote file";
 
-/// Seals a value. `salt` must be random and used only once.
+/// Seals a value. `salt` must be random and never reused.
 pub fn seal_slot(dek: &Dek, owner: &Owner, salt: &[u8; SALT_LEN], value: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(SLOT_OVERHEAD + value.len());
     out.extend_from_slice(&codec::preamble(MAGIC, SLOT_FORMAT));
     out.extend_from_slice(&dek.id().0);
     out.extend_from_slice(&owner.digest());
     out.extend_from_slice(salt);
-    let len = u32::try_from(value.len()).expect("a vote is far below 4 GiB");
+    let len = u32::try_from(value.len()).expect("a vote is far smaller than 4 GiB");
     out.extend_from_slice(&len.to_be_bytes());
     out.resize(HEAD_LEN, 0);
     codec::put_crc(&mut out, CRC_AT);
@@ -50,10 +50,10 @@ pub fn seal_slot(dek: &Dek, owner: &Owner, salt: &[u8; SALT_LEN], value: &[u8]) 
     out
 }
 
-/// Opens a slot; bytes after it are ignored.
+/// Opens a slot, ignoring any trailing bytes.
 ///
 /// # Errors
-/// Every [`FormatError`].
+/// Can return any [`FormatError`].
 pub fn open_slot(
     bytes: &[u8],
     deks: &DekRing,
@@ -82,7 +82,7 @@ pub fn open_slot(
     Ok(value)
 }
 
-/// The id of the DEK that a slot is sealed under, unauthenticated.
+/// Returns the ID of the DEK that seals a slot, without authenticating it.
 pub fn slot_dek_id(bytes: &[u8]) -> Option<DekId> {
     decode_head(bytes.first_chunk()?).map(|(dek_id, ..)| dek_id)
 }

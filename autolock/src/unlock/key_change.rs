@@ -1,20 +1,19 @@
-//! Decides what a manager rewrites after the cluster's unlock key has changed.
+//! Decides what a manager must rewrite after the cluster's unlock key changes.
 
 use crate::UnlockKey;
 
-/// An unlock key, which is `None` while autolock is off, with its epoch: as the cluster's state has
-/// it, or as the local key file is sealed. Keys that are only compared are borrowed, see
-/// [`UnlockState::as_ref`].
+/// An unlock key and its epoch, taken from either the cluster state or the local key file. To
+/// compare keys without copying them, use [`UnlockState::as_ref`].
 #[derive(Debug, Clone, Copy)]
 pub struct UnlockState<K = UnlockKey> {
-    /// The unlock key; `None` while autolock is off.
+    /// The unlock key, or `None` if autolock is disabled.
     pub key: Option<K>,
-    /// A counter that is raised by one each time autolock is turned on or off, or the key rotated.
+    /// A counter that is incremented whenever autolock is toggled or the key is rotated.
     pub epoch: u64,
 }
 
 impl Default for UnlockState {
-    /// Autolock was never on.
+    /// Returns the state of a cluster that has never had autolock enabled.
     fn default() -> Self {
         Self {
             key: None,
@@ -24,7 +23,7 @@ impl Default for UnlockState {
 }
 
 impl UnlockState {
-    /// The same state with a borrowed key.
+    /// Returns the same state with a borrowed key.
     pub fn as_ref(&self) -> UnlockState<&UnlockKey> {
         UnlockState {
             key: self.key.as_ref(),
@@ -33,58 +32,58 @@ impl UnlockState {
     }
 }
 
-/// The change to make, in one atomic replacement of the key file.
+/// A change that is applied by atomically replacing the key file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum KeyChange {
     /// The file is up to date.
     Nothing,
-    /// Same key, newer epoch: write the file with the new epoch.
+    /// The key is the same but the epoch is newer, so rewrite the file with the new epoch.
     Rewrap,
-    /// The key was rotated: seal under the new one, with a new DEK. Otherwise the old key and an
-    /// old copy of the file would still open the log.
+    /// The key was rotated, so seal the file with the new key and rotate the DEK. Otherwise, the
+    /// old key and an old copy of the file could still decrypt the log.
     RewrapAndRotateDek,
-    /// Autolock was turned on: seal, with a new DEK, and renew the TLS key, as the old ones were on
-    /// disk unencrypted.
+    /// Autolock was enabled, so seal the file, rotate the DEK, and renew the TLS key. The old keys
+    /// were stored on disk unencrypted.
     SealAndRotateAll,
-    /// Autolock was turned off: write the file unsealed.
+    /// Autolock was disabled, so write the file unsealed.
     Unseal,
 }
 
-/// The cluster's state and the key file have different keys for the same epoch.
+/// The cluster state and the key file have different keys for the same epoch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "the key file and the cluster hold different unlock keys for epoch {epoch}; \
-     rotate the key with `docker swarm unlock-key --rotate`"
+    "the key file and the cluster have different unlock keys for epoch {epoch}; rotate the key \
+     with `docker swarm unlock-key --rotate`"
 )]
 pub struct KeyConflict {
-    /// The epoch.
+    /// The conflicting epoch.
     pub epoch: u64,
 }
 
 impl KeyChange {
-    /// Whether the key file is rewritten.
+    /// Returns whether the key file must be rewritten.
     pub fn rewrites_file(self) -> bool {
         self != Self::Nothing
     }
 
-    /// Whether the file also gets a new DEK (see [`KeyFile::rotate_dek`](crate::KeyFile)).
+    /// Returns whether the file also gets a new DEK (see [`KeyFile::rotate_dek`](crate::KeyFile)).
     pub fn rotates_dek(self) -> bool {
         matches!(self, Self::RewrapAndRotateDek | Self::SealAndRotateAll)
     }
 
-    /// Whether the node must get a certificate for a new TLS key.
+    /// Returns whether the node must get a certificate for a new TLS key.
     pub fn renews_tls_key(self) -> bool {
         self == Self::SealAndRotateAll
     }
 }
 
-/// Compares the key file with the cluster's record.
+/// Compares the key file with the cluster state and returns the required change.
 ///
-/// An older epoch in the cluster's state is ignored: this manager has not caught up. Restoring a
-/// cluster from a backup must therefore raise the epoch.
+/// An older epoch in the cluster state is ignored because it means that this manager hasn't caught
+/// up. Restoring a cluster from a backup must therefore increase the epoch.
 ///
 /// # Errors
-/// [`KeyConflict`] if the same epoch has two keys.
+/// Returns [`KeyConflict`] if the epochs match but the keys differ.
 pub fn plan_key_change(
     held: UnlockState<&UnlockKey>,
     cluster: UnlockState<&UnlockKey>,

@@ -1,54 +1,56 @@
-//! Unlock keys as people and programs save them: in a file, a systemd credential, a vault.
+//! Parses unlock keys saved in a file, a systemd credential, or a vault.
 //!
-//! There may be several: while the key is rotated, a manager can be sealed under either one.
+//! There can be several keys because, during a rotation, a manager may be locked with either one.
 
 use zeroize::Zeroizing;
 
 use crate::{ParseUnlockKeyError, SavedText, SavedTextError, UNLOCK_KEY_PREFIX, UnlockKey};
 
-/// Most bytes of a text with saved keys.
+/// Maximum size in bytes of the text that holds saved keys.
 pub const MAX_SAVED_KEYS_BYTES: usize = 64 * 1024;
-/// Most different keys in one text. Each is tried, so more would only hide which one counts.
+/// Maximum number of distinct keys. All are tried, so more would only obscure which is current.
 const MAX_KEYS: usize = 8;
 
-/// Unlock keys from one text, in its order and without repetitions; at least one.
+/// A non-empty list of distinct unlock keys, in the order that they were found.
 #[derive(Debug)]
 pub struct SavedKeys {
     keys: Vec<UnlockKey>,
-    /// Whether the text has nothing but keys and white space.
+    /// Whether the text contains only keys and whitespace.
     is_bare: bool,
 }
 
-/// Reasons why a text has no usable unlock key.
+/// An error from parsing saved unlock keys.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum SavedKeysError {
-    /// It is empty, or only white space.
+    /// The text is empty or contains only whitespace.
     #[error("it is empty")]
     Empty,
-    /// It is neither UTF-8 nor UTF-16.
-    #[error("it is not text, so it holds no unlock key")]
+    /// The data is neither UTF-8 nor UTF-16.
+    #[error("it is not text, so it can't contain an unlock key")]
     NotText,
-    /// It is too long.
-    #[error("it is longer than {MAX_SAVED_KEYS_BYTES} bytes, so it is no saved unlock key")]
+    /// The text exceeds the size limit.
+    #[error(
+        "it is larger than {MAX_SAVED_KEYS_BYTES} bytes, which is too large for a saved unlock key"
+    )]
     TooLong,
-    /// There is no `SWMKEY-` in it.
-    #[error("it holds no unlock key: none of its words begins with {UNLOCK_KEY_PREFIX}")]
+    /// The text doesn't contain `SWMKEY-`.
+    #[error("it does not contain an unlock key (keys start with {UNLOCK_KEY_PREFIX})")]
     NoKey,
-    /// There are too many keys in it.
-    #[error("it holds more than {MAX_KEYS} unlock keys; leave only the present one in it")]
+    /// The text contains too many keys.
+    #[error("it contains more than {MAX_KEYS} unlock keys; remove all but the current key")]
     TooMany,
-    /// None of its keys is whole.
+    /// All keys in the text are malformed.
     #[error(transparent)]
     Malformed(#[from] ParseUnlockKeyError),
 }
 
 impl SavedKeys {
-    /// Finds the keys in a text: alone, with any line ends and byte-order marks, or within other
-    /// words, as in the output of `docker swarm unlock-key`.
+    /// Finds the unlock keys in `bytes`. Any line endings and byte order marks are accepted, and
+    /// keys may be surrounded by other text, as in the output of `docker swarm unlock-key`.
     ///
     /// # Errors
-    /// [`SavedKeysError`]; none repeats the text.
+    /// Returns a [`SavedKeysError`], which never includes the input.
     pub fn parse(bytes: &[u8]) -> Result<Self, SavedKeysError> {
         let text = SavedText::decode(bytes).map_err(|error| match error {
             SavedTextError::TooLong => SavedKeysError::TooLong,
@@ -76,7 +78,7 @@ impl SavedKeys {
         }
     }
 
-    /// The text that [`SavedKeys::parse`] reads: a line for each key.
+    /// Encodes the keys, one per line, in a form that [`SavedKeys::parse`] accepts.
     pub fn encode(keys: &[&UnlockKey]) -> Zeroizing<String> {
         let lines: Vec<_> = keys.iter().map(|key| key.to_text()).collect();
         let length = lines.iter().map(|line| line.len() + 1).sum();
@@ -88,25 +90,25 @@ impl SavedKeys {
         text
     }
 
-    /// The keys.
+    /// Returns the keys.
     pub fn keys(&self) -> &[UnlockKey] {
         &self.keys
     }
 
-    /// The keys, without the text's other properties.
+    /// Consumes `self` and returns the keys.
     pub fn into_keys(self) -> Vec<UnlockKey> {
         self.keys
     }
 
-    /// Returns true if the text has nothing but keys, so that it may be replaced by newer ones.
+    /// Returns true if the text contained only keys, so it is safe to overwrite with newer keys.
     pub fn is_bare(&self) -> bool {
         self.is_bare
     }
 }
 
-/// Decodes UTF-8, or UTF-16 with its byte-order mark, which editors and shells on Windows write.
+/// Decodes UTF-8, or UTF-16 with a byte order mark as written by Windows editors and shells.
 pub fn saved_text(bytes: &[u8]) -> Option<Zeroizing<String>> {
-    // Two bytes become three at most, and a buffer that has to grow leaves copies.
+    // Two bytes expand to at most three. Preallocate because a growing buffer leaves copies.
     let mut text = Zeroizing::new(String::with_capacity(2 * bytes.len()));
     let unit: fn([u8; 2]) -> u16 = match bytes {
         [0xff, 0xfe, ..] => u16::from_le_bytes,
@@ -197,7 +199,8 @@ mod tests {
         assert_eq!(found.keys(), [key(2), key(1)]);
         assert!(found.is_bare());
         assert!(!format!("{found:?}").contains("SWMKEY"));
-        // A damaged one beside a whole one: that one counts, and the text is left alone.
+        // With one damaged and one intact key, the intact key is used and the text is left
+        // unchanged.
         let mixed = format!("SWMKEY-1-x\n{}", &*key(1).to_text());
         let found = SavedKeys::parse(mixed.as_bytes()).unwrap();
         assert_eq!((found.keys(), found.is_bare()), (&[key(1)][..], false));

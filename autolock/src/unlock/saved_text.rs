@@ -1,7 +1,7 @@
-//! The reader for files of keys, shares, tokens, recipients, identities, and passphrases.
+//! Reads files that contain keys, shares, tokens, recipients, identities, or passphrases.
 //!
-//! It handles the way that people and programs save text: encodings, line endings, comments, and
-//! command output around a key. It doesn't validate the entries that it finds.
+//! This module handles the many ways that people and programs save text, including encodings, line
+//! endings, comments, and command output around a key. It doesn't validate the entries.
 
 use zeroize::Zeroizing;
 
@@ -13,14 +13,14 @@ const BYTE_ORDER_MARK: char = '\u{feff}';
 /// The decoded contents of a file that may contain secrets.
 pub struct SavedText(Zeroizing<String>);
 
-/// Why a file can't be read as text.
+/// An error from decoding a file as text.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum SavedTextError {
-    /// It exceeds [`MAX_SAVED_KEYS_BYTES`].
+    /// The file exceeds [`MAX_SAVED_KEYS_BYTES`].
     #[error("it is larger than {MAX_SAVED_KEYS_BYTES} bytes")]
     TooLong,
-    /// It is binary data or truncated UTF-16.
+    /// The file contains binary data or truncated UTF-16.
     #[error("it is not a text file")]
     NotText,
 }
@@ -38,7 +38,7 @@ pub enum EntryKind {
     Identity,
 }
 
-/// A line or a part of one. It doesn't implement `Debug`, because the text may be secret.
+/// A line or part of a line. It doesn't implement `Debug` because the text may be secret.
 #[derive(Clone, Copy)]
 pub struct Entry<'a> {
     /// Line number, starting at 1.
@@ -50,10 +50,10 @@ pub struct Entry<'a> {
 impl SavedText {
     /// Decodes UTF-8 or UTF-16, with or without a byte order mark.
     ///
-    /// Bytes in another encoding become U+FFFD, so a Latin-1 comment doesn't hide the key below it.
+    /// Bytes in other encodings become U+FFFD, so a Latin-1 comment doesn't hide the key below it.
     ///
     /// # Errors
-    /// [`SavedTextError`].
+    /// Returns a [`SavedTextError`] if the data is too large or isn't text.
     pub fn decode(bytes: &[u8]) -> Result<SavedText, SavedTextError> {
         if bytes.len() > MAX_SAVED_KEYS_BYTES {
             return Err(SavedTextError::TooLong);
@@ -68,7 +68,7 @@ impl SavedText {
         text.map(SavedText).ok_or(SavedTextError::NotText)
     }
 
-    /// All lines that aren't blank, including comments. Lines end with LF, CRLF, or CR.
+    /// Returns all non-blank lines, including comments. Lines end with LF, CRLF, or CR.
     pub fn lines(&self) -> impl Iterator<Item = Entry<'_>> {
         // Concatenated files can have a byte order mark at the start of any line.
         let is_padding = |letter: char| letter.is_whitespace() || letter == BYTE_ORDER_MARK;
@@ -82,8 +82,8 @@ impl SavedText {
             .filter(|entry| !entry.text.is_empty())
     }
 
-    /// The lines without their comments. A comment starts with `#`, either at the start of a line or
-    /// after whitespace.
+    /// Returns the lines with comments removed. A comment begins with a `#` at the start of a line
+    /// or after whitespace.
     pub fn uncommented_lines(&self) -> impl Iterator<Item = Entry<'_>> {
         self.lines().filter_map(|Entry { line, text }| {
             let mut signs = text.match_indices('#').map(|(at, _)| at);
@@ -93,14 +93,14 @@ impl SavedText {
         })
     }
 
-    /// The entries of one kind outside comments, in order. All other text is skipped.
+    /// Returns the entries of the given kind in order, skipping comments and all other text.
     pub fn entries(&self, kind: EntryKind) -> impl Iterator<Item = Entry<'_>> {
         let lines = self.uncommented_lines();
         lines.flat_map(move |line| kind.find_in(line))
     }
 
-    /// The unlock keys. Comments are searched only if there is no key outside them. That is safe
-    /// because every key is verified when it's used, and it keeps a manager from staying locked.
+    /// Returns the unlock keys. Comments are searched only if there are no keys elsewhere. This is
+    /// safe because every key is verified on use, and it keeps a manager from staying locked.
     pub fn unlock_keys(&self) -> impl Iterator<Item = Entry<'_>> {
         let kind = EntryKind::UnlockKey;
         let searches_comments = self.entries(kind).next().is_none();
@@ -115,7 +115,7 @@ fn lossy(bytes: &[u8]) -> Option<Zeroizing<String>> {
     if bytes.contains(&0) {
         return None;
     }
-    // A byte becomes at most three, and a buffer that grows would leave copies.
+    // One byte expands to at most three. Preallocate because a growing buffer leaves copies.
     let mut text = Zeroizing::new(String::with_capacity(3 * bytes.len()));
     for chunk in bytes.utf8_chunks() {
         text.push_str(chunk.valid());
@@ -157,9 +157,9 @@ impl EntryKind {
         windows.position(|window| window.eq_ignore_ascii_case(prefix))
     }
 
-    /// The length in bytes of the entry that `text` starts with.
+    /// Returns the length in bytes of the entry at the start of `text`.
     fn length(self, text: &str) -> usize {
-        // People type a share with spaces between its groups, so it ends only when it's complete.
+        // People type shares with spaces between groups, so whitespace ends only a complete share.
         let share_characters = "WXSHARE1".len() + ENCODED_LEN;
         let mut characters = 0;
         let end = text.find(|letter: char| {

@@ -1,20 +1,20 @@
-//! Shares of the unlock key: any `threshold` of them give the key, fewer tell nothing about it.
+//! Unlock key shares. Any `threshold` shares recover the key, and fewer reveal nothing about it.
 //!
 //! Each byte of the key is the value at 0 of a random polynomial of degree `threshold - 1` over
-//! GF(2^8), and a share has the values at its number (A. Shamir, How to share a secret, 1979).
+//! GF(2^8). A share holds the values at its own number (A. Shamir, "How to Share a Secret", 1979).
 //!
-//! A share's text is `WXSHARE-1-` and 80 characters of Crockford's base 32 in groups of eight, for
-//! these 50 bytes, numbers big-endian:
+//! A share is written as `WXSHARE-1-` followed by 80 characters of Crockford's base 32 in groups of
+//! eight. The characters encode these 50 bytes, with numbers in big-endian order:
 //!
-//! | Offset | Length | Content |
+//! | Offset | Length | Contents |
 //! |---|---|---|
-//! | 0 | 4 | beginning of the SHA-256 of the cluster's id |
-//! | 4 | 4 | epoch of the unlock key |
-//! | 8 | 4 | random id of the split |
+//! | 0 | 4 | first bytes of the SHA-256 of the cluster ID |
+//! | 4 | 4 | unlock key epoch |
+//! | 8 | 4 | random split ID |
 //! | 12 | 1 | threshold |
-//! | 13 | 1 | number of the share, from 1 |
-//! | 14 | 32 | the values |
-//! | 46 | 4 | beginning of the SHA-256 of the bytes before |
+//! | 13 | 1 | share number, starting at 1 |
+//! | 14 | 32 | polynomial values |
+//! | 46 | 4 | first bytes of the SHA-256 of the preceding bytes |
 
 use std::fmt;
 
@@ -24,115 +24,116 @@ use zeroize::{Zeroize, Zeroizing};
 
 use crate::{UNLOCK_KEY_LEN, UnlockKey};
 
-/// Most shares of one split.
+/// Maximum number of shares in one split.
 pub const MAX_SHARES: u8 = 16;
-/// Prefix of a share's text.
+/// Prefix of a share in text form.
 pub const SHARE_PREFIX: &str = "WXSHARE-1-";
 
 const SHARE_LEN: usize = 50;
 const CHECKED_LEN: usize = 46;
 const VALUE: std::ops::Range<usize> = 14..CHECKED_LEN;
-/// Characters for 50 bytes.
+/// Number of characters needed to encode 50 bytes.
 pub(crate) const ENCODED_LEN: usize = 80;
 const GROUP_LEN: usize = 8;
-/// Crockford's alphabet: without I, L, O and U.
+/// Crockford's alphabet, which omits I, L, O, and U.
 const ALPHABET: &[u8; 32] = b"0123456789ABCDEFGHJKMNPQRSTVWXYZ";
 
-/// The key that shares belong to.
+/// Identifies the unlock key that a set of shares belongs to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ShareOwner<'a> {
-    /// The cluster's id.
+    /// The cluster ID.
     pub cluster_id: &'a str,
     /// The unlock key's epoch.
     pub epoch: u64,
 }
 
-/// One share. `Debug` hides its values.
+/// A share of the unlock key. `Debug` hides its values.
 pub struct Share(Box<Zeroizing<[u8; SHARE_LEN]>>);
 
-/// Reasons why a key is not split.
+/// An error from splitting a key.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum SplitError {
-    /// Too few or too many shares, or a threshold that protects nothing.
+    /// The number of shares or the threshold is out of range.
     #[error(
-        "a key is split into 2 to {MAX_SHARES} shares, and at least 2 of them, at most all, are \
-         needed to unlock; {threshold} of {shares} is not possible"
+        "cannot require {threshold} of {shares} shares; the number of shares must be between 2 \
+         and {MAX_SHARES}, and the threshold must be between 2 and the number of shares"
     )]
     Numbers {
-        /// Shares.
+        /// The requested number of shares.
         shares: u8,
-        /// Shares needed.
+        /// The requested number of shares needed to unlock.
         threshold: u8,
     },
-    /// The epoch has no room in a share.
-    #[error("the unlock key was rotated too often for shares")]
+    /// The epoch is too large to fit in a share.
+    #[error("the unlock key has been rotated too many times to be split into shares")]
     Epoch,
-    /// The random source failed.
-    #[error("the system gave no random bytes")]
+    /// The system's random number generator failed.
+    #[error("the system's random number generator failed")]
     Random,
 }
 
-/// Reasons why a text is not a share.
+/// An error from parsing a share.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ParseShareError {
-    /// It does not begin with `WXSHARE-1-`.
-    #[error("a share begins with {SHARE_PREFIX}; copy the whole share")]
+    /// The text doesn't start with `WXSHARE-1-`.
+    #[error("a share must start with {SHARE_PREFIX}; copy the entire share")]
     Prefix,
-    /// It is too long or too short.
+    /// The text is too long or too short.
     #[error(
-        "the share has {found} characters after {SHARE_PREFIX}, not {ENCODED_LEN}; copy the whole share"
+        "the share has {found} characters after {SHARE_PREFIX} instead of {ENCODED_LEN}; copy the \
+         entire share"
     )]
     Length {
-        /// Characters, without dashes and spaces.
+        /// Number of characters, excluding dashes and spaces.
         found: usize,
     },
-    /// A character that no share has.
-    #[error("group {group} of the share has a character that no share has; check it")]
+    /// The text contains an invalid character.
+    #[error("group {group} of the share contains an invalid character; check it for typos")]
     Character {
-        /// The group, from 1.
+        /// Group number, starting at 1.
         group: usize,
     },
-    /// The checksum is wrong.
-    #[error("the share has a typing error; compare it with the original, group by group")]
+    /// The checksum doesn't match.
+    #[error("the share contains a typo; compare it with the original, group by group")]
     Checksum,
 }
 
-/// Reasons why a share does not belong to a manager's unlock key.
+/// The reason that a share doesn't match a manager's unlock key.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ShareMismatch {
-    /// Another cluster's.
-    #[error("share {number} is another cluster's")]
+    /// The share belongs to a different cluster.
+    #[error("share {number} belongs to a different cluster")]
     Cluster {
-        /// The share.
+        /// The share number.
         number: u8,
     },
-    /// An earlier key's.
+    /// The share belongs to an older key.
     #[error(
-        "share {number} is void, as the unlock key was rotated after it was made; use the newer \
-         shares, or the unlock key itself"
+        "share {number} is no longer valid because the unlock key has been rotated; use the newer \
+         shares or the unlock key itself"
     )]
     Outdated {
-        /// The share.
+        /// The share number.
         number: u8,
     },
-    /// A later key's.
+    /// The share belongs to a newer key.
     #[error(
-        "share {number} is of a newer unlock key than this manager has, which was down when the key \
-         was rotated; use the former shares or the former key"
+        "share {number} belongs to a newer unlock key, but this manager was down when the key was \
+         rotated; use the previous shares or the previous key"
     )]
     Newer {
-        /// The share.
+        /// The share number.
         number: u8,
     },
 }
 
-/// Splits a key; `fill` is the random source.
+/// Splits a key into shares, using `fill` as the random source.
 ///
 /// # Errors
-/// [`SplitError`].
+/// Returns a [`SplitError`] if the parameters are out of range or `fill` fails.
 pub fn split<E>(
     key: &UnlockKey,
     owner: ShareOwner<'_>,
@@ -145,7 +146,7 @@ pub fn split<E>(
     let epoch = u32::try_from(owner.epoch).map_err(|_| SplitError::Epoch)?;
     let mut id = [0; 4];
     fill(&mut id).map_err(|_| SplitError::Random)?;
-    // From the highest power to the lowest; the key itself is the constant.
+    // Coefficients are ordered from highest power to lowest. The key is the constant term.
     let degree = usize::from(threshold) - 1;
     let mut coefficients = Zeroizing::new(vec![0; degree * UNLOCK_KEY_LEN]);
     fill(&mut coefficients).map_err(|_| SplitError::Random)?;
@@ -174,10 +175,10 @@ pub fn split<E>(
 }
 
 impl Share {
-    /// Reads a share's text in any case, with any dashes and white space.
+    /// Parses a share, ignoring case, dashes, and whitespace.
     ///
     /// # Errors
-    /// [`ParseShareError`], which does not repeat the text.
+    /// Returns a [`ParseShareError`], which never includes the input.
     pub fn parse(text: &str) -> Result<Self, ParseShareError> {
         let text = text.trim();
         let prefix = text.get(..SHARE_PREFIX.len());
@@ -214,7 +215,7 @@ impl Share {
         }
     }
 
-    /// The text form, for the person who keeps the share.
+    /// Returns the share in text form, to give to its holder.
     pub fn to_text(&self) -> Zeroizing<String> {
         let length = SHARE_PREFIX.len() + ENCODED_LEN + ENCODED_LEN / GROUP_LEN;
         let mut text = Zeroizing::new(String::with_capacity(length));
@@ -235,20 +236,20 @@ impl Share {
         text
     }
 
-    /// Its number within the split, from 1.
+    /// Returns the share's number within the split, starting at 1.
     pub fn number(&self) -> u8 {
         self.bytes()[13]
     }
 
-    /// How many shares of its split give the key.
+    /// Returns the number of shares needed to recover the key.
     pub fn threshold(&self) -> u8 {
         self.bytes()[12]
     }
 
-    /// Checks that it belongs to a key.
+    /// Checks that the share belongs to the given key.
     ///
     /// # Errors
-    /// [`ShareMismatch`].
+    /// Returns a [`ShareMismatch`] if the cluster or epoch differs.
     pub fn check(&self, owner: ShareOwner<'_>) -> Result<(), ShareMismatch> {
         let (bytes, number) = (self.bytes(), self.number());
         if bytes[..4] != cluster_tag(owner.cluster_id) {
@@ -272,7 +273,7 @@ impl Share {
         &self.0
     }
 
-    /// Returns true if both are from one split.
+    /// Returns true if both shares come from the same split.
     fn is_beside(&self, other: &Share) -> bool {
         self.bytes()[..13] == other.bytes()[..13]
     }
@@ -292,31 +293,31 @@ impl fmt::Debug for Share {
     }
 }
 
-/// Shares of one key that were entered so far, from one or more splits.
+/// The shares entered so far for one key. They may come from different splits.
 #[derive(Debug, Default)]
 pub struct CollectedShares(Vec<Share>);
 
-/// How far the split of a new share is.
+/// Progress toward collecting enough shares from one split.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ShareProgress {
-    /// Shares of its split that were entered.
+    /// Number of shares entered from this split.
     pub collected: u8,
-    /// Shares that are needed.
+    /// Number of shares required.
     pub threshold: u8,
 }
 
 impl CollectedShares {
-    /// Adds a share; one that was entered before changes nothing. One that replaces another with the
-    /// same number is kept beside it, as either may be false.
+    /// Adds a share, ignoring duplicates. If a different share has the same number, both are kept
+    /// because either could be wrong.
     pub fn add(&mut self, share: Share) -> ShareProgress {
-        // `find` starts from the last share, so a repeated one moves to the end.
+        // `find` starts from the last share, so move a repeated share to the end.
         self.0.retain(|known| *known != share);
         let progress = self.progress_with(&share);
         self.0.push(share);
         progress
     }
 
-    /// The progress of the split that needs the fewest additional shares; `None` without shares.
+    /// Returns the progress of the split closest to completion, or `None` if there are no shares.
     pub fn progress(&self) -> Option<ShareProgress> {
         let splits = self.0.iter().map(|share| self.progress_with(share));
         splits.min_by_key(|split| split.threshold.saturating_sub(split.collected))
@@ -332,8 +333,8 @@ impl CollectedShares {
         }
     }
 
-    /// Tries the keys that the last share gives with others of its split until `opens` accepts one.
-    /// Returns it with the numbers of the shares that are false.
+    /// Combines the last share with others from its split until `opens` accepts the resulting key.
+    /// Returns the key and the numbers of any incorrect shares.
     pub fn find(&self, mut opens: impl FnMut(&UnlockKey) -> bool) -> Option<(UnlockKey, Vec<u8>)> {
         let last = self.0.last()?;
         let others: Vec<&Share> = self.0.iter().filter(|it| it.is_beside(last)).collect();
@@ -350,23 +351,23 @@ impl CollectedShares {
         Some((found, false_ones.collect()))
     }
 
-    /// Forgets the share that was added last.
+    /// Removes the most recently added share.
     pub fn forget_last(&mut self) {
         self.0.pop();
     }
 
-    /// The number of shares.
+    /// Returns the number of shares.
     pub fn len(&self) -> usize {
         self.0.len()
     }
 
-    /// Returns true if there is none.
+    /// Returns true if there are no shares.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 }
 
-/// Completes `chosen` to `threshold` shares with different numbers.
+/// Extends `chosen` to `threshold` shares with distinct numbers, backtracking until a key works.
 fn search<'s>(
     others: &[&'s Share],
     threshold: usize,
@@ -390,7 +391,7 @@ fn search<'s>(
     None
 }
 
-/// The values at `x` of the polynomials through these shares (Lagrange).
+/// Evaluates the polynomials through these shares at `x`, using Lagrange interpolation.
 fn value_at(shares: &[&Share], x: u8) -> Zeroizing<[u8; UNLOCK_KEY_LEN]> {
     let mut sum = Zeroizing::new([0; UNLOCK_KEY_LEN]);
     for share in shares {
@@ -409,8 +410,8 @@ fn value_at(shares: &[&Share], x: u8) -> Zeroizing<[u8; UNLOCK_KEY_LEN]> {
     sum
 }
 
-/// The product in GF(2^8) modulo x^8 + x^4 + x^3 + x + 1, without branches or tables, whose timing
-/// would depend on the key.
+/// Multiplies in GF(2^8) modulo x^8 + x^4 + x^3 + x + 1. Avoids branches and lookup tables because
+/// their timing would depend on the key.
 fn multiply(a: u8, b: u8) -> u8 {
     let (mut a, mut product) = (a, 0);
     for bit in 0..8 {
@@ -420,7 +421,7 @@ fn multiply(a: u8, b: u8) -> u8 {
     product
 }
 
-/// The inverse, a^254.
+/// Returns the multiplicative inverse, a^254.
 fn inverse(a: u8) -> u8 {
     let mut power = a;
     for _ in 0..6 {
@@ -441,7 +442,7 @@ fn beginning(digest: [u8; 32]) -> [u8; 4] {
     [digest[0], digest[1], digest[2], digest[3]]
 }
 
-/// The value of a character; those that look alike have the same.
+/// Decodes one character. Look-alike characters decode to the same value.
 fn decode(character: char) -> Option<u8> {
     let character = match character.to_ascii_uppercase() {
         'O' => '0',
@@ -469,7 +470,7 @@ mod tests {
         UnlockKey::from_slice(&[byte; 32]).unwrap()
     }
 
-    /// A random source that repeats with its seed.
+    /// Returns a deterministic random source for the given seed.
     fn random(mut seed: u64) -> impl FnMut(&mut [u8]) -> Result<(), ()> {
         move |bytes| {
             for byte in bytes {
@@ -520,7 +521,7 @@ mod tests {
         assert_eq!(refused("wxshare-1-€"), ParseShareError::Length { found: 1 });
         let cut = &text[..text.len() - 1];
         assert_eq!(refused(cut), ParseShareError::Length { found: 79 });
-        // Every single character counts.
+        // A typo in any single character is detected.
         for place in SHARE_PREFIX.len()..text.len() {
             let mut wrong = text.as_bytes().to_vec();
             if wrong[place] == b'-' {

@@ -8,52 +8,52 @@ use secrecy::{ExposeSecret, SecretBox};
 use subtle::ConstantTimeEq;
 use zeroize::Zeroizing;
 
-/// Bytes of an unlock key.
+/// Length of an unlock key in bytes.
 pub const UNLOCK_KEY_LEN: usize = 32;
 
-/// Prefix of an unlock key's text, the same as swarmkit's.
+/// Prefix of an unlock key in text form. Matches swarmkit.
 pub const UNLOCK_KEY_PREFIX: &str = "SWMKEY-1-";
 
-/// Characters that follow the prefix: 32 bytes in base64 without padding.
+/// Number of characters after the prefix (32 bytes in unpadded base64).
 const ENCODED_LEN: usize = 43;
 
-/// The operator's unlock key: 256 random bits, one for all managers of a cluster.
+/// The operator's unlock key: 256 random bits shared by all managers in a cluster.
 ///
-/// `Debug` hides it, and comparison takes constant time. There is no `Clone`.
+/// `Debug` hides the key, comparisons run in constant time, and `Clone` isn't implemented.
 pub struct UnlockKey(SecretBox<[u8; UNLOCK_KEY_LEN]>);
 
-/// Why a text or bytes are not an unlock key.
+/// An error from parsing an unlock key.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ParseUnlockKeyError {
-    /// It does not start with `SWMKEY-1-`.
-    #[error("the unlock key does not start with {UNLOCK_KEY_PREFIX}; copy the whole key")]
+    /// The text doesn't start with `SWMKEY-1-`.
+    #[error("the unlock key does not start with {UNLOCK_KEY_PREFIX}; copy the entire key")]
     Prefix,
-    /// The rest is not 43 characters long.
+    /// The text after the prefix isn't 43 characters long.
     #[error(
-        "the unlock key has {found} characters after {UNLOCK_KEY_PREFIX}, not {ENCODED_LEN}; \
-         copy the whole key"
+        "the unlock key has {found} characters after {UNLOCK_KEY_PREFIX} instead of \
+         {ENCODED_LEN}; copy the entire key"
     )]
     Length {
-        /// Characters after the prefix.
+        /// Number of characters after the prefix.
         found: usize,
     },
-    /// The rest is not standard base64 without padding.
-    #[error("the unlock key has a character that no key has; check it for typing errors")]
+    /// The text after the prefix isn't standard unpadded base64.
+    #[error("the unlock key contains an invalid character; check it for typos")]
     Encoding,
-    /// Raw bytes of another length than 32.
-    #[error("the stored unlock key has {found} bytes, not {UNLOCK_KEY_LEN}")]
+    /// The raw key isn't 32 bytes long.
+    #[error("the stored unlock key is {found} bytes long instead of {UNLOCK_KEY_LEN}")]
     ByteLength {
-        /// Bytes given.
+        /// The actual length in bytes.
         found: usize,
     },
 }
 
 impl UnlockKey {
-    /// A new key, filled in place by the caller's random source.
+    /// Generates a key by calling `fill` to write random bytes in place.
     ///
     /// # Errors
-    /// The error of `fill`; no key exists then.
+    /// Returns any error from `fill`.
     pub fn generate<E>(
         fill: impl FnOnce(&mut [u8; UNLOCK_KEY_LEN]) -> Result<(), E>,
     ) -> Result<Self, E> {
@@ -64,10 +64,10 @@ impl UnlockKey {
         filled.map(|()| Self(key))
     }
 
-    /// The key from the bytes that the cluster's state holds.
+    /// Creates a key from the raw bytes stored in the cluster state.
     ///
     /// # Errors
-    /// [`ParseUnlockKeyError::ByteLength`].
+    /// Returns [`ParseUnlockKeyError::ByteLength`] if the length is wrong.
     pub fn from_slice(bytes: &[u8]) -> Result<Self, ParseUnlockKeyError> {
         if bytes.len() != UNLOCK_KEY_LEN {
             return Err(ParseUnlockKeyError::ByteLength { found: bytes.len() });
@@ -79,11 +79,11 @@ impl UnlockKey {
         )))
     }
 
-    /// Reads `SWMKEY-1-` and 43 characters of base64. swarmkit accepts any length; here a key that
-    /// does not have 32 bytes is taken for a typing error.
+    /// Parses `SWMKEY-1-` followed by 43 base64 characters. swarmkit accepts any length, but
+    /// Waxseal treats a key that isn't 32 bytes long as a typo.
     ///
     /// # Errors
-    /// The part that is wrong, without the text itself.
+    /// Returns an error that describes the problem without including the input.
     pub fn parse(text: &str) -> Result<Self, ParseUnlockKeyError> {
         let encoded = text
             .strip_prefix(UNLOCK_KEY_PREFIX)
@@ -92,7 +92,7 @@ impl UnlockKey {
         if found != ENCODED_LEN {
             return Err(ParseUnlockKeyError::Length { found });
         }
-        // The decoder needs space for whole groups of three bytes.
+        // The decoder needs space for complete three-byte groups.
         let mut bytes = Zeroizing::new([0; UNLOCK_KEY_LEN + 3]);
         match STANDARD_NO_PAD.decode_slice(encoded, &mut bytes[..]) {
             Ok(UNLOCK_KEY_LEN) => Self::from_slice(&bytes[..UNLOCK_KEY_LEN]),
@@ -100,7 +100,7 @@ impl UnlockKey {
         }
     }
 
-    /// The text form. It must leave the process only for the operator who requests it.
+    /// Returns the key in text form. Send it only to the operator who requested it.
     pub fn to_text(&self) -> Zeroizing<String> {
         let mut text = Zeroizing::new(String::with_capacity(UNLOCK_KEY_PREFIX.len() + ENCODED_LEN));
         text.push_str(UNLOCK_KEY_PREFIX);
@@ -108,12 +108,12 @@ impl UnlockKey {
         text
     }
 
-    /// The bytes, only for the cluster's state and for mTLS streams.
+    /// Returns the raw bytes. Use them only for the cluster state and mTLS streams.
     pub fn expose_bytes(&self) -> &[u8; UNLOCK_KEY_LEN] {
         self.0.expose_secret()
     }
 
-    /// A copy of the key. Not `Clone`, so that every copy stands out in review.
+    /// Returns a copy of the key. This isn't `Clone` so that every copy stands out in code review.
     pub fn duplicate(&self) -> Self {
         Self(SecretBox::init_with_mut(
             |key: &mut [u8; UNLOCK_KEY_LEN]| {
@@ -141,7 +141,7 @@ impl fmt::Debug for UnlockKey {
 mod tests {
     use super::*;
 
-    /// The example in Docker's API description.
+    /// The example from Docker's API reference.
     const EXAMPLE: &str = "SWMKEY-1-7c37Cc8654o6p38HnroywCi19pllOnGtbdZEgtKxZu8";
 
     #[test]
@@ -165,7 +165,8 @@ mod tests {
         );
         let typo = EXAMPLE.replace("7c37", "7c3_");
         assert_eq!(err(&typo), ParseUnlockKeyError::Encoding);
-        // 43 characters whose last two bits are not zero: another spelling of the same bytes.
+        // The last two bits of these 43 characters aren't zero, so this is a noncanonical encoding
+        // of the same bytes.
         let sloppy = format!("{}9", &EXAMPLE[..EXAMPLE.len() - 1]);
         assert_eq!(err(&sloppy), ParseUnlockKeyError::Encoding);
         let wide = format!("SWMKEY-1-{}", "é".repeat(43));

@@ -1,5 +1,5 @@
-//! Encodes and signs certificates with a CA's key. The CA's name is copied byte for byte from its
-//! own certificate, as rcgen cannot write every form of name again.
+//! Encodes certificates and signs them with a CA's key. The issuer name is copied byte for byte
+//! from the CA's certificate because rcgen can't reproduce every name encoding.
 
 use std::cell::RefCell;
 
@@ -14,23 +14,23 @@ use crate::x509::der::{INTEGER, OCTET_STRING, OID, SEQUENCE};
 /// Object identifier of the authorityKeyIdentifier, 2.5.29.35.
 const AUTHORITY_KEY_ID: &[u8] = &[0x55, 0x1d, 0x23];
 const EXTENDED_KEY_USAGE: &[u8] = &[0x55, 0x1d, 0x25];
-/// Positions of fields in a to-be-signed certificate of version 3 (RFC 5280 §4.1).
+/// Field positions in a version 3 to-be-signed certificate (RFC 5280 §4.1).
 const SIGNATURE: usize = 2;
 const ISSUER: usize = 3;
-/// Tag of the field with the extensions.
+/// Tag of the extensions field.
 const EXTENSIONS: u8 = der::context(3);
 
 /// The name and key of a CA.
 #[derive(Clone, Copy)]
 pub(crate) struct CaSigner<'a> {
     pub(crate) key: &'a SigningKey,
-    /// Its subject, a DER Name.
+    /// The CA's subject as a DER-encoded Name.
     pub(crate) name: &'a [u8],
     pub(crate) key_id: &'a [u8],
 }
 
 impl CaSigner<'_> {
-    /// An unsigned certificate for the key `subject`, as `params` describe it.
+    /// Builds an unsigned certificate for the key `subject` from `params`.
     pub(crate) fn draft(
         self,
         params: &CertificateParams,
@@ -45,9 +45,9 @@ impl CaSigner<'_> {
         self.with_issuer(&tbs, None)
     }
 
-    /// An unsigned copy of another CA's certificate, with this CA as its issuer. Only
-    /// authorityKeyIdentifier and extKeyUsage differ: the latter is ignored in a root, but in an
-    /// intermediate it restricts the certificates below.
+    /// Builds an unsigned copy of another CA's certificate with this CA as the issuer. The
+    /// authorityKeyIdentifier is replaced, and extKeyUsage is dropped because it is ignored in a
+    /// root but restricts issued certificates in an intermediate.
     pub(crate) fn draft_cross_signed(
         self,
         certificate: &X509Certificate<'_>,
@@ -71,7 +71,7 @@ impl CaSigner<'_> {
         self.with_issuer(tbs, Some(&extensions))
     }
 
-    /// Replaces the issuer and, where given, the extensions of a to-be-signed certificate.
+    /// Replaces the issuer and, if provided, the extensions of a to-be-signed certificate.
     fn with_issuer(self, tbs: &[u8], extensions: Option<&[u8]>) -> Option<Zeroizing<Vec<u8>>> {
         let fields = der::sequence(tbs)?;
         if fields.first()?.tag != der::context(0) || fields.len() <= ISSUER {
@@ -87,7 +87,7 @@ impl CaSigner<'_> {
         Some(der::write(SEQUENCE, &fields.collect::<Vec<_>>()))
     }
 
-    /// A certificate request for this CA's key, for another CA to cross-sign.
+    /// Builds a certificate request for this CA's key, for another CA to cross-sign.
     pub(crate) fn request(self) -> Option<Vec<u8>> {
         let version = der::write(INTEGER, &[&[0]]);
         let attributes = der::write(der::context(0), &[]);
@@ -95,7 +95,6 @@ impl CaSigner<'_> {
         self.sign(&der::write(SEQUENCE, &parts))
     }
 
-    /// Signs a draft.
     pub(crate) fn sign(self, draft: &[u8]) -> Option<Vec<u8>> {
         let signature = self.key.sign(draft)?;
         let parts = [draft, &self.algorithm(), &der::bits(&signature)];
@@ -107,7 +106,7 @@ impl CaSigner<'_> {
     }
 }
 
-/// A key for rcgen that keeps the to-be-signed certificate and returns an empty signature.
+/// A stub rcgen key that captures the to-be-signed certificate and returns an empty signature.
 #[derive(Default)]
 struct TbsCapture(RefCell<Vec<u8>>);
 

@@ -1,7 +1,7 @@
-//! Signing by an external CA with cfssl's protocol: the messages, and checks of the responses.
+//! Requests and response validation for external CAs that use the cfssl protocol.
 //!
-//! The caller sends the requests. Certificates in responses are compared with the same profile as
-//! those signed here, before they are stored.
+//! The caller is responsible for sending the requests. Before a returned certificate is stored, it
+//! is checked against the same profile as locally signed certificates.
 
 use std::fmt;
 
@@ -24,24 +24,24 @@ use crate::x509::root::{MIN_ROOT_LIFE, TrustBundle, TrustError, may_sign_certifi
 use crate::x509::serial::Serial;
 use crate::x509::{pem, signature};
 
-/// Most bytes of a response: a certificate takes 2 KiB, an error text less.
+/// Maximum response size in bytes. A certificate takes about 2 KiB, and an error takes less.
 pub const MAX_RESPONSE_BYTES: usize = 64 * 1024;
-/// Most bytes of the CA's own text that an error shows.
+/// Maximum number of bytes of the CA's message to include in an error.
 const MAX_TEXT_BYTES: usize = 256;
-/// Most bytes of a certificate in a response.
+/// Maximum size in bytes of a certificate in a response.
 const MAX_CERTIFICATE_BYTES: usize = 16 * 1024;
 
-/// Profile of the CA's configuration under which a root is cross-signed.
+/// The signing profile that the external CA uses to cross-sign a root.
 const CROSS_SIGN_PROFILE: &str = "CA";
-/// basicConstraints, and CA:TRUE without path length in DER, as hex.
+/// The basicConstraints OID, and the hex-encoded DER for CA:TRUE with no path length.
 const BASIC_CONSTRAINTS: &str = "2.5.29.19";
 const CA_TRUE: &str = "30030101ff";
 
-/// Go's zero time, which stands for no time in the protocol.
+/// Go's zero time, which the protocol treats as unset.
 const NO_TIME: &str = "0001-01-01T00:00:00Z";
 
 const CERTIFICATE: &str = "CERTIFICATE";
-/// Signature algorithms that a leaf may have, the same as roots: ECDSA or RSA with SHA-2.
+/// Signature algorithms allowed for leaves: ECDSA or RSA with SHA-2, the same as for roots.
 const LEAF_SIGNATURES: [&str; 6] = [
     "1.2.840.10045.4.3.2",
     "1.2.840.10045.4.3.3",
@@ -51,11 +51,11 @@ const LEAF_SIGNATURES: [&str; 6] = [
     "1.2.840.113549.1.1.13",
 ];
 
-/// Why an external CA returned no certificate. The texts are swarmkit's.
+/// An error from an external CA. The messages match swarmkit's.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum CfsslError {
-    /// A status other than 200, except for a refusal by cfssl itself.
+    /// The status wasn't 200, and the response wasn't a rejection from cfssl itself.
     #[error("unexpected status code in CSR response: {status} - {body}")]
     Status {
         /// The HTTP status.
@@ -63,92 +63,93 @@ pub enum CfsslError {
         /// The beginning of the body.
         body: String,
     },
-    /// Not the JSON that was expected.
+    /// The response isn't the expected JSON.
     #[error("unable to parse JSON response: {problem}")]
     Json {
-        /// What is wrong with it.
+        /// The parse error.
         problem: String,
     },
-    /// The CA refused, with reasons.
+    /// The CA rejected the request and gave reasons.
     #[error("response errors: {errors}")]
     Refused {
-        /// The errors as cfssl lists them.
+        /// The errors, in cfssl's format.
         errors: String,
     },
-    /// The CA refused without a reason.
+    /// The CA rejected the request without giving a reason.
     #[error("certificate signing request failed")]
     Failed,
     /// The result is not an object.
     #[error("invalid result type: {found}")]
     Result {
-        /// Its type in Go's words.
+        /// The Go name of the actual type.
         found: &'static str,
     },
     /// The certificate is not a string.
     #[error("invalid result certificate field type: {found}")]
     Certificate {
-        /// Its type in Go's words.
+        /// The Go name of the actual type.
         found: &'static str,
     },
 }
 
 impl CfsslError {
-    /// Whether a retry is pointless; otherwise the request stays pending and is sent again.
+    /// Returns true if retrying is pointless. Otherwise, the request stays pending and is retried.
     pub fn is_final(&self) -> bool {
         !matches!(self, Self::Status { .. } | Self::Json { .. })
     }
 }
 
-/// Why a certificate of an external CA is refused.
+/// The reason that a certificate from an external CA was rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ExternalCertificateError {
-    /// Not one certificate in PEM.
-    #[error("the external CA sent no readable certificate; look at its log")]
+    /// The response isn't a single PEM certificate.
+    #[error("the external CA did not return a readable certificate; check its log")]
     Unreadable,
-    /// Another key signed it.
+    /// The certificate was signed by a different key.
     #[error(
-        "the external CA's certificate is not signed by the root that the cluster has for it; give \
-         its certificate with --ca-cert"
+        "the certificate from the external CA is not signed by the root that is configured for \
+         that CA; pass the CA's root certificate with --ca-cert"
     )]
     OtherIssuer,
-    /// It departs from the profile.
+    /// The certificate doesn't match the profile.
     #[error(
-        "{violation}; change the external CA's signing profile to the usages digital signature, \
-         key encipherment, server auth and client auth"
+        "{violation}; set the usages in the external CA's signing profile to digital signature, \
+         key encipherment, server auth, and client auth"
     )]
     Profile {
         /// The field that differs.
         violation: ProfileViolation,
     },
-    /// Not valid now.
+    /// The certificate isn't currently valid.
     #[error(
-        "the external CA's certificate is valid from {} to {}, and it is {} here; compare the \
-         clocks of the hosts",
+        "the certificate from the external CA is valid from {} to {}, but the time on this host \
+         is {}; check the clocks on both hosts",
         time_text(*not_before), time_text(*not_after), time_text(*now)
     )]
     Validity {
-        /// Start of its validity.
+        /// Start of the validity period.
         not_before: OffsetDateTime,
-        /// End of its validity.
+        /// End of the validity period.
         not_after: OffsetDateTime,
-        /// The time it was judged at.
+        /// The time of the check.
         now: OffsetDateTime,
     },
-    /// The cross-signed root is not the root that was sent.
+    /// The cross-signed root differs from the root that was sent.
     #[error(
-        "the external CA changed the {field} of the root that it cross-signed; allow CA \
-         certificates and the extension 2.5.29.19 in its profile named CA, and use a root whose \
-         subject is a common name alone"
+        "the external CA cross-signed the root but changed its {field}; allow CA certificates and \
+         extension 2.5.29.19 in the signing profile named CA, and use a root whose subject has \
+         only a common name"
     )]
     OtherRoot {
-        /// The field, by its X.509 name.
+        /// X.509 name of the changed field.
         field: &'static str,
     },
-    /// The cross-signed root looks self-signed.
+    /// The cross-signed root appears to be self-signed.
     #[error(
-        "the external CA's root and the new one have the same name, and what it signed does not \
-         say whose key it means; give a root with another name with --ca-cert and --ca-key"
+        "the new root has the same name as the external CA's root, and the cross-signed \
+         certificate does not identify its issuer's key; use --ca-cert and --ca-key to provide a \
+         root with a different name"
     )]
     SameName,
 }
@@ -205,12 +206,12 @@ struct Extension<'a> {
 
 impl Request<'_> {
     fn to_json(&self) -> String {
-        // Strings, lists and flags cannot fail to serialize.
+        // Serializing strings, lists, and booleans can't fail.
         serde_json::to_string(self).unwrap_or_default()
     }
 }
 
-/// The request for a node's certificate. The CA alone decides its validity.
+/// Builds the request for a node certificate. The CA chooses the validity period.
 pub fn node_request(csr_pem: &str, profile: &NodeProfile) -> String {
     Request {
         hosts: Some(dns_names(profile)),
@@ -236,10 +237,10 @@ pub fn node_request(csr_pem: &str, profile: &NodeProfile) -> String {
     .to_json()
 }
 
-/// The request to cross-sign a new root: a certificate request for its key, and its subject.
+/// Builds the request to cross-sign a new root from its certificate request and its subject.
 ///
 /// # Errors
-/// [`TrustError`] if `root_pem` is not a single root.
+/// Returns a [`TrustError`] if `root_pem` isn't a single root.
 pub fn cross_sign_request(
     csr_pem: &str,
     root_pem: &[u8],
@@ -321,14 +322,14 @@ impl fmt::Display for Reason {
     }
 }
 
-/// The certificate in a response, as unchecked PEM.
+/// Extracts the unverified PEM certificate from a response.
 ///
 /// # Errors
 /// See [`CfsslError`].
 pub fn read_response(status: u16, body: &[u8]) -> Result<String, CfsslError> {
     let response: Result<Response, _> = serde_json::from_slice(body);
-    // cfssl refuses a request with 4xx and a list of errors. Any other 4xx, as from a proxy or for
-    // a wrong path, says nothing about the request.
+    // cfssl rejects a request with a 4xx status and a list of errors. Any other 4xx response, such
+    // as from a proxy or for a wrong path, doesn't mean that the request was rejected.
     let refuses =
         (400..500).contains(&status) && response.as_ref().is_ok_and(Response::has_reasons);
     if status != 200 && !refuses {
@@ -363,7 +364,7 @@ pub fn read_response(status: u16, body: &[u8]) -> Result<String, CfsslError> {
     }
 }
 
-/// Go's name for the type of a JSON value.
+/// Returns the Go type name for a JSON value.
 fn go_type(value: &Value) -> &'static str {
     match value {
         Value::Null => "<nil>",
@@ -375,14 +376,14 @@ fn go_type(value: &Value) -> &'static str {
     }
 }
 
-/// At most [`MAX_TEXT_BYTES`] of a text, without control characters, which a terminal would obey.
+/// Truncates text to [`MAX_TEXT_BYTES`] and replaces control characters for terminal safety.
 fn printable(text: &str) -> String {
     let end = text.floor_char_boundary(MAX_TEXT_BYTES);
-    // A question mark is no longer than the character that it replaces.
+    // A question mark is never longer than the character that it replaces.
     text[..end].replace(char::is_control, "?")
 }
 
-/// A root certificate whose key an external CA has.
+/// A root certificate whose key is held by an external CA.
 #[derive(Debug, Clone)]
 pub struct ExternalIssuer {
     der: Vec<u8>,
@@ -391,10 +392,10 @@ pub struct ExternalIssuer {
 }
 
 impl ExternalIssuer {
-    /// Reads one root certificate.
+    /// Parses a single root certificate.
     ///
     /// # Errors
-    /// See [`TrustError`]; [`TrustError::Malformed`] also for several certificates.
+    /// See [`TrustError`]. Returns [`TrustError::Malformed`] if there are several certificates.
     pub fn from_pem(cert_pem: &[u8], now: OffsetDateTime) -> Result<Self, TrustError> {
         let trust = TrustBundle::from_pem(cert_pem, now)?;
         let malformed = TrustError::Malformed { position: 2 };
@@ -408,13 +409,13 @@ impl ExternalIssuer {
         })
     }
 
-    /// Subject and key, for `TLSInfo`.
+    /// Returns the subject and key, for `TLSInfo`.
     pub fn issuer_info(&self) -> &IssuerInfo {
         &self.info
     }
 
-    /// Checks a node's certificate that the CA signed against the profile: subject, names, key,
-    /// usages and signature. The CA chooses serial and validity.
+    /// Checks the subject, names, key, usages, and signature of a node certificate from the CA
+    /// against the profile. The CA chooses the serial number and validity period.
     ///
     /// # Errors
     /// See [`ExternalCertificateError`].
@@ -425,11 +426,11 @@ impl ExternalIssuer {
         csr: &Csr,
         now: OffsetDateTime,
     ) -> Result<IssuedCertificate, ExternalCertificateError> {
-        // 1. One certificate, signed by this issuer.
+        // 1. Require exactly one certificate, signed by this issuer.
         let der = read_certificate(pem)?;
         let certificate = self.verify_signed(&der)?;
         let tbs = &certificate.tbs_certificate;
-        // 2. Every field that the profile sets.
+        // 2. Check every field that the profile sets.
         let in_profile = |violation| ExternalCertificateError::Profile { violation };
         let violation = |field| in_profile(ProfileViolation { field });
         let signature = certificate.signature_algorithm.algorithm.to_id_string();
@@ -456,8 +457,8 @@ impl ExternalIssuer {
         Ok(IssuedCertificate { der, pem, identity })
     }
 
-    /// Checks that a certificate is the root that was sent, cross-signed by the CA, and returns it
-    /// as PEM.
+    /// Checks that a certificate is the requested root cross-signed by the CA, and returns it in
+    /// PEM format.
     ///
     /// # Errors
     /// See [`ExternalCertificateError`].
@@ -480,16 +481,16 @@ impl ExternalIssuer {
         if !may_sign_certificates(&certificate) {
             return Err(other("basicConstraints"));
         }
-        // With equal issuer and subject, only the authorityKeyIdentifier tells verifiers that the
-        // certificate is not self-signed.
+        // If the issuer and subject are equal, verifiers need the authorityKeyIdentifier to tell
+        // that the certificate isn't self-signed.
         let has_same_name = found.subject_der == self.info.subject_der;
         if has_same_name && authority_key_id(&certificate) != self.subject_key_id.as_deref() {
             return Err(ExternalCertificateError::SameName);
         }
         check_validity(&certificate, now)?;
-        // Nodes that only trust the present root need it in their peers' chains.
+        // Nodes that trust only the current root need this certificate in their peers' chains.
         if certificate.validity().not_after.to_datetime() < now + MIN_ROOT_LIFE {
-            return Err(other("validity, which ends within a year,"));
+            return Err(other("remaining lifetime to less than a year"));
         }
         Ok(pem::write(CERTIFICATE, &der).to_string())
     }
@@ -514,7 +515,7 @@ impl ExternalIssuer {
         Ok(certificate)
     }
 
-    /// The root in DER.
+    /// Returns the root in DER format.
     pub fn der(&self) -> &[u8] {
         &self.der
     }
@@ -526,7 +527,6 @@ fn read_certificate(pem: &str) -> Result<CertificateDer<'static>, ExternalCertif
         .map_err(|_| ExternalCertificateError::Unreadable)
 }
 
-/// A certificate that is not valid now would be of no use.
 fn check_validity(
     certificate: &X509Certificate<'_>,
     now: OffsetDateTime,

@@ -26,7 +26,7 @@ fn request() -> (Csr, String) {
     (Csr::parse(pem.as_bytes()).unwrap(), pem)
 }
 
-/// An external CA: its key in rcgen's form, and its root certificate.
+/// An external CA, with its key in rcgen's format and its root certificate.
 struct ExternalCa {
     issuer: Issuer<'static, rcgen::KeyPair>,
     public: ExternalIssuer,
@@ -43,7 +43,8 @@ fn external_ca() -> ExternalCa {
     }
 }
 
-/// A certificate as cfssl signs it, with the usages that its profile must have.
+/// Returns the parameters of a certificate as cfssl signs it, with the usages that its profile
+/// requires.
 fn params(profile: &NodeProfile, csr: &Csr) -> CertificateParams {
     let names: Vec<_> = dns_names(profile).into_iter().map(str::to_owned).collect();
     let mut params = CertificateParams::new(names).unwrap();
@@ -156,7 +157,7 @@ fn a_certificate_of_another_issuer_key_or_time_is_refused() {
         accept(&sign(&another, &external)),
         Err(ExternalCertificateError::Profile { violation })
     );
-    // The algorithm outside of the signed part has another tag, which nodes could not parse.
+    // Change the tag of the algorithm outside the signed part, so that nodes couldn't parse it.
     let good = accept(&sign(&csr, &external)).unwrap();
     let mut der = good.der.to_vec();
     let algorithm = [0x30, 0x0a, 0x06, 0x08];

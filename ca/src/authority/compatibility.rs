@@ -1,4 +1,4 @@
-//! Whether managers before feature level 6 can sign with a CA and verify its certificates.
+//! Checks whether managers below feature level 6 can sign with a CA and verify its certificates.
 
 use x509_parser::asn1_rs::Tag;
 use x509_parser::certificate::X509Certificate;
@@ -11,9 +11,9 @@ use crate::import;
 use crate::node::identity::has_single_attributes;
 use crate::x509::signature::{curve_of, is_unverifiable_root};
 
-/// Whether such managers support the CA in the first certificate of a PEM text: its key is on P-256
-/// or P-384, or RSA if an external CA has it. A CA that signs here also needs a subject with plain
-/// attributes and a subjectKeyIdentifier.
+/// Returns whether older managers support the first CA certificate in `cert_pem`. Its key must be
+/// P-256 or P-384, or RSA if an external CA holds it. A CA that signs locally also needs a subject
+/// with plain attributes and a subjectKeyIdentifier.
 pub(crate) fn old_managers_support(cert_pem: &[u8], signs_here: bool) -> bool {
     let certificates = import::certificates(cert_pem).unwrap_or_default();
     let Some(der) = certificates.first() else {
@@ -34,7 +34,7 @@ pub(crate) fn old_managers_support(cert_pem: &[u8], signs_here: bool) -> bool {
     !signs_here || always_signed()
 }
 
-/// Whether a name has at most one attribute of each type, in one of the usual string types.
+/// Returns whether a name has at most one attribute of each type, all in common string types.
 fn has_plain_attributes(name: &X509Name<'_>) -> bool {
     let usual = [Tag::Utf8String, Tag::PrintableString, Tag::Ia5String];
     let mut seen = Vec::new();

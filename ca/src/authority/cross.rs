@@ -1,7 +1,7 @@
-//! Cross-signing: a second certificate for a new root, issued by the old root.
+//! Cross-signing, in which the old root issues a second certificate for the new root.
 //!
-//! Nodes that only trust the old root accept leaves of the new one with it, and a node that missed
-//! a rotation learns the current root from it.
+//! This certificate lets nodes that trust only the old root accept leaves from the new root. It
+//! also lets a node that missed a rotation discover the current root.
 
 use time::OffsetDateTime;
 use x509_parser::certificate::X509Certificate;
@@ -16,29 +16,28 @@ use crate::authority::{RootAuthority, authority_key_id};
 use crate::x509::pem;
 use crate::x509::root::TrustBundle;
 
-/// Why a root was not cross-signed.
+/// An error from cross-signing a root.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum CrossSignError {
-    /// The new root is a bundle.
-    #[error("the new root is a bundle of several certificates; give exactly one")]
+    /// The new root contains more than one certificate.
+    #[error("the new root contains several certificates; provide exactly one")]
     SeveralCertificates,
-    /// Both roots have the same key. Go does not verify a chain in which two certificates share
-    /// a key.
-    #[error("the new root has the same key as the present one; make a new key")]
+    /// Both roots have the same key. Go rejects chains in which two certificates share a key.
+    #[error("the new root has the same key as the current root; generate a new key")]
     SameKey,
-    /// The signing root is not valid now.
-    #[error("the present root certificate is not valid at this time; set this host's clock")]
+    /// The signing root isn't currently valid.
+    #[error("the current root certificate is expired or not yet valid; correct this host's clock")]
     RootNotValid,
-    /// Encoding or signing failed, or the result differs from the root.
-    #[error("the new root could not be cross-signed; report this as a fault")]
+    /// Encoding or signing failed, or the result doesn't match the root.
+    #[error("failed to cross-sign the new root; please report this as a bug")]
     Signing,
 }
 
 impl RootAuthority {
-    /// The certificate of `root`, one PEM block, with this root as its issuer. Serial, subject,
-    /// key, validity and extensions stay. The authorityKeyIdentifier always names this root:
-    /// without it, `openssl` takes a certificate with equal issuer and subject for self-signed.
+    /// Returns `root`'s certificate as a PEM block, reissued by this root. The serial number,
+    /// subject, key, validity, and extensions are preserved. The authorityKeyIdentifier is always
+    /// set because `openssl` otherwise assumes that a matching issuer and subject mean self-signed.
     ///
     /// # Errors
     /// See [`CrossSignError`].
@@ -67,7 +66,7 @@ impl RootAuthority {
         Ok(pem::write("CERTIFICATE", &signed).to_string())
     }
 
-    /// Reads the result as a relying party would, and compares it with the original root.
+    /// Parses the result as a relying party would and compares it with the original root.
     fn check_cross(&self, root: &X509Certificate<'_>, der: &[u8]) -> Result<(), CrossSignError> {
         let Ok(([], cross)) = X509Certificate::from_der(der) else {
             return Err(CrossSignError::Signing);
@@ -91,8 +90,8 @@ impl RootAuthority {
     }
 }
 
-/// All extensions except authorityKeyIdentifier, which names the issuer's key, and extKeyUsage,
-/// which in an intermediate would restrict the certificates below it.
+/// Returns all extensions except authorityKeyIdentifier, which identifies the issuer's key, and
+/// extKeyUsage, which in an intermediate would restrict the certificates that it issues.
 fn copied_extensions<'a>(
     certificate: &'a X509Certificate<'a>,
 ) -> impl Iterator<Item = &'a X509Extension<'a>> + 'a {
@@ -180,7 +179,7 @@ mod tests {
         for role in [Role::Worker, Role::Manager] {
             let (issued, _) = leaf(&new, &profile("n", role), NOW);
             let chain = chain_from_pem(format!("{}{cross}", issued.pem).as_bytes()).unwrap();
-            // Verifiers' clocks may differ by up to the backdate.
+            // A verifier's clock may be off by as much as the certificate is backdated.
             for minutes in [-50, 0, 50] {
                 let now = NOW + time::Duration::minutes(minutes);
                 for (trust, known) in [(&old, "old"), (&new, "new")] {

@@ -1,4 +1,4 @@
-//! The signing CA: generates or loads a root with its key, and issues node certificates.
+//! The signing CA, which generates or loads a root and its key, and issues node certificates.
 
 mod certify;
 pub mod cfssl;
@@ -38,26 +38,24 @@ use crate::x509::{pem, signature};
 use certify::CaSigner;
 use signing_key::{SigningKey, SigningKeyError};
 
-/// Validity of a generated root: 7,300 days, as swarmkit's.
+/// Lifetime of a generated root: 7,300 days, matching swarmkit.
 const ROOT_VALIDITY: time::Duration = time::Duration::seconds(630_720_000);
 
-/// Largest key in PEM that is read, in bytes; an RSA key of 4,096 bits has 3,300.
+/// Maximum size of a PEM key in bytes. A 4,096-bit RSA key takes about 3,300.
 const MAX_KEY_PEM_BYTES: usize = 16 * 1024;
 
-/// Added to a leaf's validity, as its start is backdated by the same time.
+/// Added to a leaf's lifetime to make up for backdating its start by the same amount.
 const LEAF_BACKDATE: time::Duration = time::Duration::HOUR;
 
-/// A root certificate with the key that signs for it: the root's own, or that of an intermediate
-/// below it.
+/// A root certificate and its signing key, which belongs to either the root or an intermediate.
 ///
-/// The key pair is read once; issuing costs one signature and one verification.
+/// The key pair is parsed once. Issuing a certificate costs one signature and one verification.
 pub struct RootAuthority {
     trust: TrustBundle,
     cert_pem: String,
-    /// Subject and public key of the certificate that signs.
+    /// Subject and public key of the signing certificate.
     info: IssuerInfo,
-    /// The intermediates between a leaf and the root in PEM, the signing one first; empty if the
-    /// root itself signs.
+    /// The intermediates in PEM format, starting with the signer. Empty if the root signs directly.
     issuer_chain_pem: String,
     key: SigningKey,
     subject_key_id: Vec<u8>,
@@ -65,97 +63,110 @@ pub struct RootAuthority {
     not_after: OffsetDateTime,
 }
 
-/// Why a root cannot sign.
+/// An error from generating or loading a root authority.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum RootAuthorityError {
-    /// The operating system gave no random bytes.
-    #[error("the operating system provided no random bytes; see its log")]
+    /// The system's random number generator failed.
+    #[error("the system's random number generator failed; check the system log")]
     Random,
-    /// The root's dates are beyond the calendar.
-    #[error("this host's clock is too far off to make a root certificate; set it, then try again")]
+    /// The root's validity dates are out of range.
+    #[error(
+        "this host's clock is too far off to create a root certificate; correct the clock and try \
+         again"
+    )]
     Clock,
-    /// The certificate.
+    /// The certificate is invalid.
     #[error(transparent)]
     Certificate(#[from] TrustError),
-    /// The file has more than one certificate.
-    #[error("the signing certificate is a bundle of several; give exactly one")]
+    /// The file contains more than one certificate.
+    #[error("the signing certificate file contains several certificates; provide exactly one")]
     SeveralCertificates,
-    /// The key cannot sign here.
+    /// The key can't be used for signing.
     #[error(transparent)]
     Key(#[from] SigningKeyError),
-    /// Not one PKCS#8 key in PEM.
-    #[error("the CA's private key cannot be read, {problem}; give one unencrypted key in PEM")]
+    /// The input isn't a single PKCS#8 key in PEM format.
+    #[error(
+        "cannot read the CA's private key: {problem}; provide a single unencrypted key in PEM \
+         format"
+    )]
     KeyPem {
-        /// What is wrong with it.
+        /// The PEM error.
         problem: PemError,
     },
-    /// A certificate between issuer and root is not signed by the next, or may not sign.
+    /// A certificate in the issuer chain isn't signed by the next one or isn't allowed to sign.
     #[error(
-        "the signing certificate does not lead to the root that comes with it, {problem}; give the \
+        "the signing certificate does not chain to the provided root: {problem}; list the \
          intermediate first and the root last"
     )]
     IssuerChain {
-        /// What is wrong with it.
+        /// The chain error.
         problem: ChainError,
     },
-    /// The key belongs to another certificate.
-    #[error("certificate key mismatch; give the private key that belongs to the root certificate")]
+    /// The key belongs to a different certificate.
+    #[error("certificate key mismatch; provide the private key that matches the root certificate")]
     KeyMismatch,
-    /// There is only a root, where an intermediate is needed.
-    #[error("there is no intermediate below the root; give it first and the root last")]
+    /// An intermediate is required, but only a root was provided.
+    #[error(
+        "the bundle has no intermediate certificate; list the intermediate first and the root last"
+    )]
     NoIntermediate,
-    /// The encoder failed.
-    #[error("the root certificate could not be made; report this as a fault")]
+    /// Encoding the certificate failed.
+    #[error("failed to create the root certificate; please report this as a bug")]
     Encoding,
 }
 
-/// Why a certificate was not issued.
+/// An error from issuing a certificate.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum IssueError {
-    /// The signing certificate is not valid now.
+    /// The signing certificate isn't currently valid.
     #[error(
-        "the root certificate is not valid at this time; set this host's clock, or rotate the \
-         root with `docker swarm ca --rotate`"
+        "the root certificate is expired or not yet valid; correct this host's clock, or rotate \
+         the root with `docker swarm ca --rotate`"
     )]
     RootNotValid,
-    /// The leaf's dates are beyond the calendar.
-    #[error("the certificate's dates are beyond the calendar; set this host's clock")]
+    /// The leaf's validity dates are out of range.
+    #[error("the certificate's validity dates are out of range; correct this host's clock")]
     Clock,
-    /// The certificate departs from its profile, before or after signing.
-    #[error("a certificate was not signed; report this as a fault")]
+    /// The certificate doesn't match its profile, either before or after signing.
+    #[error(
+        "a certificate did not match its profile and was not issued; please report this as a bug"
+    )]
     Profile(#[from] ProfileViolation),
     /// Encoding or signing failed.
-    #[error("a certificate could not be signed; report this as a fault")]
+    #[error("failed to sign a certificate; please report this as a bug")]
     Signing,
-    /// The signed certificate cannot be read back or does not verify.
-    #[error("a signed certificate did not verify and was thrown away; report this as a fault")]
+    /// The signed certificate can't be parsed or fails verification.
+    #[error(
+        "a newly signed certificate failed verification and was discarded; please report this as \
+         a bug"
+    )]
     Unreadable,
 }
 
 /// A freshly signed node certificate.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct IssuedCertificate {
-    /// The certificate in DER.
+    /// The certificate in DER format.
     pub der: CertificateDer<'static>,
-    /// The certificate as one PEM block, for the node and the record.
+    /// The certificate as a single PEM block, which is sent to the node and stored in its record.
     pub pem: String,
-    /// The identity in it.
+    /// The identity in the certificate.
     pub identity: NodeIdentity,
 }
 
-/// An operator's intermediates and their root.
+/// Operator-provided intermediates and their root.
 struct IntermediateBundle {
     trust: TrustBundle,
     root_pem: String,
-    /// Never empty; the signing certificate is first.
+    /// Never empty. The signing certificate comes first.
     intermediates: Vec<CertificateDer<'static>>,
 }
 
 impl IntermediateBundle {
-    /// Reads certificates that are each signed by the next, the root last. All must be valid now
-    /// and allowed to sign.
+    /// Parses a chain in which each certificate is signed by the next, ending with the root. All
+    /// certificates must be currently valid and allowed to sign.
     fn from_pem(pem: &[u8], now: OffsetDateTime) -> Result<Self, RootAuthorityError> {
         let broken = |problem| RootAuthorityError::IssuerChain { problem };
         let mut chain = chain_from_pem(pem).map_err(broken)?;
@@ -175,7 +186,7 @@ impl IntermediateBundle {
                 return Err(broken(ChainError::MayNotSign));
             }
         }
-        // A node's chain also has the leaf and, during a root rotation, a cross-signed root.
+        // A node's chain also includes the leaf and, during a root rotation, a cross-signed root.
         if chain.len() + 2 > MAX_CHAIN_CERTIFICATES {
             return Err(broken(ChainError::Limit(ChainLimitError::TooLong {
                 certificates: chain.len() + 2,
@@ -190,13 +201,14 @@ impl IntermediateBundle {
 }
 
 impl RootAuthority {
-    /// A new P-256 root, `CN=swarm-ca`, 20 years from `now` backdated by [`crate::BACKDATE`].
+    /// Generates a P-256 root with `CN=swarm-ca` and a 20-year lifetime, backdated from `now` by
+    /// [`crate::BACKDATE`].
     ///
-    /// Such a root is like swarmkit's, except that it is backdated by an hour, as leaves are, and
-    /// not by 5 min: a node whose clock lags by less can join a new cluster.
+    /// The root matches swarmkit's, except that it is backdated by an hour (like leaves) instead of
+    /// 5 minutes. This lets a node whose clock is less than an hour behind join a new cluster.
     ///
     /// # Errors
-    /// [`RootAuthorityError::Random`] and [`RootAuthorityError::Clock`].
+    /// Returns [`RootAuthorityError::Random`] or [`RootAuthorityError::Clock`].
     pub fn generate(now: OffsetDateTime) -> Result<Self, RootAuthorityError> {
         let not_before = backdated(now).ok_or(RootAuthorityError::Clock)?;
         let not_after = not_before
@@ -205,7 +217,7 @@ impl RootAuthority {
         Self::generate_for(not_before, not_after, now)
     }
 
-    /// A new P-256 root with this validity.
+    /// Generates a P-256 root with the given validity period.
     pub(crate) fn generate_for(
         not_before: OffsetDateTime,
         not_after: OffsetDateTime,
@@ -234,7 +246,7 @@ impl RootAuthority {
         Self::assemble(cert_pem, SigningKey::from_pkcs8(key.into_pkcs8())?, now)
     }
 
-    /// Loads a root certificate (one block) and its PKCS#8 key, as [`crate::import`] writes them.
+    /// Loads a single root certificate and its PKCS#8 key, as produced by [`crate::import`].
     ///
     /// # Errors
     /// See [`RootAuthorityError`].
@@ -244,7 +256,7 @@ impl RootAuthority {
         now: OffsetDateTime,
     ) -> Result<Self, RootAuthorityError> {
         let key = read_key(key_pem)?;
-        // PEM that the bundle accepts is ASCII; the bytes stay as they are, for the digest.
+        // The bundle accepts only ASCII PEM, so this preserves the exact bytes for the digest.
         let cert_pem = String::from_utf8_lossy(cert_pem).into_owned();
         Self::assemble(cert_pem, key, now)
     }
@@ -262,9 +274,9 @@ impl RootAuthority {
         Self::with(trust, cert_pem, String::new(), &der, key)
     }
 
-    /// Loads an operator's intermediate below a root whose key is kept offline. The bundle has the
-    /// intermediate, any others between it and the root, and the root last; the key is the
-    /// intermediate's, in PKCS#8.
+    /// Loads an operator's intermediate CA whose root key is kept offline. The bundle lists the
+    /// signing intermediate first, then any other intermediates, and the root last. `key_pem` is
+    /// the signing intermediate's PKCS#8 key.
     ///
     /// # Errors
     /// See [`RootAuthorityError`].
@@ -292,7 +304,7 @@ impl RootAuthority {
         if certificate.public_key().raw != key.spki_der() {
             return Err(RootAuthorityError::KeyMismatch);
         }
-        // A certificate may lack a subjectKeyIdentifier; verifiers then find it by its subject.
+        // If a certificate has no subjectKeyIdentifier, verifiers look it up by its subject.
         let subject_key_id = subject_key_id(&certificate)
             .unwrap_or_else(|| key_id(&certificate.public_key().subject_public_key.data));
         let not_before = certificate.validity().not_before.to_datetime();
@@ -310,45 +322,45 @@ impl RootAuthority {
         })
     }
 
-    /// The root certificate, exactly as generated or loaded.
+    /// Returns the root certificate exactly as it was generated or loaded.
     pub fn cert_pem(&self) -> &str {
         &self.cert_pem
     }
 
-    /// The private key as one PKCS#8 `PRIVATE KEY` block.
+    /// Returns the private key as a single PKCS#8 `PRIVATE KEY` block.
     pub fn key_pem(&self) -> Zeroizing<String> {
         pem::write("PRIVATE KEY", self.key.pkcs8())
     }
 
-    /// A certificate request for this root's key, as PEM, for another CA to cross-sign.
+    /// Returns a PEM certificate request for this root's key, for another CA to cross-sign.
     ///
     /// # Errors
-    /// [`IssueError::Signing`].
+    /// Returns [`IssueError::Signing`] if signing fails.
     pub fn csr_pem(&self) -> Result<String, IssueError> {
         let request = self.signer().request().ok_or(IssueError::Signing)?;
         Ok(pem::write("CERTIFICATE REQUEST", &request).to_string())
     }
 
-    /// The root as a trust bundle, with its digest.
+    /// Returns the root as a trust bundle, including its digest.
     pub fn trust(&self) -> &TrustBundle {
         &self.trust
     }
 
-    /// Subject and key of the certificate that signs, for `TLSInfo`.
+    /// Returns the signing certificate's subject and key, for `TLSInfo`.
     pub fn issuer_info(&self) -> &IssuerInfo {
         &self.info
     }
 
-    /// The intermediates between a leaf and the root, in PEM, which nodes serve after their leaf:
-    /// the signing one first. Empty if the root itself signs.
+    /// Returns the PEM intermediates that nodes send after their leaf, starting with the signer.
+    /// Empty if the root signs directly.
     pub fn issuer_chain_pem(&self) -> &str {
         &self.issuer_chain_pem
     }
 
-    /// Signs a node certificate for the key of `csr`.
+    /// Signs a node certificate for the key in `csr`.
     ///
-    /// `profile` comes from the manager's own record, never from the request; `serial` is
-    /// recorded by the caller before this is called.
+    /// `profile` must come from the manager's own records, never from the request. The caller must
+    /// record `serial` before calling this.
     ///
     /// # Errors
     /// See [`IssueError`].
@@ -359,11 +371,11 @@ impl RootAuthority {
         serial: Serial,
         now: OffsetDateTime,
     ) -> Result<IssuedCertificate, IssueError> {
-        // 1. A CA signs nothing outside of its own validity.
+        // 1. A CA must not sign outside its own validity period.
         if !self.is_valid(now) {
             return Err(IssueError::RootNotValid);
         }
-        // 2. Every field of the certificate is settled before the encoder sees it.
+        // 2. Determine every certificate field before encoding.
         let not_before = backdated(now).ok_or(IssueError::Clock)?;
         let not_after = time::Duration::try_from(profile.expiry.duration())
             .ok()
@@ -383,10 +395,10 @@ impl RootAuthority {
             signature: &signature,
             origin: Origin::Own,
         };
-        // 3. The encoder's work is compared with the profile, then signed.
+        // 3. Compare the encoded certificate with the profile, then sign it.
         let params = expected.params()?;
         let der = self.sign_profiled(&expected, &params, csr.key())?;
-        // 4. The result is read, compared and verified again, as a relying party would.
+        // 4. Parse, compare, and verify the result again, as a relying party would.
         let Ok(([], certificate)) = X509Certificate::from_der(&der) else {
             return Err(IssueError::Unreadable);
         };
@@ -398,17 +410,16 @@ impl RootAuthority {
         Ok(IssuedCertificate { der, pem, identity })
     }
 
-    /// Whether the signing certificate is valid at `now`.
     pub(crate) fn is_valid(&self, now: OffsetDateTime) -> bool {
         self.not_before <= now && now <= self.not_after
     }
 
-    /// End of the signing certificate's validity.
+    /// Returns the signing certificate's expiration time.
     pub fn not_after(&self) -> OffsetDateTime {
         self.not_after
     }
 
-    /// The authorityKeyIdentifier of certificates that it signs.
+    /// Returns the key ID that issued certificates carry as their authorityKeyIdentifier.
     pub(crate) fn subject_key_id(&self) -> &[u8] {
         &self.subject_key_id
     }
@@ -421,7 +432,7 @@ impl RootAuthority {
         }
     }
 
-    /// Signs the certificate that the encoder makes of `params`, if it is as expected.
+    /// Encodes a certificate from `params` and signs it if it matches `expected`.
     fn sign_profiled(
         &self,
         expected: &ExpectedLeaf<'_>,
@@ -449,7 +460,7 @@ impl fmt::Debug for RootAuthority {
     }
 }
 
-/// Reads one PKCS#8 block.
+/// Parses a single PKCS#8 block.
 fn read_key(key_pem: &[u8]) -> Result<SigningKey, RootAuthorityError> {
     let block = pem::read_one(key_pem, MAX_KEY_PEM_BYTES, &["PRIVATE KEY"]);
     let block = block.map_err(|problem| RootAuthorityError::KeyPem { problem })?;
@@ -464,8 +475,8 @@ fn check_draft(expected: &ExpectedLeaf<'_>, draft: &[u8]) -> Result<(), ProfileV
     }
 }
 
-/// SHA-1 over the contents of the key's BIT STRING (RFC 5280 §4.2.1.2, method 1), as Docker Engines
-/// and cfssl compute it. It names a key; no security rests on it.
+/// Returns the SHA-1 of the key's BIT STRING contents (RFC 5280 §4.2.1.2, method 1), matching
+/// Docker Engine and cfssl. It only identifies the key and isn't security-sensitive.
 pub(crate) fn key_id(public_key: &[u8]) -> Vec<u8> {
     ring::digest::digest(&ring::digest::SHA1_FOR_LEGACY_USE_ONLY, public_key)
         .as_ref()
@@ -483,7 +494,7 @@ pub(crate) fn subject_key_id(certificate: &X509Certificate<'_>) -> Option<Vec<u8
         })
 }
 
-/// The authorityKeyIdentifier, which names the key that signed a certificate.
+/// Returns the authorityKeyIdentifier, which identifies the key that signed a certificate.
 pub(crate) fn authority_key_id<'c>(certificate: &'c X509Certificate<'_>) -> Option<&'c [u8]> {
     use x509_parser::extensions::ParsedExtension::AuthorityKeyIdentifier;
     let mut extensions = certificate.extensions().iter();

@@ -1,8 +1,7 @@
-//! Certificates without an end, for the two sides of a connection that never leaves its host: the
-//! daemon and the Docker Engine beside it.
+//! Non-expiring certificates for the host-local connection between the daemon and Docker Engine.
 //!
-//! An engine that gets such a certificate never has to renew it, however long it was off and however
-//! wrong its clock is. Nothing outside of the host trusts their root.
+//! The engine never has to renew such a certificate, no matter how long it was stopped or how wrong
+//! its clock is. Nothing outside the host trusts the root.
 
 use std::time::Duration;
 
@@ -15,25 +14,25 @@ use crate::node::role::Role;
 use crate::x509::csr::Csr;
 use crate::x509::serial::Serial;
 
-/// Begin of a root's validity. A host without a battery for its clock starts with this time.
+/// Start of the root's validity. A host without a clock battery boots with this time.
 const BEGIN: OffsetDateTime = datetime!(1970-01-01 00:00 UTC);
-/// The last second that a certificate can name (RFC 5280 §4.1.2.5).
+/// The latest time that a certificate can represent (RFC 5280 §4.1.2.5).
 const END: OffsetDateTime = datetime!(9999-12-31 23:59:59 UTC);
-/// The time at which leaves are signed, which are backdated by an hour.
+/// The signing time for leaves, which are then backdated by an hour.
 const SIGNED: OffsetDateTime = datetime!(1970-01-01 01:00 UTC);
-/// From [`SIGNED`] to the last full minute before [`END`].
+/// The time from [`SIGNED`] to the last full minute before [`END`].
 const VALIDITY: Duration = Duration::from_secs(253_402_300_740 - 3_600);
 
 impl RootAuthority {
-    /// A new P-256 root that is valid from 1970 to 9999.
+    /// Generates a P-256 root that is valid from 1970 to 9999.
     ///
     /// # Errors
-    /// [`RootAuthorityError::Random`].
+    /// Returns [`RootAuthorityError::Random`] if the random number generator fails.
     pub fn generate_permanent() -> Result<Self, RootAuthorityError> {
         Self::generate_for(BEGIN, END, SIGNED)
     }
 
-    /// Signs a certificate for the whole validity of such a root.
+    /// Signs a certificate that is valid for the entire lifetime of a permanent root.
     ///
     /// # Errors
     /// See [`IssueError`].

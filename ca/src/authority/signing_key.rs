@@ -1,4 +1,4 @@
-//! A CA's private key: P-256, P-384, P-521 or RSA.
+//! CA private keys: P-256, P-384, P-521, or RSA.
 
 use p521::ecdsa::signature::Signer;
 use ring::rand::SystemRandom;
@@ -12,11 +12,10 @@ use zeroize::Zeroizing;
 
 use crate::x509::der;
 
-/// The object identifiers of keys and curves, as their contents stand in DER.
+/// Object identifiers for key types, as DER contents without the tag and length.
 pub(crate) const EC_PUBLIC_KEY: &[u8] = &[0x2a, 0x86, 0x48, 0xce, 0x3d, 0x02, 0x01];
 pub(crate) const RSA_ENCRYPTION: &[u8] = &[0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x01, 0x01];
 
-/// A curve that CAs use.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Curve {
     P256,
@@ -25,7 +24,7 @@ pub(crate) enum Curve {
 }
 
 impl Curve {
-    /// The curve with this object identifier, given as the contents of its DER.
+    /// Returns the curve for an object identifier, given as DER contents.
     pub(crate) fn of_oid(oid: &[u8]) -> Option<Curve> {
         [Curve::P256, Curve::P384, Curve::P521]
             .into_iter()
@@ -40,7 +39,7 @@ impl Curve {
         }
     }
 
-    /// Bytes of a private key, and of each coordinate of a public one.
+    /// Returns the size in bytes of a private key and of each public key coordinate.
     pub(crate) fn field_bytes(self) -> usize {
         match self {
             Curve::P256 => 32,
@@ -50,27 +49,28 @@ impl Curve {
     }
 }
 
-/// Why a CA's key cannot sign here.
+/// The reason that a CA key can't be used for signing.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum SigningKeyError {
-    /// Another kind of key, such as Ed25519 or DSA, or another curve.
+    /// The key has an unsupported type, such as Ed25519 or DSA, or an unsupported curve.
     #[error(
-        "the key is of a kind that Docker Engines do not accept; use RSA with 2048 to 4096 bits, or \
-         EC on P-256, P-384 or P-521"
+        "Docker Engine does not accept this type of key; use RSA with 2048 to 4096 bits, or EC \
+         with P-256, P-384, or P-521"
     )]
     Unsupported,
-    /// An RSA key of a size or exponent that ring does not sign with.
+    /// ring can't sign with an RSA key of this size or exponent.
     #[error(
-        "the RSA key cannot sign here, as it has another size than 2048, 3072 or 4096 bits or a \
-         public exponent below 65537; use another key, or for a root an external CA that has it"
+        "cannot sign with this RSA key because its size is not 2048, 3072, or 4096 bits, or its \
+         public exponent is below 65537; use a different key or, for a root, let an external CA \
+         hold the key"
     )]
     Rsa,
-    /// Private and public key do not belong together.
-    #[error("the private key does not belong to its public key; give the key of this certificate")]
+    /// The private and public keys don't match.
+    #[error("the private key does not match its public key; provide the key for this certificate")]
     Mismatch,
     /// The key is not valid PKCS#8.
-    #[error("the private key is damaged; copy it again from where it was made")]
+    #[error("the private key is corrupt; copy it again from its source")]
     Malformed,
 }
 
@@ -89,7 +89,7 @@ enum Pair {
 }
 
 impl SigningKey {
-    /// Reads PKCS#8. Keys on P-256 and P-384 must include their public key.
+    /// Parses a PKCS#8 key. P-256 and P-384 keys must include their public key.
     pub(crate) fn from_pkcs8(pkcs8: Zeroizing<Vec<u8>>) -> Result<SigningKey, SigningKeyError> {
         let malformed = || SigningKeyError::Malformed;
         let parts = der::sequence(&pkcs8).ok_or_else(malformed)?;
@@ -117,18 +117,16 @@ impl SigningKey {
         })
     }
 
-    /// The key in PKCS#8.
     pub(crate) fn pkcs8(&self) -> &Zeroizing<Vec<u8>> {
         &self.pkcs8
     }
 
-    /// The public key as SubjectPublicKeyInfo in DER.
+    /// Returns the public key as a DER-encoded SubjectPublicKeyInfo.
     pub(crate) fn spki_der(&self) -> &[u8] {
         &self.spki_der
     }
 
-    /// The signature algorithm for certificates, with the hash that Docker Engines choose for such
-    /// a key.
+    /// Returns the certificate signature algorithm, using the hash that Docker Engine would choose.
     pub(crate) fn algorithm(&self) -> AlgorithmIdentifier {
         match &self.pair {
             Pair::Ecdsa(_, algorithm) => *algorithm,
@@ -137,14 +135,14 @@ impl SigningKey {
         }
     }
 
-    /// The object identifier of [`SigningKey::algorithm`], dotted.
+    /// Returns the object identifier of [`SigningKey::algorithm`] in dotted notation.
     pub(crate) fn algorithm_id(&self) -> String {
         let algorithm = self.algorithm();
         let name = der::first(algorithm.as_ref()).map(|(name, _)| name.contents);
         Oid::new(name.unwrap_or_default().into()).to_id_string()
     }
 
-    /// A signature in the form that certificates contain.
+    /// Signs a message and returns the signature in the encoding that certificates use.
     pub(crate) fn sign(&self, message: &[u8]) -> Option<Vec<u8>> {
         match &self.pair {
             Pair::Ecdsa(pair, _) => {
@@ -184,7 +182,7 @@ fn ecdsa_pair(
     Ok((Pair::Ecdsa(Box::new(pair), algorithm), public))
 }
 
-/// `key` is an `ECPrivateKey` (RFC 5915).
+/// Parses a P-521 `ECPrivateKey` (RFC 5915).
 fn p521_pair(key: &[u8]) -> Result<(Pair, Vec<u8>), SigningKeyError> {
     let parts = der::sequence(key).ok_or(SigningKeyError::Malformed)?;
     let number = parts.get(1).ok_or(SigningKeyError::Malformed)?;

@@ -90,7 +90,7 @@ fn refuses_dates_beyond_the_calendar() {
     assert_eq!(result, Err(IssueError::Clock));
 }
 
-/// The expected leaf for the tests below.
+/// Returns the expected leaf certificate for the tests below.
 fn expected<'a>(
     root: &'a RootAuthority,
     profile: &'a NodeProfile,
@@ -333,7 +333,7 @@ fn debug_does_not_show_the_key() {
     );
 }
 
-/// A root, and two CAs below it with their keys.
+/// Returns a root CA and two intermediate CAs with their keys.
 fn offline() -> (RootAuthority, [(String, String); 2]) {
     let root = RootAuthority::generate(NOW).unwrap();
     let issuer_key = KeyPair::from_pem(&root.key_pem()).unwrap();
@@ -413,7 +413,7 @@ fn leaves_of_an_intermediate_are_accepted_unless_rules_refuse_it() {
     assert_eq!(live.check_issuer(&member), Ok(()));
     let refused = live.check_issuer(&stranger);
     assert_eq!(refused, Err(ChainError::ForeignIssuer));
-    // A refused key, with no restriction on others.
+    // Reject one key without restricting any others.
     live.set_issuer_rules(crate::IssuerRules {
         only: None,
         refused: vec![key],

@@ -1,4 +1,4 @@
-//! Converts private keys from PKCS#1, SEC 1 and incomplete PKCS#8 to complete PKCS#8.
+//! Converts PKCS#1, SEC 1, and incomplete PKCS#8 private keys to complete PKCS#8.
 
 use rustls::pki_types::CertificateDer;
 use x509_parser::certificate::X509Certificate;
@@ -18,11 +18,11 @@ const PKCS8: &str = "PRIVATE KEY";
 pub(super) const PKCS1: &str = "RSA PRIVATE KEY";
 pub(super) const SEC1: &str = "EC PRIVATE KEY";
 
-/// NULL, the parameters of RSA keys.
+/// The DER NULL value, used as the parameters for RSA keys.
 const NULL: &[u8] = &[0x05, 0];
 
-/// Finds the private key that belongs to one of the certificates. Returns it in PKCS#8, with the
-/// index of that certificate.
+/// Finds the private key that matches one of the certificates. Returns the key in PKCS#8 format and
+/// the index of that certificate.
 pub(super) fn find(
     blocks: &[Block],
     certificates: &[CertificateDer<'_>],
@@ -52,7 +52,7 @@ pub(super) fn find(
     }
 }
 
-/// The key in PKCS#8, if it belongs to the certificate.
+/// Converts the key to PKCS#8 if it matches the certificate.
 fn pkcs8_for(
     key: &Block,
     named_curve: Option<Value<'_>>,
@@ -82,7 +82,7 @@ fn pkcs8_for(
     match SigningKey::from_pkcs8(Zeroizing::new(pkcs8.to_vec())) {
         Ok(read) if read.spki_der() == public.raw => Ok(pkcs8),
         Ok(_) | Err(SigningKeyError::Mismatch) => Err(ImportError::KeyMismatch),
-        // The key may still do for TLS. Callers that need a CA check it again.
+        // The key may still work for TLS. Callers that need a CA key check it again.
         Err(SigningKeyError::Unsupported) => Ok(pkcs8),
         Err(error) => Err(error.into()),
     }
@@ -93,8 +93,8 @@ fn rsa(key: &[u8]) -> Zeroizing<Vec<u8>> {
     pkcs8(&[&der::write(OID, &[RSA_ENCRYPTION]), NULL], key)
 }
 
-/// Converts an `ECPrivateKey` (RFC 5915) to PKCS#8 and adds missing parts: the curve from
-/// `named_curve`, leading zeros of the number, and the public key from the certificate.
+/// Converts an `ECPrivateKey` (RFC 5915) to PKCS#8 and fills in any missing parts: the curve from
+/// `named_curve`, the scalar's leading zeros, and the public key from the certificate.
 fn ec(
     key: &[u8],
     named_curve: Option<Value<'_>>,
@@ -115,7 +115,7 @@ fn ec(
     }
     let known = Curve::of_oid(curve.contents).ok_or(SigningKeyError::Unsupported)?;
     let size = known.field_bytes();
-    // 1. The number, at its full length.
+    // 1. Pad the private scalar to its full length.
     let zeros = number
         .contents
         .iter()
@@ -124,7 +124,7 @@ fn ec(
     let digits = &number.contents[zeros..];
     let missing = size.checked_sub(digits.len()).ok_or_else(malformed)?;
     let number = der::write(OCTET_STRING, &[&vec![0; missing], digits]);
-    // 2. The public key, uncompressed.
+    // 2. Get the uncompressed public key.
     let own = inside(1).and_then(|bits| bits.contents.strip_prefix(&[0]));
     let own = own.filter(|point| point.len() == 1 + 2 * size);
     let public = der::write(der::context(1), &[&der::bits(own.unwrap_or(certified))]);
@@ -143,7 +143,7 @@ fn pkcs8(algorithm: &[&[u8]], key: &[u8]) -> Zeroizing<Vec<u8>> {
     der::write(SEQUENCE, &[&parts[0], &parts[1], &parts[2]])
 }
 
-/// The error for blocks without a readable key.
+/// Returns the most helpful error for blocks that contain no readable key.
 fn no_key(blocks: &[Block]) -> ImportError {
     let has = |part: &str| blocks.iter().any(|block| block.label.contains(part));
     match () {
@@ -160,7 +160,7 @@ fn no_key(blocks: &[Block]) -> ImportError {
             found: "a public key",
         },
         () => ImportError::NoKey {
-            found: "something else",
+            found: "other data",
         },
     }
 }

@@ -1,8 +1,8 @@
-//! Converts operators' files with keys and certificates to the form that the rest of this crate
-//! reads: one PEM block for each certificate, and one PKCS#8 block for a key.
+//! Converts operator-provided key and certificate files to the form that the rest of this crate
+//! expects: one PEM block per certificate and one PKCS#8 block per key.
 //!
-//! A file may hold other text and blocks, as `openssl pkcs12` and `openssl x509 -text` write them.
-//! If a form is not supported, the error has the command that converts it.
+//! A file may contain other text and blocks, such as the output of `openssl pkcs12` or `openssl
+//! x509 -text`. Errors for unsupported formats include a command to convert the file.
 
 mod key;
 mod text;
@@ -19,110 +19,111 @@ use crate::x509::{der, pem, signature};
 
 pub use text::MAX_FILE_BYTES;
 
-/// Why a file is refused. In the texts, "it" is the file.
+/// An error from importing a file. In the messages, "it" refers to the file.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ImportError {
-    /// Too large.
-    #[error("it has {bytes} bytes, and at most 1 MiB is read; give the certificate or key alone")]
+    /// The file exceeds the size limit.
+    #[error("it is {bytes} bytes, but the maximum is 1 MiB; provide only the certificate or key")]
     TooLarge {
-        /// Its size.
+        /// Size of the file in bytes.
         bytes: usize,
     },
-    /// A block is truncated or not base64.
-    #[error("{0}; copy the file again from where it was made")]
+    /// A block is truncated or isn't valid base64.
+    #[error("{0}; copy the file again from its source")]
     Pem(#[from] PemError),
     /// The key's curve is supported for certificates, but not for TLS.
     #[error(
-        "the private key is of a kind that cannot be used for TLS here; make one on P-256 or P-384, \
-         or RSA with 2048 to 4096 bits"
+        "this type of private key cannot be used for TLS; generate a P-256, P-384, or 2048- to \
+         4096-bit RSA key"
     )]
     NotForTls,
     /// The file is blank.
-    #[error("it is empty; write the certificate or key into it")]
+    #[error("it is empty; provide a file that contains the certificate or key")]
     Empty,
-    /// Neither PEM nor a certificate or key in DER.
+    /// The file is neither PEM nor a DER certificate or key.
     #[error(
-        "it is not in PEM format; convert it with `openssl pkcs12 -nodes -in FILE -out NEW` if it \
-         is PKCS#12 (.pfx, .p12), else with `openssl x509` or `openssl pkey`"
+        "it is not in PEM format; convert a PKCS#12 file (.pfx, .p12) with `openssl pkcs12 -nodes \
+         -in FILE -out NEW`, or any other format with `openssl x509` or `openssl pkey`"
     )]
     NotPem,
-    /// Certificates in PKCS#7.
+    /// The file contains PKCS#7 certificates.
     #[error(
-        "it holds PKCS#7; write its certificates with `openssl pkcs7 -print_certs -in FILE -out NEW`"
+        "it is in PKCS#7 format; extract the certificates with `openssl pkcs7 -print_certs -in \
+         FILE -out NEW`"
     )]
     Pkcs7,
-    /// There is no certificate, but something else.
-    #[error("it holds {found} where a certificate belongs; give the file with the certificate")]
+    /// The file contains something other than a certificate.
+    #[error("it contains {found} instead of a certificate; provide the certificate file")]
     NoCertificate {
-        /// What it has, with article.
+        /// Description of the actual contents, such as "a private key".
         found: &'static str,
     },
-    /// The contents of a block are not a certificate.
-    #[error("certificate {position} in it is damaged; copy the file again from where it was made")]
+    /// A block doesn't contain a valid certificate.
+    #[error("certificate {position} in the file is malformed; copy the file again from its source")]
     Malformed {
-        /// Which, from 1.
+        /// Position of the certificate, starting at 1.
         position: usize,
     },
-    /// There is no private key, but something else.
-    #[error("it holds {found} where a private key belongs; give the file with the private key")]
+    /// The file contains something other than a private key.
+    #[error("it contains {found} instead of a private key; provide the private key file")]
     NoKey {
-        /// What it has, with article.
+        /// Description of the actual contents, such as "a certificate".
         found: &'static str,
     },
-    /// The key is encrypted under a passphrase.
+    /// The key is encrypted with a passphrase.
     #[error(
-        "the private key is encrypted; write it without its passphrase with `openssl pkey -in FILE \
-         -out NEW`, give that file, and delete it afterwards"
+        "the private key is encrypted; create an unencrypted copy with `openssl pkey -in FILE \
+         -out NEW`, use that copy, and delete it afterward"
     )]
     Encrypted,
     /// The key is in OpenSSH's format.
     #[error(
-        "the private key is in the form of OpenSSH; convert a copy of it with `ssh-keygen -p -m \
-         PKCS8 -f COPY`"
+        "the private key is in OpenSSH format; convert a copy with `ssh-keygen -p -m PKCS8 -f \
+         COPY`"
     )]
     OpenSsh,
-    /// The key has explicit curve parameters in place of a named curve.
+    /// The key has explicit curve parameters instead of a named curve.
     #[error(
-        "the private key describes its curve in place of naming it; convert it with `openssl ec \
-         -param_enc named_curve -in FILE -out NEW`"
+        "the private key uses explicit curve parameters instead of a named curve; convert it with \
+         `openssl ec -param_enc named_curve -in FILE -out NEW`"
     )]
     UnnamedCurve,
-    /// There are several keys, and none belongs to a certificate.
-    #[error("it holds {count} private keys, and none of them belongs to the certificate")]
+    /// The file contains several keys, and none matches a certificate.
+    #[error("it contains {count} private keys, but none of them matches the certificate")]
     SeveralKeys {
-        /// How many.
+        /// Number of keys in the file.
         count: usize,
     },
-    /// The key belongs to another certificate.
-    #[error("the private key does not belong to the certificate; give the two that go together")]
+    /// The key belongs to a different certificate.
+    #[error("the private key does not match the certificate; provide a matching pair")]
     KeyMismatch,
-    /// The key cannot sign here.
+    /// The key can't be used for signing.
     #[error(transparent)]
     Key(#[from] SigningKeyError),
 }
 
-/// Which of a CA's two files is refused, and why.
+/// An error in a CA's certificate file or key file.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SigningPairError {
-    /// The file with the certificate.
+    /// The certificate file is invalid.
     #[error("the CA's certificate cannot be used: {0}")]
     Certificate(ImportError),
-    /// The file with the key.
+    /// The key file is invalid.
     #[error("the CA's private key cannot be used: {0}")]
     Key(ImportError),
 }
 
 /// The certificate and key of a root, or the chain and key of an intermediate.
 pub struct SigningPair {
-    /// One PEM block for each certificate. The key's own is first and each is signed by the next,
-    /// if they form a chain.
+    /// One PEM block per certificate. If the certificates form a chain, they are ordered so that
+    /// the key's certificate is first and each is signed by the next.
     pub cert_pem: String,
-    /// One `PRIVATE KEY` block, PKCS#8.
+    /// A single PKCS#8 `PRIVATE KEY` block.
     pub key_pem: Zeroizing<String>,
 }
 
-/// The certificates of a file, in their order, without duplicates.
+/// Returns the certificates in a file, in order and without duplicates.
 ///
 /// # Errors
 /// See [`ImportError`].
@@ -132,7 +133,7 @@ pub fn certificates(file: &[u8]) -> Result<Vec<CertificateDer<'static>>, ImportE
     for block in &blocks {
         let der = match block.label.as_str() {
             "CERTIFICATE" | "X509 CERTIFICATE" => block.der.as_slice(),
-            // OpenSSL appends the uses that it trusts the certificate for.
+            // OpenSSL appends its trust settings to the certificate.
             "TRUSTED CERTIFICATE" => der::first(&block.der).map_or(&[][..], |(first, _)| first.raw),
             _ => continue,
         };
@@ -151,7 +152,7 @@ pub fn certificates(file: &[u8]) -> Result<Vec<CertificateDer<'static>>, ImportE
     }
 }
 
-/// The certificates of a file as PEM, one block for each.
+/// Returns the certificates in a file as PEM, one block per certificate.
 ///
 /// # Errors
 /// See [`ImportError`].
@@ -159,8 +160,8 @@ pub fn certificates_pem(file: &[u8]) -> Result<String, ImportError> {
     Ok(chain_to_pem(&certificates(file)?))
 }
 
-/// The private key of a file in PKCS#8, and its chain: the key's own certificate, which must be
-/// among `certificates`, followed by its issuers.
+/// Returns a file's private key in PKCS#8 format, along with its chain. The chain is the key's
+/// certificate, which must be in `certificates`, followed by its issuers.
 ///
 /// # Errors
 /// See [`ImportError`].
@@ -172,7 +173,7 @@ pub fn key_and_chain(
     Ok((key, chain_from(own, certificates)))
 }
 
-/// The private key and chain for a TLS server or client.
+/// Returns the private key and chain for a TLS server or client.
 ///
 /// # Errors
 /// See [`ImportError`].
@@ -188,14 +189,14 @@ pub fn tls_identity(
     }
 }
 
-/// A CA's certificates and key, from their two files.
+/// Imports a CA's certificate file and key file.
 ///
 /// # Errors
 /// See [`SigningPairError`].
 pub fn signing_pair(cert_file: &[u8], key_file: &[u8]) -> Result<SigningPair, SigningPairError> {
     let given = certificates(cert_file).map_err(SigningPairError::Certificate)?;
     let (key, chain) = key_and_chain(key_file, &given).map_err(SigningPairError::Key)?;
-    // Certificates that do not form a chain are returned as given; the caller refuses them.
+    // Certificates that don't form a chain are returned unchanged for the caller to reject.
     let certificates = match chain.len() == given.len() {
         true => chain,
         false => given,
@@ -206,13 +207,13 @@ pub fn signing_pair(cert_file: &[u8], key_file: &[u8]) -> Result<SigningPair, Si
     })
 }
 
-/// Whether two texts hold the same certificates, whatever else is in them.
+/// Returns whether two files contain the same certificates, ignoring any other content.
 pub fn same_certificates(one: &[u8], other: &[u8]) -> bool {
     one.trim_ascii() == other.trim_ascii()
         || matches!((certificates(one), certificates(other)), (Ok(one), Ok(other)) if one == other)
 }
 
-/// The blocks of a file; a lone certificate or key in DER counts as one.
+/// Returns the blocks in a file. A bare DER certificate or key is treated as one block.
 fn blocks(file: &[u8]) -> Result<Vec<Block>, ImportError> {
     let blocks = text::blocks(file)?;
     if !blocks.is_empty() {
@@ -237,7 +238,7 @@ fn blocks(file: &[u8]) -> Result<Vec<Block>, ImportError> {
     }])
 }
 
-/// The certificate at `own`, followed by its issuer, and so on as far as they are present.
+/// Builds a chain from the certificate at index `own` by following issuers as far as possible.
 fn chain_from(
     own: usize,
     certificates: &[CertificateDer<'static>],
@@ -275,7 +276,7 @@ fn no_certificate(blocks: &[Block]) -> ImportError {
             found: "a certificate request",
         },
         () => ImportError::NoCertificate {
-            found: "something else",
+            found: "other data",
         },
     }
 }

@@ -11,17 +11,18 @@ use crate::{Role, RootAuthority};
 /// A time at which the files below are valid.
 const LATER: OffsetDateTime = datetime!(2027-06-01 12:00 UTC);
 
-/// `openssl ecparam -genkey` on P-521, and `openssl req -x509`, in one file.
+/// Output of `openssl ecparam -genkey` for P-521 and of `openssl req -x509`, in one file.
 const P521: &[u8] = include_bytes!("../../testdata/import/p521.pem");
-/// `openssl x509 -text -nameopt utf8` of a root with an umlaut, signed with SHA-512.
+/// Output of `openssl x509 -text -nameopt utf8` for a root with an umlaut, signed with SHA-512.
 const P256_TEXT: &[u8] = include_bytes!("../../testdata/import/p256.crt");
-/// `openssl ecparam -genkey`: its key.
+/// The key for that root, from `openssl ecparam -genkey`.
 const P256_KEY: &[u8] = include_bytes!("../../testdata/import/p256.key");
-/// `openssl pkcs12 -nodes` of an RSA root with its key.
+/// Output of `openssl pkcs12 -nodes` for an RSA root and its key.
 const RSA: &[u8] = include_bytes!("../../testdata/import/rsa.pem");
-/// `openssl genrsa -traditional`: its key in PKCS#1.
+/// The RSA root's key in PKCS#1 format, from `openssl genrsa -traditional`.
 const RSA_KEY: &[u8] = include_bytes!("../../testdata/import/rsa.key");
-/// `openssl pkcs8 -topk8`, `openssl rsa -aes128 -traditional` and `openssl ec -param_enc explicit`.
+/// Keys from `openssl pkcs8 -topk8`, `openssl rsa -aes128 -traditional`, and `openssl ec -param_enc
+/// explicit`.
 const ENCRYPTED: &[u8] = include_bytes!("../../testdata/import/encrypted.key");
 const OLD_ENCRYPTED: &[u8] = include_bytes!("../../testdata/import/old-encrypted.key");
 const UNNAMED_CURVE: &[u8] = include_bytes!("../../testdata/import/explicit.key");
@@ -95,7 +96,7 @@ fn each_file_without_a_usable_certificate_has_its_own_error() {
     assert_eq!(refused(garbled.as_bytes()), PemError::Body.into());
 }
 
-/// A text as editors and shells on several systems save it.
+/// Returns `text` in the forms in which editors and shells on various systems save it.
 fn saved(text: &str) -> Vec<(&'static str, Vec<u8>)> {
     let bytes = |text: String| text.into_bytes();
     let units = |read: fn(u16) -> [u8; 2], text: &str| -> Vec<u8> {
@@ -162,11 +163,11 @@ fn every_form_of_a_key_becomes_the_same_pkcs8() {
     let clean = signing_pair(RSA, RSA).unwrap_or_else(|error| panic!("{error}"));
     let pkcs1 = signing_pair(RSA, RSA_KEY).unwrap_or_else(|error| panic!("{error}"));
     assert_eq!(*pkcs1.key_pem, *clean.key_pem);
-    // The key is found among others.
+    // The matching key is found among other keys.
     let many = [P256_KEY, RSA, ENCRYPTED].concat();
     let found = signing_pair(RSA, &many).unwrap_or_else(|error| panic!("{error}"));
     assert_eq!(*found.key_pem, *clean.key_pem);
-    // Java writes keys without the public key.
+    // Java writes private keys without the public key.
     let clean = signing_pair(P256_TEXT, P256_KEY).unwrap_or_else(|error| panic!("{error}"));
     let key = pem::read_one(clean.key_pem.as_bytes(), 4096, &["PRIVATE KEY"]).unwrap();
     let parts = der::sequence(&key.der).unwrap();

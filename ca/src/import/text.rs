@@ -1,5 +1,5 @@
-//! A lenient PEM reader for files as people save them: text around the blocks, byte-order marks,
-//! UTF-16, any line ends, indented lines, quotes.
+//! A lenient PEM reader for real-world files. It tolerates text around the blocks, byte order
+//! marks, UTF-16, any line endings, indentation, and quotes.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -8,19 +8,19 @@ use zeroize::Zeroizing;
 use super::ImportError;
 use crate::x509::pem::{Block, PemError};
 
-/// Most bytes of a file; a bundle of all public CAs has a quarter of that.
+/// Maximum file size in bytes. A bundle of all public CAs is about a quarter of this.
 pub const MAX_FILE_BYTES: usize = 1 << 20;
-/// Most characters of base64 in one block.
+/// Maximum number of base64 characters in one block.
 const MAX_BLOCK_CHARS: usize = 64 * 1024;
-/// Label of encrypted keys. Keys encrypted in the older style, by PEM headers, get it too.
+/// Label for encrypted keys. Also assigned to legacy keys that are encrypted via PEM headers.
 pub(super) const ENCRYPTED: &str = "ENCRYPTED PRIVATE KEY";
 
 const UTF8_MARK: &[u8] = &[0xef, 0xbb, 0xbf];
 
-/// All blocks of a file, in order; empty if no line begins a block.
+/// Returns all blocks in a file in order, or an empty list if there are none.
 ///
 /// # Errors
-/// [`ImportError::TooLarge`], and [`ImportError::Pem`] for a truncated or damaged block.
+/// Returns [`ImportError::TooLarge`], or [`ImportError::Pem`] for a truncated or malformed block.
 pub(super) fn blocks(file: &[u8]) -> Result<Vec<Block>, ImportError> {
     if file.len() > MAX_FILE_BYTES {
         return Err(ImportError::TooLarge { bytes: file.len() });
@@ -53,8 +53,8 @@ pub(super) fn blocks(file: &[u8]) -> Result<Vec<Block>, ImportError> {
     }
 }
 
-/// Decodes UTF-16, as PowerShell writes it, with or without a byte-order mark. Characters other
-/// than ASCII become question marks, as they only occur outside of blocks.
+/// Decodes UTF-16 as written by PowerShell, with or without a byte order mark. Non-ASCII characters
+/// occur only outside of blocks, so they are replaced with question marks.
 fn from_utf16(file: &[u8]) -> Option<Zeroizing<Vec<u8>>> {
     type Read = fn([u8; 2]) -> u16;
     let (read, units): (Read, &[u8]) = match file {
@@ -72,8 +72,8 @@ fn from_utf16(file: &[u8]) -> Option<Zeroizing<Vec<u8>>> {
     Some(text)
 }
 
-/// Unquotes blocks in quotes or with `\n` for their line ends, as in `.env` files and JSON
-/// (`cfssl gencert`). A block itself never contains a quote or a backslash.
+/// Unescapes blocks that are quoted or use `\n` for line breaks, as in `.env` files and the JSON
+/// from `cfssl gencert`. A block never contains quotes or backslashes of its own.
 fn from_quotes(text: &[u8]) -> Option<Zeroizing<Vec<u8>>> {
     const SIGNS: [&[u8]; 5] = [
         b"-----\\n",
@@ -104,7 +104,7 @@ enum Edge {
     End,
 }
 
-/// The label of a line that begins or ends a block; an error if such a line is malformed.
+/// Returns the label if the line begins or ends a block, or an error if that line is malformed.
 fn boundary(line: &[u8]) -> Result<Option<(Edge, &[u8])>, PemError> {
     let dashes = line.iter().take_while(|byte| **byte == b'-').count();
     let words = &line[dashes..];
@@ -112,7 +112,7 @@ fn boundary(line: &[u8]) -> Result<Option<(Edge, &[u8])>, PemError> {
         _ if dashes < 2 => return Ok(None),
         _ if words.starts_with(b"BEGIN ") => Edge::Begin,
         _ if words.starts_with(b"END ") => Edge::End,
-        // A line of dashes between comments.
+        // This is just a separator line in surrounding text.
         _ => return Ok(None),
     };
     let label = line
@@ -127,7 +127,7 @@ fn boundary(line: &[u8]) -> Result<Option<(Edge, &[u8])>, PemError> {
     }
 }
 
-/// A block whose end line was not read yet.
+/// A block whose end line hasn't been read yet.
 struct Open<'t> {
     label: &'t [u8],
     encrypted: bool,
@@ -139,12 +139,12 @@ impl<'t> Open<'t> {
         Open {
             label,
             encrypted: false,
-            // Allocated once: a buffer that grows leaves a copy of the key behind.
+            // Allocate once, because a growing buffer would leave copies of the key in memory.
             base64: Zeroizing::new(Vec::with_capacity(text.min(MAX_BLOCK_CHARS))),
         }
     }
 
-    /// Adds a line. Headers (RFC 1421) are ignored, except that they tell whether it is encrypted.
+    /// Adds a line. RFC 1421 headers are used only to detect encrypted blocks.
     fn add(&mut self, line: &[u8]) -> Result<(), ImportError> {
         if line.contains(&b':') {
             self.encrypted |= line.starts_with(b"Proc-Type") && line.ends_with(b"ENCRYPTED");

@@ -1,4 +1,4 @@
-//! Verification of certificate chains outside TLS, and a node's credentials.
+//! Certificate chain verification outside of TLS, and node credentials.
 
 use std::fmt;
 use std::sync::Arc;
@@ -21,12 +21,11 @@ use crate::x509::root::{MAX_BUNDLE_BYTES, MAX_ROOTS, TrustBundle, may_sign_certi
 use crate::x509::signature::CHAIN_ALGORITHMS;
 use crate::x509::{pem, signature};
 
-/// Most certificates in a chain: leaf, a cross-signed root, and room for an external CA's
-/// intermediates.
+/// Maximum chain length, allowing for a leaf, a cross-signed root, and external intermediates.
 pub const MAX_CHAIN_CERTIFICATES: usize = 4;
-/// Most bytes of DER in a chain, checked before any signature is.
+/// Maximum total DER size of a chain in bytes. Checked before any signatures.
 pub const MAX_CHAIN_BYTES: usize = 16 * 1024;
-/// Most bytes of a chain in PEM: base64 adds a third, and lines and frames a little.
+/// Maximum PEM size of a chain. Base64 adds a third, and line breaks and headers add a bit more.
 const MAX_CHAIN_PEM_BYTES: usize = 2 * MAX_CHAIN_BYTES;
 
 const CERTIFICATE: &str = "CERTIFICATE";
@@ -34,17 +33,17 @@ const CERTIFICATE: &str = "CERTIFICATE";
 /// The side of a connection that a certificate is used on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Purpose {
-    /// The server's: EKU serverAuth.
+    /// The server side (EKU serverAuth).
     Server,
-    /// The client's: EKU clientAuth.
+    /// The client side (EKU clientAuth).
     Client,
 }
 
 impl IssuerInfo {
-    /// Subjects and keys of the CA certificates in a PEM text. Verifies nothing.
+    /// Extracts the subject and key from each CA certificate in `pem`, without verifying anything.
     ///
     /// # Errors
-    /// [`ChainError::Pem`], and [`ChainError::Identity`] for a block that is not a certificate.
+    /// Returns [`ChainError::Pem`], or [`ChainError::Identity`] if a block isn't a certificate.
     pub fn all_from_pem(pem: &[u8]) -> Result<Vec<IssuerInfo>, ChainError> {
         let limits = Limits {
             bytes: MAX_BUNDLE_BYTES,
@@ -57,175 +56,182 @@ impl IssuerInfo {
 }
 
 impl PublicKeyDigest {
-    /// The digest of the key in the first certificate of a PEM bundle, which may have text around
-    /// its blocks; `None` if it cannot be read. Verifies nothing.
+    /// Computes the key digest of the first certificate in a PEM bundle, without verifying it. Text
+    /// outside the blocks is ignored. Returns `None` if the bundle can't be parsed.
     pub fn of_certificate_pem(pem: &[u8]) -> Option<Self> {
         let issuers = IssuerInfo::all_from_pem(pem).ok()?;
         Some(Self::of_spki(&issuers.first()?.public_key_der))
     }
 }
 
-/// Why a chain is refused before it is parsed.
+/// The reason that a chain was rejected before parsing.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ChainLimitError {
-    /// No certificate.
-    #[error("there is no certificate")]
+    /// The chain is empty.
+    #[error("no certificate was provided")]
     Empty,
-    /// Too many certificates.
-    #[error("the certificate chain has {certificates} certificates, and at most 4 are accepted")]
+    /// The chain has too many certificates.
+    #[error("the certificate chain has {certificates} certificates, but the maximum is 4")]
     TooLong {
-        /// How many.
+        /// Number of certificates in the chain.
         certificates: usize,
     },
-    /// Too many bytes.
-    #[error("the certificate chain has {bytes} bytes, and at most 16384 are accepted")]
+    /// The chain exceeds the size limit.
+    #[error("the certificate chain is {bytes} bytes, but the maximum is 16384")]
     TooLarge {
-        /// How many.
+        /// Size of the chain in bytes.
         bytes: usize,
     },
 }
 
-/// Why a chain is not trusted.
+/// An error from verifying a chain.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ChainError {
-    /// Empty or over the limits.
+    /// The chain is empty or exceeds the limits.
     #[error(transparent)]
     Limit(#[from] ChainLimitError),
-    /// Not a PEM chain.
-    #[error("the certificate chain cannot be read, {problem}")]
+    /// The input isn't a valid PEM chain.
+    #[error("cannot read the certificate chain: {problem}")]
     Pem {
-        /// What is wrong with it.
+        /// The PEM error.
         problem: PemError,
     },
-    /// The leaf names no node.
+    /// The leaf doesn't contain a valid node identity.
     #[error(transparent)]
     Identity(#[from] IdentityError),
     /// A certificate is not valid yet; see [`crate::describe_validity_skew`].
     #[error(
-        "a certificate is not valid before {}, and it is {} here; compare the clocks of the hosts",
+        "a certificate is not valid before {}, but the time on this host is {}; check the clocks \
+         on both hosts",
         time_text(*not_before), time_text(*now)
     )]
     NotValidYet {
-        /// Start of its validity.
+        /// Start of the validity period.
         not_before: OffsetDateTime,
-        /// The time it was judged at.
+        /// The time of the check.
         now: OffsetDateTime,
     },
     /// A certificate has expired.
     #[error(
-        "a certificate is not valid after {}, and it is {} here; compare the clocks of the hosts, \
-         or renew it",
+        "a certificate is not valid after {}, and the time on this host is {}; renew it, or check \
+         the clocks on both hosts",
         time_text(*not_after), time_text(*now)
     )]
     Expired {
-        /// End of its validity.
+        /// End of the validity period.
         not_after: OffsetDateTime,
-        /// The time it was judged at.
+        /// The time of the check.
         now: OffsetDateTime,
     },
-    /// Every root of the bundle is out of its validity.
+    /// Every root in the bundle is expired or not yet valid.
     #[error(
-        "no root certificate of the cluster is valid at {}; compare the clocks of the hosts, or \
-         rotate the root with `docker swarm ca --rotate`",
+        "none of the cluster's root certificates is valid at {}; check the clocks on your hosts, \
+         or rotate the root with `docker swarm ca --rotate`",
         time_text(*now)
     )]
     NoValidRoot {
-        /// The time it was judged at.
+        /// The time of the check.
         now: OffsetDateTime,
     },
-    /// No trusted root signed it, directly or through intermediates.
-    #[error("the certificate was not issued by this cluster; join with a token of this cluster")]
+    /// The certificate doesn't chain to a trusted root.
+    #[error("the certificate was not issued by this cluster; join with a token from this cluster")]
     UnknownIssuer,
-    /// A signature is wrong. Chains of other clusters fail so too, as all roots have the same name.
+    /// A signature is invalid. Other clusters' chains also fail this way, since roots share a name.
     #[error(
-        "a signature in the certificate chain is wrong, so it is not of this cluster; join with a \
-         token of this cluster"
+        "the certificate chain has an invalid signature, so it was not issued by this cluster; \
+         join with a token from this cluster"
     )]
     BadSignature,
-    /// The EKU does not allow this side of a connection.
-    #[error("the certificate must not be used for this side of a connection; renew it")]
+    /// The EKU doesn't allow use on this side of a connection.
+    #[error("the certificate is not valid for this side of the connection; renew it")]
     WrongPurpose,
-    /// A certificate is not signed by the one after it.
+    /// A certificate isn't signed by the next one in the chain.
     #[error(
-        "the certificates do not form a chain: number {position} is not signed by the next one"
+        "the certificates do not form a chain: certificate {position} is not signed by the next \
+         one"
     )]
     Broken {
-        /// 1 for the leaf.
+        /// Position in the chain, where 1 is the leaf.
         position: usize,
     },
     /// An intermediate is not a CA certificate, or its key usage forbids signing.
     #[error(
-        "a certificate in the chain may not sign others; give it the key usage keyCertSign, or \
-         leave it out"
+        "a certificate in the chain is not allowed to sign other certificates; add the \
+         keyCertSign key usage or remove it from the chain"
     )]
     MayNotSign,
-    /// The issuer is a CA below the cluster's root, but not one of the cluster's own.
+    /// The issuer chains to the cluster's root but isn't one of the cluster's own CAs.
     #[error(
-        "the certificate was issued by a CA below the cluster's root that is not the cluster's own; \
-         join with a token of this cluster"
+        "the certificate was issued by a different CA under the same root as this cluster; join \
+         with a token from this cluster"
     )]
     ForeignIssuer,
-    /// The root once signed the issuer, whose certificates are no longer accepted.
+    /// The issuer was signed by the root, but its certificates are no longer accepted.
     #[error(
-        "the certificate was issued by a root that the cluster no longer accepts; renew it, or run \
-        `docker swarm leave --force` on that node and join again"
+        "the certificate was issued by a root that the cluster no longer accepts; renew it, or \
+         run `docker swarm leave --force` on that node and join again"
     )]
     FormerIssuer,
-    /// The peer was called as a manager, and it is a worker.
-    #[error("the peer is not a manager but a {role}; call a manager's address", role = .0)]
+    /// The peer was expected to be a manager but is a worker.
+    #[error("the peer is a {role}, not a manager; use a manager's address", role = .0)]
     NotAManager(crate::Role),
-    /// The peer is of another cluster under the same root.
-    #[error("the peer belongs to another cluster, {found}; call a manager of this cluster")]
+    /// The peer belongs to a different cluster under the same root.
+    #[error(
+        "the peer belongs to a different cluster ({found}); connect to a manager in this cluster"
+    )]
     OtherCluster {
-        /// The peer's cluster id.
+        /// The peer's cluster ID.
         found: String,
     },
-    /// Anything else that webpki refuses.
-    #[error("the certificate chain is not acceptable, {0}")]
+    /// Any other error from webpki.
+    #[error("the certificate chain is invalid: {0}")]
     Unacceptable(webpki::Error),
 }
 
-/// Why a chain and a key are not this node's credentials.
+/// An error from loading a chain and key as this node's credentials.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum CredentialsError {
     /// The chain is not trusted.
     #[error(transparent)]
     Chain(#[from] ChainError),
-    /// The leaf certifies another key.
-    #[error("the certificate is not for this node's private key; restore the matching pair")]
+    /// The leaf is for a different key.
+    #[error(
+        "the certificate does not match this node's private key; restore a matching certificate \
+         and key"
+    )]
     KeyMismatch,
     /// rustls does not support the key.
-    #[error("the private key is not usable for TLS; restore the key file from a backup")]
+    #[error("the private key cannot be used for TLS; restore the key file from a backup")]
     UnusableKey,
 }
 
 /// A verified chain.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct VerifiedChain {
-    /// The node that the leaf names.
+    /// The node identity in the leaf.
     pub identity: NodeIdentity,
     /// The issuer of the leaf.
     pub issuer: IssuerInfo,
 }
 
-/// Restricts which CAs below the trusted root may issue leaves.
+/// Restricts which CAs under the trusted root may issue leaves.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct IssuerRules {
-    /// If present, only leaves signed by these keys are accepted. Needed where CAs other than the
-    /// cluster's exist below the root.
+    /// If set, only leaves signed by these keys are accepted. This is needed when the root also has
+    /// CAs that don't belong to the cluster.
     pub only: Option<Vec<PublicKeyDigest>>,
-    /// Keys that the root has signed, and whose leaves are no longer accepted.
+    /// Keys that the root has signed but whose leaves are no longer accepted.
     pub refused: Vec<PublicKeyDigest>,
 }
 
 impl IssuerRules {
-    /// Checks that leaves of this issuer are accepted.
+    /// Checks that leaves from this issuer are accepted.
     ///
     /// # Errors
-    /// [`ChainError::ForeignIssuer`] and [`ChainError::FormerIssuer`].
+    /// Returns [`ChainError::ForeignIssuer`] or [`ChainError::FormerIssuer`].
     pub fn check(&self, issuer: &IssuerInfo) -> Result<(), ChainError> {
         if self.only.is_none() && self.refused.is_empty() {
             return Ok(());
@@ -241,8 +247,8 @@ impl IssuerRules {
     }
 }
 
-/// Verifies a leaf followed by its intermediates, as TLS would, plus the validity of the roots,
-/// which rustls does not look at.
+/// Verifies a leaf and its intermediates as TLS would. Also checks the roots' validity periods,
+/// which rustls ignores.
 ///
 /// # Errors
 /// See [`ChainError`].
@@ -252,15 +258,15 @@ pub fn verify_chain(
     now: OffsetDateTime,
     purpose: Purpose,
 ) -> Result<VerifiedChain, ChainError> {
-    // 1. Bounds, before anything is parsed or any signature checked.
+    // 1. Check the size limits before parsing anything or verifying signatures.
     check_limits(certs)?;
     let (leaf, intermediates) = certs.split_first().ok_or(ChainLimitError::Empty)?;
-    // 2. Roots that are not valid now are not trust anchors.
+    // 2. Use only currently valid roots as trust anchors.
     let anchors = trust.valid_anchors(now);
     if anchors.is_empty() {
         return Err(ChainError::NoValidRoot { now });
     }
-    // 3. The path, its validity and purpose.
+    // 3. Verify the path, including its validity and purpose.
     let usage = match purpose {
         Purpose::Server => KeyUsage::server_auth(),
         Purpose::Client => KeyUsage::client_auth(),
@@ -277,7 +283,7 @@ pub fn verify_chain(
             None,
         )
         .map_err(from_webpki)?;
-    // 4. What webpki does not check: key usages of intermediates, the root's path length.
+    // 4. Check what webpki doesn't: the intermediates' key usages and the root's path length.
     for intermediate in path.intermediate_certificates() {
         if !may_sign_certificates(&parse(&intermediate.der())?) {
             return Err(ChainError::MayNotSign);
@@ -287,7 +293,7 @@ pub fn verify_chain(
     if !trust.allows_intermediates(path.anchor(), between) {
         return Err(webpki::Error::PathLenConstraintViolated.into());
     }
-    // 5. The node, and the issuer of its certificate.
+    // 5. Extract the node identity and the leaf's issuer.
     let issuer = match path.intermediate_certificates().next() {
         Some(intermediate) => issuer_info(&intermediate.der())?,
         None => trust
@@ -301,15 +307,15 @@ pub fn verify_chain(
     })
 }
 
-/// The first certificate of a PEM chain, in DER; `None` if the chain cannot be read.
+/// Returns the first certificate in a PEM chain as DER, or `None` if the chain can't be parsed.
 pub(crate) fn first_certificate(pem: &[u8]) -> Option<Vec<u8>> {
     Some(chain_from_pem(pem).ok()?.first()?.to_vec())
 }
 
-/// Reads the certificates of a PEM chain, leaf first, within the limits; verifies nothing.
+/// Parses a PEM chain, leaf first. Enforces the size limits but doesn't verify the chain.
 ///
 /// # Errors
-/// [`ChainError::Limit`] and [`ChainError::Pem`].
+/// Returns [`ChainError::Limit`] or [`ChainError::Pem`].
 pub fn chain_from_pem(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, ChainError> {
     let limits = Limits {
         bytes: MAX_CHAIN_PEM_BYTES,
@@ -328,7 +334,7 @@ pub fn chain_from_pem(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, ChainE
     Ok(chain)
 }
 
-/// A chain as normalized PEM, leaf first.
+/// Encodes a chain as normalized PEM, leaf first.
 pub fn chain_to_pem(chain: &[CertificateDer<'_>]) -> String {
     chain
         .iter()
@@ -336,7 +342,7 @@ pub fn chain_to_pem(chain: &[CertificateDer<'_>]) -> String {
         .collect()
 }
 
-/// Refuses a chain over its limits, before anything is parsed.
+/// Rejects a chain that is empty or exceeds the limits, without parsing it.
 pub(crate) fn check_limits(certs: &[CertificateDer<'_>]) -> Result<(), ChainLimitError> {
     if certs.is_empty() {
         return Err(ChainLimitError::Empty);
@@ -353,13 +359,13 @@ pub(crate) fn check_limits(certs: &[CertificateDer<'_>]) -> Result<(), ChainLimi
     Ok(())
 }
 
-/// Subject and key of a CA certificate in DER.
+/// Extracts the subject and key from a DER-encoded CA certificate.
 pub(crate) fn issuer_info(der: &[u8]) -> Result<IssuerInfo, ChainError> {
     Ok(IssuerInfo::of(&parse(der)?))
 }
 
-/// Checks that every certificate is valid now and signed by the next, even those that no path
-/// needs: a node stores and serves its whole chain, and Docker Engines check it so.
+/// Checks that every certificate is currently valid and signed by the next, even if no path uses
+/// it. Nodes store and serve their entire chain, and Docker Engine applies the same check.
 pub(crate) fn check_every_certificate(
     chain: &[CertificateDer<'_>],
     now: OffsetDateTime,
@@ -436,7 +442,7 @@ fn from_webpki(error: webpki::Error) -> ChainError {
     }
 }
 
-/// A node's chain and key, checked to belong together and to be trusted.
+/// A node's chain and key, verified to match each other and to be trusted.
 pub struct NodeCredentials {
     verified: VerifiedChain,
     chain_pem: String,
@@ -445,9 +451,9 @@ pub struct NodeCredentials {
 }
 
 impl NodeCredentials {
-    /// Checks a chain and key from a manager or the disk: each certificate is valid now and signed
-    /// by the next, the chain leads to `trust` for both sides of a connection, and the leaf is for
-    /// `key`.
+    /// Validates a chain and key received from a manager or read from disk. Each certificate must
+    /// be currently valid and signed by the next, the chain must lead to `trust` for both client
+    /// and server use, and the leaf must match `key`.
     ///
     /// # Errors
     /// See [`CredentialsError`].
@@ -479,9 +485,9 @@ impl NodeCredentials {
         }))
     }
 
-    /// Loads credentials that may have expired: checks as [`NodeCredentials::new`] does, but at the
-    /// time closest to `now` at which all certificates are valid. Peers refuse a certificate that
-    /// is not valid, but its key still proves this node's identity ([`crate::node::reclaim`]).
+    /// Loads credentials that may have expired. Runs the checks in [`NodeCredentials::new`] at the
+    /// time closest to `now` when all certificates are valid. Peers reject an expired certificate,
+    /// but its key can still prove this node's identity (see [`crate::node::reclaim`]).
     ///
     /// # Errors
     /// See [`CredentialsError`].
@@ -506,27 +512,27 @@ impl NodeCredentials {
         Self::new(chain_pem, key, trust, valid_at)
     }
 
-    /// Cluster, role and id of this node.
+    /// Returns this node's cluster ID, role, and node ID.
     pub fn identity(&self) -> &NodeIdentity {
         &self.verified.identity
     }
 
-    /// The issuer of the leaf, for `TLSInfo`.
+    /// Returns the leaf's issuer, for `TLSInfo`.
     pub fn issuer(&self) -> &IssuerInfo {
         &self.verified.issuer
     }
 
-    /// The chain, leaf first, in DER.
+    /// Returns the chain in DER format, leaf first.
     pub fn chain(&self) -> &[CertificateDer<'static>] {
         &self.certified.cert
     }
 
-    /// The chain, leaf first, as normalized PEM: what goes into `swarm-node.crt`.
+    /// Returns the chain as normalized PEM, leaf first, as written to `swarm-node.crt`.
     pub fn chain_pem(&self) -> &str {
         &self.chain_pem
     }
 
-    /// The private key.
+    /// Returns the private key.
     pub fn key(&self) -> &NodeKey {
         &self.key
     }

@@ -32,7 +32,7 @@ fn refuses_chains_over_the_limits_before_parsing_them() {
 
 #[test]
 fn refuses_a_certificate_of_another_cluster() {
-    // Both roots are called swarm-ca, so only the signature differs.
+    // Both roots are named swarm-ca, so only the signature differs.
     let (ours, theirs) = (root(), root());
     let (issued, _) = leaf(&theirs, &profile("n", Role::Manager), NOW);
     assert_eq!(client(&[issued.der], &ours), Err(ChainError::BadSignature));
@@ -64,7 +64,7 @@ fn refuses_certificates_out_of_their_validity() {
     );
     at(not_after).unwrap();
     at(not_before).unwrap();
-    // The root begins at the same minute, and is checked first.
+    // The root becomes valid at the same time as the leaf, and it is checked first.
     let early = not_before - time::Duration::SECOND;
     assert_eq!(at(early), Err(ChainError::NoValidRoot { now: early }));
     let (later, _) = leaf(
@@ -123,7 +123,7 @@ fn a_cross_signed_chain_is_trusted_under_both_roots() {
     let (issued, key) = leaf(&new, &profile("n", Role::Worker), NOW);
     let pem = format!("{}{}", issued.pem, cross_sign(&new, &old));
     let chain = chain_from_pem(pem.as_bytes()).unwrap();
-    // A node that only trusts the old root refuses the leaf alone.
+    // A node that trusts only the old root rejects the leaf without the rest of the chain.
     assert_eq!(client(&chain[..1], &old), Err(ChainError::BadSignature));
     for trusted in [&old, &new] {
         let verified = client(&chain, trusted).unwrap();

@@ -1,4 +1,4 @@
-//! Reads cluster, role and node id from a node certificate.
+//! Reads the cluster ID, role, and node ID from a node certificate.
 
 use std::sync::Arc;
 
@@ -15,82 +15,80 @@ use crate::node::role::Role;
 use crate::x509::digest::PublicKeyDigest;
 use crate::x509::serial::{Serial, SerialError};
 
-/// Longest cluster or node id in bytes, the limit of a DNS label; X.520 allows 64 for these
-/// attributes.
+/// Maximum length of a cluster or node ID in bytes. This is the DNS label limit; X.520 allows 64.
 pub const MAX_ID_BYTES: usize = 63;
 
-/// The holder of a node certificate, read from its subject.
+/// The identity in a node certificate's subject.
 ///
-/// Trust it only after the certificate was verified: in TLS by [`crate::tls`], elsewhere by
-/// [`crate::verify_chain`].
+/// Trust it only after the certificate has been verified, either by [`crate::tls`] during a
+/// handshake or by [`crate::verify_chain`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeIdentity {
-    /// Id of the cluster: subject O.
+    /// The cluster ID (subject O).
     pub cluster_id: String,
-    /// Role: subject OU.
+    /// The role (subject OU).
     pub role: Role,
-    /// Id of the node: subject CN.
+    /// The node ID (subject CN).
     pub node_id: String,
     /// Serial number of the certificate.
     pub serial: Serial,
-    /// Start of validity, inclusive.
+    /// Start of the validity period, inclusive.
     pub not_before: OffsetDateTime,
-    /// End of validity, inclusive.
+    /// End of the validity period, inclusive.
     pub not_after: OffsetDateTime,
-    /// Keys of the other certificates in the chain that the node sent. Its issuer's is among them
-    /// unless that is a root; the node can add others.
+    /// Keys of the other certificates in the chain that the node sent. They include the issuer's
+    /// key unless the issuer is a root. The node can add arbitrary other keys.
     pub chain_keys: Arc<[PublicKeyDigest]>,
 }
 
-/// Why a certificate names no node.
+/// An error from reading a node identity from a certificate.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum IdentityError {
-    /// The chain is empty or over its limits.
+    /// The chain is empty or exceeds the limits.
     #[error(transparent)]
     Limit(#[from] ChainLimitError),
-    /// Not an X.509 version 3 certificate.
-    #[error("the certificate cannot be read")]
+    /// The input isn't an X.509 version 3 certificate.
+    #[error("the certificate is malformed")]
     Malformed,
-    /// A needed attribute is missing.
+    /// A required attribute is missing.
     #[error("the certificate's subject has no {attribute}")]
     Missing {
-        /// `O`, `OU` or `CN`.
+        /// `O`, `OU`, or `CN`.
         attribute: &'static str,
     },
-    /// An attribute occurs twice, so that two parsers could disagree.
+    /// An attribute is repeated, which different parsers could interpret differently.
     #[error("the certificate's subject has more than one {attribute}")]
     Repeated {
-        /// `O`, `OU` or `CN`.
+        /// `O`, `OU`, or `CN`.
         attribute: &'static str,
     },
     /// An attribute is neither UTF8String nor PrintableString.
-    #[error("the {attribute} of the certificate's subject is no UTF8String or PrintableString")]
+    #[error("the {attribute} in the certificate's subject is not a UTF8String or PrintableString")]
     StringType {
-        /// `O`, `OU` or `CN`.
+        /// `O`, `OU`, or `CN`.
         attribute: &'static str,
     },
-    /// Not an id: empty, too long, or with characters that ids cannot have.
-    #[error("the {attribute} of the certificate's subject is not an id")]
+    /// An ID is empty, is too long, or contains invalid characters.
+    #[error("the {attribute} in the certificate's subject is not a valid ID")]
     NotAnId {
         /// `O` or `CN`.
         attribute: &'static str,
     },
-    /// The OU names no role.
-    #[error("the OU of the certificate's subject is neither swarm-manager nor swarm-worker")]
+    /// The OU isn't a known role.
+    #[error("the OU in the certificate's subject is neither swarm-manager nor swarm-worker")]
     UnknownRole,
-    /// A serial that RFC 5280 does not allow.
+    /// The serial number violates RFC 5280.
     #[error(transparent)]
     Serial(#[from] SerialError),
 }
 
 impl NodeIdentity {
-    /// Whether the certificate is valid at `now`.
+    /// Returns whether the certificate is valid at `now`.
     pub fn is_valid_at(&self, now: OffsetDateTime) -> bool {
         self.not_before <= now && now <= self.not_after
     }
 
-    /// Reads the identity of a parsed certificate.
     pub(crate) fn from_tbs(tbs: &TbsCertificate<'_>) -> Result<Self, IdentityError> {
         if tbs.version != X509Version::V3 {
             return Err(IdentityError::Malformed);
@@ -117,10 +115,10 @@ impl NodeIdentity {
     }
 }
 
-/// The identity in the leaf of a chain that TLS has verified.
+/// Returns the identity in the leaf of a chain that TLS has already verified.
 ///
 /// # Errors
-/// See [`IdentityError`]; the limits of a chain are checked here too, before anything is parsed.
+/// See [`IdentityError`]. The chain's size limits are checked before anything is parsed.
 pub fn peer_identity(certs: &[CertificateDer<'_>]) -> Result<NodeIdentity, IdentityError> {
     chain::check_limits(certs)?;
     let (leaf, above) = certs.split_first().ok_or(ChainLimitError::Empty)?;
@@ -128,7 +126,7 @@ pub fn peer_identity(certs: &[CertificateDer<'_>]) -> Result<NodeIdentity, Ident
         Ok(([], certificate)) => NodeIdentity::from_tbs(&certificate.tbs_certificate),
         _ => Err(IdentityError::Malformed),
     };
-    // A certificate that cannot be parsed is not the verified issuer.
+    // A certificate that can't be parsed can't be the verified issuer.
     let above = above.iter().filter_map(|der| chain::issuer_info(der).ok());
     let above = above.map(|issuer| PublicKeyDigest::of_spki(&issuer.public_key_der));
     Ok(NodeIdentity {
@@ -137,7 +135,7 @@ pub fn peer_identity(certs: &[CertificateDer<'_>]) -> Result<NodeIdentity, Ident
     })
 }
 
-/// Whether a text can be a cluster or node id: ids name files and DNS labels, and are logged.
+/// Returns whether `text` is a valid ID. IDs are used in file names, DNS labels, and logs.
 pub(crate) fn is_id(text: &str) -> bool {
     let allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'_' | b'-');
     (1..=MAX_ID_BYTES).contains(&text.len())
@@ -145,7 +143,7 @@ pub(crate) fn is_id(text: &str) -> bool {
         && text.as_bytes()[0].is_ascii_alphanumeric()
 }
 
-/// The text of an attribute that must occur exactly once.
+/// Returns the text of an attribute that must occur exactly once.
 fn single_text<'n, 'a: 'n>(
     mut attributes: impl Iterator<Item = &'n AttributeTypeAndValue<'a>>,
     attribute: &'static str,
@@ -159,7 +157,7 @@ fn single_text<'n, 'a: 'n>(
     text(first).ok_or(IdentityError::StringType { attribute })
 }
 
-/// The text of an attribute, if it has one of the two types that all parsers read the same.
+/// Returns an attribute's text if it uses one of the two string types that all parsers agree on.
 fn text<'n>(attribute: &'n AttributeTypeAndValue<'_>) -> Option<&'n str> {
     let value = attribute.attr_value();
     matches!(value.tag(), Tag::Utf8String | Tag::PrintableString)
@@ -167,7 +165,7 @@ fn text<'n>(attribute: &'n AttributeTypeAndValue<'_>) -> Option<&'n str> {
         .flatten()
 }
 
-/// Whether each RDN of a name has exactly one attribute, as in every name of this system.
+/// Returns whether each RDN has exactly one attribute, as in all names that Waxseal creates.
 pub(crate) fn has_single_attributes(name: &X509Name<'_>) -> bool {
     name.iter().all(|rdn| rdn.iter().count() == 1)
 }
@@ -231,8 +229,8 @@ mod tests {
 
     #[test]
     fn refuses_two_ous() {
-        // rcgen holds one value per type; under another type of the same length the second OU is
-        // written, and its OID is then patched. The signature is not looked at here.
+        // rcgen holds only one value per attribute type, so write the second OU under another type
+        // of the same length and then patch its OID. The signature isn't checked here.
         let mut attributes = subject("c", "swarm-worker", "n");
         attributes.push((
             DnType::CustomDnType(vec![2, 5, 4, 13]),

@@ -1,8 +1,8 @@
-//! The decision whether a caller gets a certificate, and with which role. It is pure.
+//! Pure logic that decides whether a caller gets a certificate, and with which role.
 //!
-//! The order of the numbered steps matters: a request without a client certificate is parsed only
-//! after its token is verified. The role always comes from the token or the node's record, never
-//! from the request or an old certificate.
+//! The order of the numbered steps matters. A request without a client certificate is parsed only
+//! after its token has been verified. The role always comes from the token or the node's record,
+//! never from the request or an old certificate.
 
 use std::time::Duration;
 
@@ -14,60 +14,60 @@ use crate::node::token::{JoinTokens, TokenError};
 use crate::x509::csr::{Csr, CsrError};
 use crate::x509::digest::PublicKeyDigest;
 
-/// For how long the same key and token get the same node id, so that a joining node can repeat a
+/// How long the same key and token map to the same node ID, so that a joining node can retry a
 /// request whose response was lost.
 pub const JOIN_RETRY_WINDOW: Duration = Duration::from_secs(10 * 60);
 
 /// An unverified request for a certificate.
 #[derive(Clone, Copy)]
 pub struct JoinRequest<'a> {
-    /// The certificate request, PEM.
+    /// The certificate request in PEM format.
     pub csr_pem: &'a [u8],
-    /// The join token; empty on renewal.
+    /// The join token. Empty for a renewal.
     pub token: &'a str,
 }
 
 /// A node's record in the node table.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeRecord {
-    /// Its id.
+    /// The node ID.
     pub node_id: String,
-    /// The role that its next certificate gets (swarmkit's `Node.Role`).
+    /// The role for the node's next certificate (swarmkit's `Node.Role`).
     pub role: Role,
-    /// Whether it is admitted (swarmkit's membership `ACCEPTED`).
+    /// Whether the node has been admitted (swarmkit's `ACCEPTED` membership).
     pub accepted: bool,
-    /// Whether it has, or once had, a certificate as manager.
+    /// Whether the node has ever had a manager certificate.
     pub was_manager: bool,
-    /// The key of its newest request.
+    /// The key in the node's latest request.
     pub public_key: Option<PublicKeyDigest>,
-    /// When its record was created.
+    /// When the record was created.
     pub created_at: OffsetDateTime,
-    /// Whether it ever had a session.
+    /// Whether the node has ever had a session.
     pub had_session: bool,
 }
 
 /// The node table.
 pub trait NodeTable {
-    /// The node with this id, unless it was removed.
+    /// Returns the node with this ID, unless it was removed.
     fn node(&self, node_id: &str) -> Option<NodeRecord>;
-    /// The node whose newest request is for this key.
+    /// Returns the node whose latest request uses this key.
     fn node_by_public_key(&self, key: &PublicKeyDigest) -> Option<NodeRecord>;
-    /// Whether a node with this id was removed from the cluster.
+    /// Returns whether the node with this ID was removed from the cluster.
     fn is_removed(&self, node_id: &str) -> bool;
 }
 
 /// The state that the decision depends on.
 #[derive(Clone, Copy)]
 pub struct IssuanceView<'a> {
-    /// Id of this cluster.
+    /// This cluster's ID.
     pub cluster_id: &'a str,
-    /// Its join tokens.
+    /// The cluster's join tokens.
     pub tokens: &'a JoinTokens,
-    /// The role of the limited token that the request presents, if any.
+    /// The role granted by the request's limited token, if it has one.
     pub limited_role: Option<Role>,
-    /// Its nodes.
+    /// The cluster's nodes.
     pub nodes: &'a dyn NodeTable,
-    /// Whether the caller announced that it can be a manager, which a Docker Engine does not.
+    /// Whether the caller advertised that it can be a manager. A stock Docker Engine doesn't.
     pub managers_allowed: bool,
     /// Whether this leader has applied all entries committed before its term.
     pub caught_up: bool,
@@ -76,74 +76,74 @@ pub struct IssuanceView<'a> {
 /// The node that a certificate is issued for.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum IssuedNode {
-    /// A node that is not in the table; the caller assigns an id.
+    /// A node that isn't in the table yet. The caller assigns an ID.
     New {
-        /// The role of its token.
+        /// The role granted by the token.
         role: Role,
     },
-    /// A node of the table.
+    /// A node that is already in the table.
     Existing {
-        /// Its id.
+        /// The node ID.
         node_id: String,
-        /// The role of its record.
+        /// The role in the node's record.
         role: Role,
     },
 }
 
-/// Why the decision is not possible yet.
+/// The reason that a decision can't be made yet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum WaitReason {
-    /// This manager has not caught up; it will in a moment.
+    /// This manager is still catching up, which takes only a moment.
     NotCaughtUp,
-    /// The node is not admitted yet.
+    /// The node hasn't been admitted yet.
     MembershipPending,
 }
 
 /// The decision on a request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum IssuanceDecision {
-    /// Record, then sign.
+    /// Record the request, then sign the certificate.
     Issue {
-        /// The node.
+        /// The node to issue the certificate for.
         node: IssuedNode,
         /// The verified request.
         csr: Csr,
     },
-    /// Hold the call, or let the node repeat it.
+    /// Hold the call open, or let the node retry.
     Wait(WaitReason),
-    /// Refuse.
+    /// Reject the request.
     Refuse(IssuanceRefusal),
 }
 
-/// Why a request is refused.
+/// The reason that a request was rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum IssuanceRefusal {
     /// There is neither a client certificate nor a valid token.
     #[error(transparent)]
     Token(#[from] TokenError),
-    /// The certificate request is not acceptable.
+    /// The certificate request is invalid.
     #[error(transparent)]
     Csr(#[from] CsrError),
-    /// The caller's certificate is of another cluster.
+    /// The caller's certificate belongs to a different cluster.
     #[error(
-        "the caller's certificate is of another cluster; run `docker swarm leave` on that node, \
-         then join with a token of this cluster"
+        "the caller's certificate belongs to a different cluster; run `docker swarm leave` on \
+         that node, then join with a token from this cluster"
     )]
     OtherCluster,
-    /// The caller's certificate is not valid now.
+    /// The caller's certificate isn't currently valid.
     #[error(
-        "the caller's certificate is not valid at this time; compare the clocks of the hosts, or \
+        "the caller's certificate is expired or not yet valid; check the clocks on both hosts, or \
          run `docker swarm leave` on that node and join again"
     )]
     CertificateNotValid,
     /// The node was removed.
     #[error(
-        "node {node_id} was removed from swarm; run `docker swarm leave` on that node, then join \
-         with a token to come back as a new node"
+        "node {node_id} was removed from swarm; run `docker swarm leave` on that node, then use a \
+         token to join it as a new node"
     )]
     NodeRemoved {
-        /// Which.
+        /// The node ID.
         node_id: String,
     },
     /// The node is not in the table.
@@ -152,45 +152,44 @@ pub enum IssuanceRefusal {
          on that node, then join again"
     )]
     UnknownNode {
-        /// Which.
+        /// The node ID.
         node_id: String,
     },
-    /// The certificate says manager, but the node never was one.
+    /// The certificate has the manager role, but the node has never been a manager.
     #[error(
-        "the certificate of node {node_id} says manager, but the cluster never made it one; \
-         remove the node with `docker node rm --force {node_id}` and look into where its \
-         certificate came from"
+        "node {node_id} has a manager certificate but has never been a manager; remove the node \
+         with `docker node rm --force {node_id}` and investigate where the certificate came from"
     )]
     ForgedRole {
-        /// Which.
+        /// The node ID.
         node_id: String,
     },
-    /// A request with a token uses the key of a node that is already in the cluster.
+    /// A join request uses the key of a node that is already in the cluster.
     #[error(
-        "the key of this request is that of a node that is in the cluster already, and a join \
-         token cannot replace its certificate; run `docker swarm leave` on that node, then join \
+        "this request's key belongs to a node that is already in the cluster, and a join token \
+         cannot replace that node's certificate; run `docker swarm leave` on that node, then join \
          with a new key"
     )]
     KeyInUse,
-    /// The manager token is valid, but the caller cannot be a manager here.
+    /// The manager token is valid, but the caller can't be a manager in this cluster.
     #[error(
-        "managers of this cluster run waxseal, and this node did not say that it can be one; join \
-         as worker with the token that `docker swarm join-token worker` prints"
+        "managers in this cluster must run Waxseal, and this node did not report that it can be a \
+         manager; join as a worker with the token from `docker swarm join-token worker`"
     )]
     ManagersNotAllowed,
 }
 
-/// Decides on a request by the caller's verified identity, if there is one, else by its token.
+/// Decides on a request using the caller's verified identity or, if there is none, its token.
 ///
-/// `caller` is the identity in a chain that was verified against this cluster's trust. A caller
-/// with a certificate never becomes a new node: its token is ignored.
+/// `caller` must come from a chain that was verified against this cluster's trust bundle. A caller
+/// with a certificate never becomes a new node, and its token is ignored.
 pub fn decide_issuance(
     request: &JoinRequest<'_>,
     caller: Option<&NodeIdentity>,
     view: &IssuanceView<'_>,
     now: OffsetDateTime,
 ) -> IssuanceDecision {
-    // 1. Tokens and node table of a manager that has not caught up may be outdated.
+    // 1. Until this manager has caught up, its tokens and node table may be stale.
     if !view.caught_up {
         return IssuanceDecision::Wait(WaitReason::NotCaughtUp);
     }
@@ -208,23 +207,23 @@ fn decide_renewal(
     now: OffsetDateTime,
 ) -> Result<IssuanceDecision, IssuanceRefusal> {
     let node_id = || caller.node_id.clone();
-    // 2. The certificate: of this cluster and valid now. It may have expired since the connection
-    //    was opened.
+    // 2. The certificate must belong to this cluster and still be valid. It may have expired since
+    //    the connection was opened.
     if caller.cluster_id != view.cluster_id {
         return Err(IssuanceRefusal::OtherCluster);
     }
     if now < caller.not_before || now > caller.not_after {
         return Err(IssuanceRefusal::CertificateNotValid);
     }
-    // 3. The current node table.
+    // 3. Look up the node in the current node table.
     if view.nodes.is_removed(&caller.node_id) {
         return Err(IssuanceRefusal::NodeRemoved { node_id: node_id() });
     }
     let Some(record) = view.nodes.node(&caller.node_id) else {
         return Err(IssuanceRefusal::UnknownNode { node_id: node_id() });
     };
-    // 4. The record's role overrides the certificate's: that is how promotion and demotion reach a
-    //    node. Only a manager's certificate of a node that never was a manager is refused.
+    // 4. The record's role overrides the certificate's, which is how promotions and demotions reach
+    //    a node. A manager certificate is rejected only if the node has never been a manager.
     let ever_manager = record.role == Role::Manager || record.was_manager;
     if caller.role == Role::Manager && !ever_manager {
         return Err(IssuanceRefusal::ForgedRole { node_id: node_id() });
@@ -232,7 +231,7 @@ fn decide_renewal(
     if !record.accepted {
         return Ok(IssuanceDecision::Wait(WaitReason::MembershipPending));
     }
-    // 5. The request.
+    // 5. Parse and check the request.
     let csr = Csr::parse(request.csr_pem)?;
     let holder = view.nodes.node_by_public_key(&csr.public_key_digest());
     if holder.is_some_and(|holder| holder.node_id != record.node_id) {
@@ -250,7 +249,7 @@ fn decide_join(
     view: &IssuanceView<'_>,
     now: OffsetDateTime,
 ) -> Result<IssuanceDecision, IssuanceRefusal> {
-    // 2. The token, before the request is parsed.
+    // 2. Verify the token before parsing the request.
     let role = match view.limited_role {
         Some(role) => role,
         None => view.tokens.role_of(request.token)?,
@@ -258,9 +257,9 @@ fn decide_join(
     if role == Role::Manager && !view.managers_allowed {
         return Err(IssuanceRefusal::ManagersNotAllowed);
     }
-    // 3. The request.
+    // 3. Parse the request.
     let csr = Csr::parse(request.csr_pem)?;
-    // 4. A known key: either the same join is repeated, or a node uses a token in place of its
+    // 4. A known key means either a retried join or a node that is using a token instead of its
     //    certificate.
     let Some(record) = view.nodes.node_by_public_key(&csr.public_key_digest()) else {
         return Ok(IssuanceDecision::Issue {

@@ -124,7 +124,7 @@ impl Case {
         }
     }
 
-    /// Adds a node that joined with this case's key a while ago.
+    /// Adds a node that joined `age` ago with this case's key.
     fn just_joined(&mut self, role: Role, age: Duration) -> &mut NodeRecord {
         let record = NodeRecord {
             public_key: Some(self.key.public_key_digest()),
@@ -256,7 +256,7 @@ fn a_manager_certificate_of_a_node_that_never_was_one_is_refused() {
 #[test]
 fn the_recorded_role_overrides_the_certificates() {
     let mut case = Case::new();
-    // Demoted: the old certificate still says manager.
+    // After a demotion, the old certificate still has the manager role.
     case.table.nodes[1].was_manager = true;
     let node = case.node("", Some(&identity("w", Role::Manager)));
     assert_eq!(
@@ -266,7 +266,7 @@ fn the_recorded_role_overrides_the_certificates() {
             role: Role::Worker
         }
     );
-    // Promoted: the old certificate still says worker.
+    // After a promotion, the old certificate still has the worker role.
     let node = case.node("", Some(&identity("m", Role::Worker)));
     assert_eq!(
         node,
@@ -349,7 +349,7 @@ fn the_same_join_within_ten_minutes_gives_the_same_node() {
             role: Role::Worker
         }
     );
-    // Not with the other token, and not later.
+    // The retry is rejected with the other token, or after ten minutes.
     assert_eq!(
         case.refusal(&case.token(Role::Manager), None),
         IssuanceRefusal::KeyInUse

@@ -15,64 +15,64 @@ use crate::x509::digest::PublicKeyDigest;
 use crate::x509::pem;
 use crate::x509::pem::PemError;
 
-/// Largest key file that is read, in bytes; a P-384 key has about 300.
+/// Maximum key file size in bytes. A P-384 key takes about 300.
 const MAX_KEY_PEM_BYTES: usize = 16 * 1024;
 
 const PKCS8: &str = "PRIVATE KEY";
 const PKCS8_ENCRYPTED: &str = "ENCRYPTED PRIVATE KEY";
 const SEC1: &str = "EC PRIVATE KEY";
 
-/// The key pair of a node: P-256 when generated here, P-256 or P-384 when loaded.
+/// A node's key pair. Generated keys are P-256; loaded keys can be P-256 or P-384.
 pub struct NodeKey {
     pkcs8: Zeroizing<Vec<u8>>,
     spki_der: Vec<u8>,
     signer: EcdsaSigner,
 }
 
-/// Why a key cannot be used.
+/// An error from generating, loading, or using a key.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum KeyError {
-    /// The operating system gave no random bytes.
-    #[error("the operating system provided no random bytes; see its log")]
+    /// The system's random number generator failed.
+    #[error("the system's random number generator failed; check the system log")]
     Random,
-    /// Not one clean PEM block.
+    /// The input isn't a single well-formed PEM block.
     #[error(
-        "the private key cannot be read, {problem}; restore the key file, or leave the swarm and \
+        "cannot read the private key: {problem}; restore the key file, or leave the swarm and \
          join again"
     )]
     Pem {
-        /// What is wrong with it.
+        /// The PEM error.
         problem: PemError,
     },
-    /// Sealed under a passphrase or an unlock key.
+    /// The key is encrypted with a passphrase or an unlock key.
     #[error("the private key is encrypted; unlock this node first with `docker swarm unlock`")]
     Encrypted,
-    /// In the older SEC 1 form.
+    /// The key is in the older SEC 1 format.
     #[error(
-        "the private key is in the SEC 1 form; convert it with \
-         `openssl pkcs8 -topk8 -nocrypt -in KEY -out NEW`"
+        "the private key is in SEC 1 format; convert it with `openssl pkcs8 -topk8 -nocrypt -in \
+         KEY -out NEW`"
     )]
     Sec1,
-    /// RSA, Ed25519, another curve.
+    /// The key is RSA, Ed25519, or on an unsupported curve.
     #[error(
-        "the private key is neither P-256 nor P-384; make one with `openssl genpkey \
-             -algorithm EC -pkeyopt ec_paramgen_curve:P-256`"
+        "the private key is neither P-256 nor P-384; generate a new key with `openssl genpkey \
+         -algorithm EC -pkeyopt ec_paramgen_curve:P-256`"
     )]
     Unsupported,
-    /// Not PKCS#8, or the public key does not match.
-    #[error("the private key is damaged; restore the key file, or leave the swarm and join again")]
+    /// The key isn't valid PKCS#8, or its public key doesn't match.
+    #[error("the private key is corrupt; restore the key file, or leave the swarm and join again")]
     Malformed,
     /// Signing failed.
-    #[error("the private key could not sign; restore the key file, or join again")]
+    #[error("failed to sign with the private key; restore the key file, or join again")]
     Signing,
 }
 
 impl NodeKey {
-    /// A new P-256 key.
+    /// Generates a P-256 key.
     ///
     /// # Errors
-    /// [`KeyError::Random`] when the operating system has no random bytes.
+    /// Returns [`KeyError::Random`] if the system's random number generator fails.
     pub fn generate() -> Result<Self, KeyError> {
         let random = SystemRandom::new();
         let document = EcdsaKeyPair::generate_pkcs8(&ECDSA_P256_SHA256_ASN1_SIGNING, &random)
@@ -80,7 +80,7 @@ impl NodeKey {
         Self::from_pkcs8_der(Zeroizing::new(document.as_ref().to_vec()))
     }
 
-    /// Reads one unencrypted PKCS#8 `PRIVATE KEY` block, P-256 or P-384, and nothing else.
+    /// Parses exactly one unencrypted PKCS#8 `PRIVATE KEY` block with a P-256 or P-384 key.
     ///
     /// # Errors
     /// See [`KeyError`].
@@ -105,16 +105,16 @@ impl NodeKey {
         })
     }
 
-    /// The key as one PKCS#8 `PRIVATE KEY` block, which `openssl` reads.
+    /// Returns the key as a PKCS#8 `PRIVATE KEY` block, which `openssl` can read.
     pub fn pkcs8_pem(&self) -> Zeroizing<String> {
         pem::write(PKCS8, &self.pkcs8)
     }
 
-    /// A certificate request with an empty subject and no attributes, as PEM
-    /// `CERTIFICATE REQUEST`. The manager sets everything but the key.
+    /// Returns a PEM `CERTIFICATE REQUEST` with an empty subject and no attributes. The manager
+    /// sets everything except the key.
     ///
     /// # Errors
-    /// [`KeyError::Signing`].
+    /// Returns [`KeyError::Signing`] if signing fails.
     pub fn csr_pem(&self) -> Result<String, KeyError> {
         let mut params = CertificateParams::default();
         params.distinguished_name = DistinguishedName::new();
@@ -124,22 +124,22 @@ impl NodeKey {
         Ok(pem::write("CERTIFICATE REQUEST", request.der()).to_string())
     }
 
-    /// The public key as SubjectPublicKeyInfo in DER.
+    /// Returns the public key as a DER-encoded SubjectPublicKeyInfo.
     pub fn spki_der(&self) -> &[u8] {
         &self.spki_der
     }
 
-    /// The digest of the public key.
+    /// Returns the digest of the public key.
     pub fn public_key_digest(&self) -> PublicKeyDigest {
         PublicKeyDigest::of_spki(&self.spki_der)
     }
 
-    /// An ECDSA signature in DER: with SHA-256 on P-256, with SHA-384 on P-384.
+    /// Returns a DER-encoded ECDSA signature, using SHA-256 for P-256 and SHA-384 for P-384.
     pub(crate) fn sign(&self, message: &[u8]) -> Result<Vec<u8>, KeyError> {
         rcgen::SigningKey::sign(&self.signer, message).map_err(|_| KeyError::Signing)
     }
 
-    /// The key for rustls.
+    /// Returns the key in rustls's format.
     pub(crate) fn tls_key(&self) -> PrivateKeyDer<'_> {
         PrivatePkcs8KeyDer::from(self.pkcs8.as_slice()).into()
     }
@@ -148,7 +148,7 @@ impl NodeKey {
         self.pkcs8
     }
 
-    /// The key for rcgen.
+    /// Returns the key as an rcgen signer.
     pub(crate) fn signer(&self) -> &EcdsaSigner {
         &self.signer
     }
@@ -160,7 +160,7 @@ impl fmt::Debug for NodeKey {
     }
 }
 
-/// An ECDSA key that signs for rcgen: P-256 with SHA-256 or P-384 with SHA-384.
+/// An rcgen signer for ECDSA P-256 with SHA-256 or P-384 with SHA-384.
 pub(crate) struct EcdsaSigner {
     pair: EcdsaKeyPair,
     algorithm: &'static rcgen::SignatureAlgorithm,

@@ -1,8 +1,8 @@
-//! Limited join tokens, which expire or admit only some nodes: only a digest of their secret is
+//! Limited join tokens, which expire or admit only certain nodes. Only a digest of the secret is
 //! stored.
 //!
-//! They look like any other join token, so that Docker Engines can use them. The cluster's state
-//! holds their limits and decides whether they still admit a node.
+//! They look like any other join token, so stock Docker Engines can use them. The cluster state
+//! holds their limits and determines whether they can still admit a node.
 
 use sha2::{Digest, Sha256};
 use subtle::{Choice, ConstantTimeEq};
@@ -10,32 +10,31 @@ use subtle::{Choice, ConstantTimeEq};
 use crate::node::token::{JoinToken, TOKEN_SECRET_BYTES};
 use crate::x509::digest::BundleDigest;
 
-/// SHA-256 of a limited token's secret bytes, which is stored in place of the token.
+/// The SHA-256 of a limited token's secret, which is stored instead of the token.
 ///
-/// A plain hash is enough, without salt or stretching: the secret is 128 random bits, too many to
-/// guess through any hash, and no two tokens share a secret.
+/// No salt or key stretching is needed. The secret is 128 random bits, which is too many to
+/// brute-force with any hash, and no two tokens share a secret.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SecretDigest([u8; 32]);
 
 impl SecretDigest {
-    /// The digest of a secret.
     pub(crate) fn of(secret: &[u8; TOKEN_SECRET_BYTES]) -> SecretDigest {
         SecretDigest(Sha256::digest(secret).into())
     }
 
-    /// The 32 bytes.
+    /// Returns the raw bytes.
     pub fn as_bytes(&self) -> &[u8; 32] {
         &self.0
     }
 
     fn same(&self, stored: &[u8]) -> Choice {
-        // Returns early for another length, which is not secret.
+        // This returns early if the lengths differ, but the length isn't secret.
         self.0[..].ct_eq(stored)
     }
 }
 
-/// A new token for a cluster with this trust bundle, and the digest to store. `secret` must be
-/// random.
+/// Generates a token for the cluster with this trust bundle digest, and returns it with the secret
+/// digest to store. `secret` must be random.
 pub fn generate_limited(
     digest: BundleDigest,
     secret: &[u8; TOKEN_SECRET_BYTES],
@@ -46,9 +45,9 @@ pub fn generate_limited(
     )
 }
 
-/// The candidate whose stored digest matches the presented token's secret.
+/// Returns the candidate whose stored digest matches the presented token's secret.
 ///
-/// All candidates are compared, each in constant time.
+/// Every candidate is compared, and each comparison runs in constant time.
 pub fn find_limited<'a, T>(
     presented: &JoinToken,
     candidates: impl Iterator<Item = (T, &'a [u8])>,

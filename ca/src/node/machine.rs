@@ -1,8 +1,8 @@
 //! How a locked manager proves to the others that it runs on its own machine.
 //!
 //! The key of its certificate is sealed, so its machine has another key, which the managers have on
-//! record. It signs a statement that is only valid on this connection and at this time, as that of a
-//! [reclaim](crate::node::reclaim).
+//! record. It signs a statement that is only valid on this connection and at this time, as that of
+//! a [reclaim](crate::node::reclaim).
 
 use time::OffsetDateTime;
 use webpki::ring as algorithms;
@@ -12,32 +12,35 @@ use x509_parser::x509::SubjectPublicKeyInfo;
 use crate::node::key::{KeyError, NodeKey};
 use crate::node::reclaim::{ChannelBinding, RECLAIM_SKEW, signed_message};
 
-/// First part of the signed message.
+/// Context string at the start of the signed message.
 const CONTEXT: &[u8] = b"waxseal unlock of a manager by the others, version 1";
 
 /// The statement that the machine's key signs.
 #[derive(Debug, Clone, Copy)]
 pub struct MachineStatement<'a> {
-    /// Binding of the connection that it is sent over.
+    /// Channel binding of the connection that carries the statement.
     pub binding: &'a ChannelBinding,
-    /// The cluster's id.
+    /// The cluster ID.
     pub cluster_id: &'a str,
-    /// The manager's node id.
+    /// The manager's node ID.
     pub node_id: &'a str,
-    /// SHA-256 of what identifies the hardware; empty if it has no such thing.
+    /// SHA-256 of the hardware identifier, or empty if the machine has none.
     pub hardware: &'a [u8],
-    /// Seconds since 1970 by the machine's clock.
+    /// Unix time in seconds, according to the machine's clock.
     pub unix_seconds: i64,
 }
 
-/// Reasons why a proof does not count.
+/// The reason that a machine proof was rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum MachineProofError {
-    /// The clocks differ by too much.
-    #[error("the clocks of this machine and the manager differ by more than 5 min; set them")]
+    /// The clocks are too far apart.
+    #[error(
+        "the clocks on this machine and the manager differ by more than 5 minutes; synchronize \
+         them"
+    )]
     Time,
-    /// Another key signed it, or it was sent over another connection.
+    /// The proof was signed by a different key or for a different connection.
     #[error("the machine's proof is not valid for this connection")]
     Signature,
 }
@@ -54,18 +57,18 @@ impl MachineStatement<'_> {
         ])
     }
 
-    /// Signs with the machine's key: ECDSA on P-256 with SHA-256, in DER.
+    /// Signs with the machine's key and returns a DER-encoded ECDSA P-256 SHA-256 signature.
     ///
     /// # Errors
-    /// [`KeyError::Signing`].
+    /// Returns [`KeyError::Signing`] if signing fails.
     pub fn sign(&self, machine_key: &NodeKey) -> Result<Vec<u8>, KeyError> {
         machine_key.sign(&self.message())
     }
 
-    /// Checks a signature against the machine's public key (SPKI in DER).
+    /// Verifies a signature against the machine's DER-encoded public key (SPKI).
     ///
     /// # Errors
-    /// [`MachineProofError`].
+    /// Returns a [`MachineProofError`] if the time or signature is invalid.
     pub fn check(
         &self,
         signature: &[u8],
@@ -114,7 +117,7 @@ mod tests {
         assert_eq!(own.check(&signature, other.spki_der(), at(1_000)), refused);
         assert_eq!(own.check(&signature, b"", at(1_000)), refused);
         assert_eq!(own.check(b"", key.spki_der(), at(1_000)), refused);
-        // A replay goes over another connection.
+        // A replay arrives on a different connection.
         let elsewhere = ChannelBinding::from_bytes([8; 32]);
         let replayed = statement(&elsewhere).check(&signature, key.spki_der(), at(1_000));
         assert_eq!(replayed, refused);

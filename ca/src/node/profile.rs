@@ -1,7 +1,7 @@
-//! The profile of node certificates: encoder parameters, and the check of a certificate.
+//! The node certificate profile, used both to encode certificates and to check them.
 //!
-//! Fields and extensions are those of swarmkit's certificates. The order of extensions is the
-//! encoder's and differs from cfssl's; no verifier depends on it.
+//! The fields and extensions match swarmkit's certificates. The encoder orders the extensions
+//! differently than cfssl, but no verifier depends on the order.
 
 use std::time::Duration;
 
@@ -22,49 +22,49 @@ use crate::node::role::Role;
 use crate::x509::serial::Serial;
 use crate::{BACKDATE, CA_SERVER_NAME};
 
-/// digitalSignature and keyEncipherment as x509-parser holds them, bit 0 lowest.
+/// digitalSignature and keyEncipherment in x509-parser's representation (bit 0 is the lowest).
 const KEY_USAGE_FLAGS: u16 = 1 | 1 << 2;
 
-/// Shortest validity that an operator may choose, the same as swarmkit's.
+/// The shortest lifetime that an operator may choose. Matches swarmkit.
 const MIN_EXPIRY: Duration = Duration::from_secs(60 * 60);
-/// Longest validity, a hundred years, so that every date fits in a certificate.
+/// The longest lifetime (100 years), which ensures that every date fits in a certificate.
 const MAX_EXPIRY: Duration = Duration::from_secs(100 * 365 * 24 * 60 * 60);
 
-/// Subject and validity of a node certificate.
+/// The subject and lifetime of a node certificate.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeProfile {
-    /// Id of the cluster: subject O.
+    /// The cluster ID (subject O).
     pub cluster_id: String,
-    /// Id of the node: subject CN and a SAN.
+    /// The node ID (subject CN and a SAN).
     pub node_id: String,
-    /// Role: subject OU and a SAN.
+    /// The role (subject OU and a SAN).
     pub role: Role,
-    /// Its validity, from the time of signing.
+    /// The lifetime, measured from the time of signing.
     pub expiry: CertificateExpiry,
 }
 
-/// The validity of a node certificate, from the time of signing.
+/// The lifetime of a node certificate, measured from the time of signing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct CertificateExpiry(Duration);
 
-/// Why a duration is not accepted as a certificate's validity.
+/// An error for a certificate lifetime that is out of range.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ExpiryError {
-    /// Below an hour; the wording is Docker's.
-    #[error("minimum certificate expiry time is: 1h0m0s; give a longer --cert-expiry")]
+    /// Less than an hour. The wording matches Docker's.
+    #[error("minimum certificate expiry time is: 1h0m0s; use a longer --cert-expiry")]
     TooShort,
-    /// Above a hundred years.
-    #[error("maximum certificate expiry time is: 876000h0m0s; give a shorter --cert-expiry")]
+    /// More than 100 years.
+    #[error("maximum certificate expiry time is: 876000h0m0s; use a shorter --cert-expiry")]
     TooLong,
 }
 
-/// The field in which a certificate departs from its profile.
+/// A certificate field that doesn't match the profile.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
-#[error("the certificate's {field} is not as its profile says")]
+#[error("the certificate's {field} does not match its profile")]
 pub struct ProfileViolation {
-    /// The field, by its X.509 name.
+    /// X.509 name of the field.
     pub field: &'static str,
 }
 
@@ -72,7 +72,7 @@ impl CertificateExpiry {
     /// 90 days.
     pub const DEFAULT: Self = Self(Duration::from_secs(90 * 24 * 60 * 60));
 
-    /// A validity of at least an hour and at most a hundred years.
+    /// Creates a lifetime between one hour and 100 years.
     ///
     /// # Errors
     /// See [`ExpiryError`].
@@ -86,12 +86,12 @@ impl CertificateExpiry {
         }
     }
 
-    /// A validity below the minimum, for tests of renewal. No option of the product uses it.
+    /// Creates a lifetime without checking the limits, for renewal tests. No setting exposes this.
     pub const fn danger_short_lived(expiry: Duration) -> Self {
         Self(expiry)
     }
 
-    /// The duration.
+    /// Returns the duration.
     pub const fn duration(self) -> Duration {
         self.0
     }
@@ -103,9 +103,9 @@ impl Default for CertificateExpiry {
     }
 }
 
-/// `now` rounded to the nearest minute, half a minute up, less the backdate.
+/// Rounds `now` to the nearest minute (half up) and subtracts the backdate.
 ///
-/// `None` if the result is out of range.
+/// Returns `None` if the result is out of range.
 pub(crate) fn backdated(now: OffsetDateTime) -> Option<OffsetDateTime> {
     let minute = time::Duration::MINUTE;
     let half_up = now.checked_add(minute / 2)?;
@@ -122,7 +122,7 @@ pub(crate) fn backdated(now: OffsetDateTime) -> Option<OffsetDateTime> {
         .checked_sub(time::Duration::try_from(BACKDATE).ok()?)
 }
 
-/// Every field of a node certificate: the encoder gets them, and its result is compared with them.
+/// All fields of a node certificate, used to encode it and then to check the result.
 pub(crate) struct ExpectedLeaf<'a> {
     pub(crate) profile: &'a NodeProfile,
     pub(crate) serial: Serial,
@@ -132,7 +132,7 @@ pub(crate) struct ExpectedLeaf<'a> {
     pub(crate) subject_key_id: Vec<u8>,
     pub(crate) issuer_der: &'a [u8],
     pub(crate) authority_key_id: &'a [u8],
-    /// Object identifier of the signature, dotted.
+    /// Object identifier of the signature algorithm, in dotted notation.
     pub(crate) signature: &'a str,
     pub(crate) origin: Origin,
 }
@@ -140,14 +140,14 @@ pub(crate) struct ExpectedLeaf<'a> {
 /// The kind of CA that signed a certificate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Origin {
-    /// This crate. The certificate has exactly the extensions of the profile.
+    /// Signed by this crate. The certificate has exactly the extensions in the profile.
     Own,
-    /// An external CA. It may add its policies and the addresses of its revocation services, if
-    /// these extensions are not critical.
+    /// Signed by an external CA, which may add non-critical extensions for its policies and
+    /// revocation service addresses.
     External,
 }
 
-/// The DNS names of a node, in order: OU, node id, and the CA's name for managers.
+/// Returns a node's DNS names in order: the OU, the node ID, and the CA name for managers.
 pub(crate) fn dns_names(profile: &NodeProfile) -> Vec<&str> {
     let mut names = vec![profile.role.ou(), profile.node_id.as_str()];
     if profile.role == Role::Manager {
@@ -157,7 +157,7 @@ pub(crate) fn dns_names(profile: &NodeProfile) -> Vec<&str> {
 }
 
 impl ExpectedLeaf<'_> {
-    /// The parameters for the encoder.
+    /// Returns the encoder parameters.
     pub(crate) fn params(&self) -> Result<CertificateParams, ProfileViolation> {
         let violation = |field| move |_| ProfileViolation { field };
         for (id, field) in [
@@ -243,7 +243,8 @@ impl ExpectedLeaf<'_> {
         self.check_extensions(tbs)
     }
 
-    /// Requires each of the six extensions once, and no other except those that [`Origin`] allows.
+    /// Requires each of the six extensions exactly once, and no others unless [`Origin`] allows
+    /// them.
     fn check_extensions(&self, tbs: &TbsCertificate<'_>) -> Result<(), ProfileViolation> {
         let mut seen = Vec::with_capacity(6);
         for extension in tbs.extensions() {
@@ -272,7 +273,7 @@ impl ExpectedLeaf<'_> {
         }
     }
 
-    /// Name of an extension, whether it must be critical, and whether its value matches.
+    /// Returns an extension's name, whether it must be critical, and whether its value matches.
     fn check_extension(&self, extension: &ParsedExtension<'_>) -> (&'static str, bool, bool) {
         match extension {
             ParsedExtension::KeyUsage(usage) => ("keyUsage", true, usage.flags == KEY_USAGE_FLAGS),

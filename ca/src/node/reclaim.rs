@@ -1,21 +1,20 @@
-//! How a node reclaims its identity with an old key: the signed statement, and the manager's
-//! decision.
+//! Lets a node rejoin with its old key. Covers the signed statement and the manager's decision.
 //!
-//! A node whose certificate has expired, or was issued by a former root, cannot identify itself in
-//! a handshake. It still has the key of its last certificate. It connects without a client
-//! certificate, verifies the manager, and signs a statement with that key. The statement is only
-//! valid on this connection, at this time and for one new key:
+//! A node whose certificate has expired or was issued by a previous root can't authenticate in a
+//! TLS handshake, but it still has the key for that certificate. It connects without a client
+//! certificate, verifies the manager, and signs a statement with that key. The statement is valid
+//! only for this connection, this time, and one new key:
 //!
 //! | Part of the statement | What it prevents |
 //! |---|---|
-//! | a context string | a signature made for another protocol, such as a TLS handshake |
-//! | exporter of the TLS connection (RFC 8446 §7.5) | relaying the proof over another connection |
-//! | SHA-256 of the new certificate request | a certificate for another key |
-//! | cluster id, node id | use in another cluster, or for another node |
-//! | time, within 5 min of the manager's | use at another time |
+//! | context string | reusing a signature from another protocol, such as a TLS handshake |
+//! | TLS exporter value (RFC 8446 §7.5) | relaying the proof over another connection |
+//! | SHA-256 of the new certificate request | obtaining a certificate for a different key |
+//! | cluster ID and node ID | using the proof in another cluster or for another node |
+//! | time, within 5 minutes of the manager's clock | replaying the proof at another time |
 //!
-//! The manager decides with [`decide_reclaim`], a pure function of the cluster's state that
-//! returns what to record.
+//! The manager calls [`decide_reclaim`], a pure function of the cluster state that returns what to
+//! record.
 
 use std::fmt;
 
@@ -36,33 +35,32 @@ use crate::x509::csr::{Csr, CsrError};
 use crate::x509::digest::PublicKeyDigest;
 use crate::x509::serial::Serial;
 
-/// Label of the TLS exporter that binds a proof to its connection. RFC 5705 §4 reserves labels
-/// that begin with `EXPERIMENTAL` for private use.
+/// The TLS exporter label that binds a proof to its connection. RFC 5705 §4 reserves labels that
+/// start with `EXPERIMENTAL` for private use.
 pub const RECLAIM_EXPORTER_LABEL: &[u8] = b"EXPERIMENTAL waxseal reclaim v1";
-/// Largest difference between the time in a proof and the manager's. Kerberos uses the same
-/// (RFC 4120 §5.2.6), and synchronised clocks differ by far less.
+/// Maximum difference between the time in a proof and the manager's clock. Kerberos uses the same
+/// limit (RFC 4120 §5.2.6), and synchronized clocks differ by far less.
 pub const RECLAIM_SKEW: Duration = Duration::minutes(5);
-/// For how long a node may repeat a reclaim with the same certificate, from the same address: the
-/// response may have been lost with the process that waited for it.
+/// How long a node may retry a rejoin with the same certificate from the same address. The response
+/// may have been lost if the process that was waiting for it exited.
 pub const RECLAIM_RETRY: Duration = Duration::minutes(10);
 
-/// First part of the signed message.
+/// Context string at the start of the signed message.
 const CONTEXT: &[u8] = b"waxseal reclaim of a node identity, version 1";
-/// Largest certificate that is parsed, in bytes of DER.
+/// Maximum DER size of the old certificate in bytes.
 const MAX_CERTIFICATE_BYTES: usize = 4 * 1024;
 
-/// 32 bytes from the exporter of a TLS connection, which only its two ends know.
+/// A 32-byte TLS exporter value, known only to the two ends of the connection.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct ChannelBinding([u8; 32]);
 
 impl ChannelBinding {
-    /// Exporter bytes of this connection, or those that another manager reported for a relayed
-    /// call.
+    /// Wraps this connection's exporter value, or the value that a relaying manager reported.
     pub const fn from_bytes(bytes: [u8; 32]) -> Self {
         Self(bytes)
     }
 
-    /// The 32 bytes.
+    /// Returns the raw bytes.
     pub const fn as_bytes(&self) -> &[u8; 32] {
         &self.0
     }
@@ -77,19 +75,19 @@ impl fmt::Debug for ChannelBinding {
 /// The statement that the old key signs.
 #[derive(Debug, Clone, Copy)]
 pub struct ReclaimStatement<'a> {
-    /// Binding of the connection that it is sent over.
+    /// Channel binding of the connection that carries the statement.
     pub binding: &'a ChannelBinding,
-    /// The request for the new certificate, as sent.
+    /// The request for the new certificate, exactly as sent.
     pub csr_pem: &'a [u8],
-    /// Cluster id in the old certificate.
+    /// The cluster ID in the old certificate.
     pub cluster_id: &'a str,
-    /// Node id in the old certificate.
+    /// The node ID in the old certificate.
     pub node_id: &'a str,
-    /// Seconds since 1970 by the node's clock.
+    /// Unix time in seconds, according to the node's clock.
     pub unix_seconds: i64,
 }
 
-/// The bytes of a signed statement: each part after its length, 4 bytes, big-endian.
+/// Encodes a statement for signing. Each part has a 4-byte big-endian length prefix.
 pub(crate) fn signed_message(parts: &[&[u8]]) -> Vec<u8> {
     let mut message = Vec::new();
     for part in parts {
@@ -114,11 +112,11 @@ impl ReclaimStatement<'_> {
         ])
     }
 
-    /// Signs with the key of the old certificate: ECDSA in DER, with SHA-256 on P-256 and
-    /// SHA-384 on P-384.
+    /// Signs with the old certificate's key. Returns a DER-encoded ECDSA signature that uses
+    /// SHA-256 for P-256 and SHA-384 for P-384.
     ///
     /// # Errors
-    /// [`KeyError::Signing`].
+    /// Returns [`KeyError::Signing`] if signing fails.
     pub fn sign(&self, old_key: &NodeKey) -> Result<Vec<u8>, KeyError> {
         old_key.sign(&self.message())
     }
@@ -138,119 +136,120 @@ impl ReclaimStatement<'_> {
     }
 }
 
-/// A node's request for a new certificate by proof of possession.
+/// A node's request for a new certificate, authenticated by proof of possession of its old key.
 #[derive(Debug, Clone, Copy)]
 pub struct ReclaimRequest<'a> {
-    /// Its last certificate, the leaf alone, in DER.
+    /// The node's last leaf certificate in DER format.
     pub certificate: &'a [u8],
-    /// The request for the new one, PEM.
+    /// The request for the new certificate in PEM format.
     pub csr_pem: &'a [u8],
-    /// Seconds since 1970 by its clock.
+    /// Unix time in seconds, according to the node's clock.
     pub unix_seconds: i64,
-    /// [`ReclaimStatement::sign`].
+    /// The output of [`ReclaimStatement::sign`].
     pub signature: &'a [u8],
-    /// The node's address, without port.
+    /// The node's address, without the port.
     pub addr: &'a str,
 }
 
-/// A current or former CA of the cluster.
+/// One of the cluster's current or previous CAs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KnownIssuer {
-    /// Subject and key.
+    /// The CA's subject and key.
     pub issuer: IssuerInfo,
-    /// When another CA replaced it.
+    /// When the CA was replaced.
     pub retired_at: Option<OffsetDateTime>,
-    /// The operator declared its key compromised.
+    /// Whether the operator marked the CA's key as compromised.
     pub compromised: bool,
 }
 
 /// A certificate in a node's record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct KnownCertificate {
-    /// Its serial.
+    /// The certificate's serial number.
     pub serial: Serial,
-    /// Its key.
+    /// Digest of the certificate's public key.
     pub public_key: PublicKeyDigest,
 }
 
-/// The latest return of a node.
+/// A node's most recent rejoin.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LastReclaim {
-    /// Serial of the certificate that it presented.
+    /// Serial number of the certificate that the node presented.
     pub presented: Serial,
-    /// Serial of the certificate that it was granted.
+    /// Serial number of the certificate that the node was granted.
     pub granted: Serial,
-    /// Its address then, without port.
+    /// The node's address at the time, without the port.
     pub addr: String,
-    /// When.
+    /// When the node rejoined.
     pub at: OffsetDateTime,
 }
 
-/// The parts of a node's record that a return depends on.
+/// The parts of a node's record that a rejoin decision depends on.
 #[derive(Debug, Clone)]
 pub struct ReclaimRecord {
-    /// The role that its next certificate names.
+    /// The role for the node's next certificate.
     pub role: Role,
-    /// Whether it is admitted.
+    /// Whether the node has been admitted.
     pub accepted: bool,
-    /// The certificate that it requested last, signed or not.
+    /// The most recently requested certificate, whether or not it has been signed.
     pub newest: Option<KnownCertificate>,
-    /// The certificate of its latest session, which is the newest unless that was never used.
+    /// The certificate from the node's latest session. Equals `newest` unless that was never used.
     pub in_use: Option<KnownCertificate>,
-    /// Its latest return.
+    /// The node's most recent rejoin.
     pub last_reclaim: Option<LastReclaim>,
-    /// The key whose holder an operator has approved.
+    /// The key whose holder an operator has approved to rejoin.
     pub approved: Option<PublicKeyDigest>,
 }
 
 /// The nodes of a cluster.
 pub trait ReclaimTable {
-    /// A node's record.
+    /// Returns a node's record.
     fn node(&self, node_id: &str) -> Option<ReclaimRecord>;
-    /// Whether a node was removed.
+    /// Returns whether a node was removed.
     fn is_removed(&self, node_id: &str) -> bool;
-    /// The node whose newest certificate or request has this key.
+    /// Returns the node whose latest certificate or request uses this key.
     fn node_of_key(&self, key: &PublicKeyDigest) -> Option<String>;
-    /// Whether an operator revoked a certificate.
+    /// Returns whether an operator revoked a certificate.
     fn is_revoked(&self, serial: &Serial) -> bool;
-    /// When the managers came back, if all of them were down for long: no node could return before.
+    /// Returns when the managers recovered from a long total outage, during which rejoins failed.
     fn managed_since(&self) -> Option<OffsetDateTime>;
 }
 
 /// The state that the decision depends on.
 #[derive(Clone, Copy)]
 pub struct ReclaimView<'a> {
-    /// Id of this cluster.
+    /// This cluster's ID.
     pub cluster_id: &'a str,
-    /// Current and former issuers.
+    /// Current and previous issuers.
     pub issuers: &'a [KnownIssuer],
-    /// The nodes.
+    /// The cluster's nodes.
     pub nodes: &'a dyn ReclaimTable,
-    /// For how long after its certificate became invalid a node returns without approval.
+    /// How long after its certificate becomes invalid a node can still rejoin without approval.
     pub window: std::time::Duration,
-    /// Binding of the connection that the request came over.
+    /// Channel binding of the connection that carried the request.
     pub binding: Option<&'a ChannelBinding>,
 }
 
-/// Why a node waits for an operator.
+/// The reason that a node must wait for operator approval.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ReclaimWait {
-    /// Away for longer than the window.
+    /// The node was offline for longer than the rejoin window.
     #[error(
-    "its certificate is invalid since {}, and the time to return without approval has passed",
+    "its certificate has been invalid since {}, and the window for rejoining without approval has \
+     passed",
     time_text(*since)
     )]
     OutsideWindow {
-        /// When it became invalid.
+        /// When the certificate became invalid.
         since: OffsetDateTime,
     },
-    /// Another host already returned with this certificate.
-    #[error("a host at {addr} already returned with its certificate at {}", time_text(*at))]
+    /// Another host has already rejoined with this certificate.
+    #[error("a host at {addr} already rejoined with the same certificate at {}", time_text(*at))]
     TakenBefore {
         /// Address of that host.
         addr: String,
-        /// When.
+        /// When that host rejoined.
         at: OffsetDateTime,
     },
 }
@@ -258,132 +257,132 @@ pub enum ReclaimWait {
 /// The decision on a request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ReclaimDecision {
-    /// Record, then sign.
+    /// Record the request, then sign the certificate.
     Grant {
-        /// The node.
+        /// The node ID.
         node_id: String,
-        /// Serial of the certificate that it presented.
+        /// Serial number of the certificate that the node presented.
         presented: Serial,
-        /// The newest serial on record. It must be unchanged when this decision is recorded.
+        /// The latest recorded serial number. It must be unchanged when the decision is recorded.
         expected: Serial,
         /// The verified request.
         csr: Csr,
     },
-    /// The same request was granted before; its certificate is issued or about to be.
+    /// The same request was already granted, and its certificate has been or will be issued.
     Again {
-        /// The node.
+        /// The node ID.
         node_id: String,
         /// The new key.
         key: PublicKeyDigest,
     },
-    /// Record it for an operator to approve.
+    /// Record the request for an operator to approve.
     Wait {
-        /// The node.
+        /// The node ID.
         node_id: String,
-        /// The certificate that it presented.
+        /// The certificate that the node presented.
         presented: KnownCertificate,
-        /// Why.
+        /// The reason that approval is required.
         reason: ReclaimWait,
     },
-    /// Refuse.
+    /// Reject the request.
     Refuse(ReclaimRefusal),
 }
 
-/// Why a return is refused.
+/// The reason that a rejoin was rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ReclaimRefusal {
-    /// Nothing binds the proof to a connection.
+    /// The proof isn't bound to a connection.
     #[error(
-        "the proof is bound to no TLS 1.3 connection; connect to a manager directly, and update \
-         the managers that relay calls"
+        "the proof is not bound to a TLS 1.3 connection; connect directly to a manager, and \
+         upgrade the managers that relay calls"
     )]
     NoBinding,
-    /// The clocks disagree.
+    /// The clocks are too far apart.
     #[error(
-        "this node's clock is {} {} the manager's ({} here, {} there), and at most 5 min is \
-         tolerated; set the clock of the host that is wrong",
+        "this node's clock is {} {} the manager's ({} on this node, {} on the manager), but the \
+         maximum difference is 5 min; correct whichever clock is wrong",
         duration_text(*ahead), if ahead.is_negative() { "behind" } else { "ahead of" },
         time_text(*there), time_text(*there - *ahead)
     )]
     Skew {
-        /// By how much the node is ahead.
+        /// How far ahead the node's clock is.
         ahead: Duration,
         /// The node's time.
         there: OffsetDateTime,
     },
-    /// The certificate cannot be read.
-    #[error("the node's former certificate cannot be used: {0}")]
+    /// The certificate can't be parsed.
+    #[error("the node's previous certificate cannot be used: {0}")]
     Certificate(#[from] IdentityError),
-    /// It is of another cluster.
+    /// The certificate belongs to a different cluster.
     #[error(
-        "the node's former certificate is of another cluster; run `docker swarm leave --force` on \
-         the node, then join it with a token of this cluster"
+        "the node's previous certificate belongs to a different cluster; run `docker swarm leave \
+         --force` on the node, then join with a token from this cluster"
     )]
     OtherCluster,
-    /// Its issuer is neither a current nor a former CA of this cluster.
+    /// The issuer isn't one of this cluster's current or previous CAs.
     #[error(
-        "the node's former certificate was not issued by this cluster; run `docker swarm leave \
-         --force` on the node, then join it with a token of this cluster"
+        "the node's previous certificate was not issued by this cluster; run `docker swarm leave \
+         --force` on the node, then join with a token from this cluster"
     )]
     UnknownIssuer,
-    /// Its issuer's key is compromised.
+    /// The issuer's key is compromised.
     #[error(
-        "the root that issued the node's former certificate was declared compromised, so that it \
-         proves nothing; run `docker swarm leave --force` on the node, then join it with a token"
+        "the node's previous certificate cannot be trusted because its root was marked as \
+         compromised; run `docker swarm leave --force` on the node, then join with a token"
     )]
     CompromisedIssuer,
-    /// The signature is wrong: another key, another connection, another request.
+    /// The signature was made with a different key or for a different connection or request.
     #[error(
-        "the proof is not signed by the key of the node's former certificate for this connection \
-         and request"
+        "the proof's signature does not match the node's previous certificate, this connection, \
+         and this request"
     )]
     BadProof,
-    /// The request for a new certificate is not acceptable.
+    /// The request for a new certificate is invalid.
     #[error(transparent)]
     Csr(#[from] CsrError),
-    /// The node was removed, or never existed.
+    /// The node was removed or never existed.
     #[error(
         "node {node_id} was removed from swarm; run `docker swarm leave --force` on that node, \
-         then join with a token to come back as a new node"
+         then use a token to join it as a new node"
     )]
     Removed {
-        /// Which.
+        /// The node ID.
         node_id: String,
     },
-    /// The node is not admitted.
-    #[error("node {node_id} is not admitted to the swarm")]
+    /// The node hasn't been admitted.
+    #[error("node {node_id} has not been admitted to the swarm")]
     NotAccepted {
-        /// Which.
+        /// The node ID.
         node_id: String,
     },
     /// The certificate was revoked.
     #[error(
-        "the certificate of node {node_id} was revoked; run `docker swarm leave --force` on that \
+        "the certificate for node {node_id} was revoked; run `docker swarm leave --force` on that \
          node, then join with a token"
     )]
     Revoked {
-        /// Which.
+        /// The node ID.
         node_id: String,
     },
-    /// An older certificate, as from a copy or backup of the node's disk.
+    /// The certificate has been superseded, as happens with a copy or backup of the node's disk.
     #[error(
-        "the certificate of node {node_id} was replaced by a newer one since, so that this host \
-         may be a copy of that node; run `docker swarm leave --force` on the one that is not \
-         wanted, then join it with a token"
+        "the certificate for node {node_id} has been replaced by a newer one, so this host may be \
+         a copy of that node; run `docker swarm leave --force` on the duplicate host, then join \
+         it with a token"
     )]
     PossibleClone {
-        /// Which.
+        /// The node ID.
         node_id: String,
-        /// Serial of the certificate that it presented.
+        /// Serial number of the certificate that the node presented.
         serial: Serial,
     },
-    /// The new key is the old one, or belongs to another node.
-    #[error("the new certificate is asked for with a key that is in use; make a new key")]
+    /// The new key is the same as the old key or belongs to another node.
+    #[error("the certificate request uses a key that is already in use; generate a new key")]
     KeyInUse,
 }
 
-/// Decides whether a node gets a new certificate by proof of possession.
+/// Decides whether a node that proves possession of its old key gets a new certificate.
 pub fn decide_reclaim(
     request: &ReclaimRequest<'_>,
     view: &ReclaimView<'_>,
@@ -400,7 +399,7 @@ fn decide(
     view: &ReclaimView<'_>,
     now: OffsetDateTime,
 ) -> Result<ReclaimDecision, ReclaimRefusal> {
-    // 1. Cheap checks: the connection, the time, the cluster that the certificate names.
+    // 1. Run the cheap checks first: the channel binding, the time, and the cluster ID.
     let binding = view.binding.ok_or(ReclaimRefusal::NoBinding)?;
     check_time(request.unix_seconds, now)?;
     if request.certificate.len() > MAX_CERTIFICATE_BYTES {
@@ -411,7 +410,7 @@ fn decide(
     if identity.cluster_id != view.cluster_id {
         return Err(ReclaimRefusal::OtherCluster);
     }
-    // 2. The proof, before an answer depends on the cluster's records.
+    // 2. Verify the proof before any response can depend on the cluster's records.
     let statement = ReclaimStatement {
         binding,
         csr_pem: request.csr_pem,
@@ -422,7 +421,7 @@ fn decide(
     if !statement.is_signed(request.signature, &leaf) {
         return Err(ReclaimRefusal::BadProof);
     }
-    // 3. The issuer, which must be on the cluster's record.
+    // 3. The issuer must be one of the cluster's known CAs.
     let (issuer, old_key) = issuer_of(&leaf, view.issuers)?;
     if issuer.compromised {
         return Err(ReclaimRefusal::CompromisedIssuer);
@@ -431,7 +430,7 @@ fn decide(
         serial: identity.serial,
         public_key: old_key,
     };
-    // 4. The node's current record.
+    // 4. Check the node's current record.
     let record = record_of(&identity, view)?;
     let Some(newest) = record.newest else {
         return Err(possible_clone(&identity));
@@ -439,7 +438,7 @@ fn decide(
     if newest != presented && record.in_use != Some(presented) {
         return Err(possible_clone(&identity));
     }
-    // 5. The new key.
+    // 5. Check the new key.
     let csr = Csr::parse(request.csr_pem)?;
     let new_key = csr.public_key_digest();
     let holder = view.nodes.node_of_key(&new_key);
@@ -455,7 +454,7 @@ fn decide(
             key: new_key,
         });
     }
-    // 6. Within the window no approval is needed.
+    // 6. No approval is needed within the rejoin window.
     let reason = match former {
         Some(former) if is_retry(&former, request.addr, now) => None,
         Some(LastReclaim { addr, at, .. }) => Some(ReclaimWait::TakenBefore { addr, at }),
@@ -486,7 +485,7 @@ fn check_time(unix_seconds: i64, now: OffsetDateTime) -> Result<(), ReclaimRefus
     Ok(())
 }
 
-/// The recorded issuer that signed this certificate, and the key that it certifies.
+/// Returns the known issuer that signed this certificate, and the certificate's key digest.
 fn issuer_of<'i>(
     leaf: &CertificateDer<'_>,
     issuers: &'i [KnownIssuer],
@@ -496,7 +495,7 @@ fn issuer_of<'i>(
     };
     let key = PublicKeyDigest::of_spki(certificate.public_key().raw);
     let signed = |known: &&KnownIssuer| is_signed_by(&certificate, &known.issuer);
-    // A root that was in use twice has two records. It is compromised if either says so.
+    // A root that was used twice has two records. It is compromised if either record is marked.
     let mut found = issuers.iter().filter(signed);
     let first = found.next().ok_or(ReclaimRefusal::UnknownIssuer)?;
     Ok((found.find(|known| known.compromised).unwrap_or(first), key))
@@ -530,7 +529,7 @@ fn possible_clone(identity: &NodeIdentity) -> ReclaimRefusal {
     }
 }
 
-/// Whether this is probably the same host, whose response was lost.
+/// Returns whether this is probably the same host retrying after a lost response.
 fn is_retry(former: &LastReclaim, addr: &str, now: OffsetDateTime) -> bool {
     former.addr == addr && (now - former.at).unsigned_abs() <= RECLAIM_RETRY.unsigned_abs()
 }
@@ -541,7 +540,7 @@ fn outside_window(
     view: &ReclaimView<'_>,
     now: OffsetDateTime,
 ) -> Option<ReclaimWait> {
-    // A certificate that is still valid needs no window: the node could renew with it as well.
+    // The window doesn't apply to a valid certificate, since the node could simply renew it.
     let expired = (identity.not_after < now).then_some(identity.not_after);
     let since = [expired, issuer.retired_at].into_iter().flatten().min()?;
     let window = view.window;

@@ -10,7 +10,7 @@ const ADDR: &str = "192.0.2.7";
 const WINDOW: std::time::Duration = std::time::Duration::from_secs(30 * 86_400);
 const BINDING: ChannelBinding = ChannelBinding([7; 32]);
 
-/// A cluster with node `n1`, whose certificate has serial 1.
+/// A cluster with a node `n1`, whose certificate has serial number 1.
 struct World {
     root: RootAuthority,
     issuers: Vec<KnownIssuer>,
@@ -72,7 +72,7 @@ fn issuer(root: &RootAuthority) -> KnownIssuer {
 }
 
 impl World {
-    /// The node's certificate expired a day ago.
+    /// Creates a cluster in which the node's certificate expired a day ago.
     fn new() -> World {
         let root = RootAuthority::generate(NOW).unwrap();
         let old_key = NodeKey::generate().unwrap();
@@ -108,7 +108,7 @@ impl World {
         self.table.nodes.get_mut("n1").unwrap()
     }
 
-    /// The decision on a correct request after `change` has altered it.
+    /// Applies `change` to a valid request and returns the decision.
     fn decide_with(&self, change: impl FnOnce(&mut Sent)) -> ReclaimDecision {
         let csr_pem = self.new_key.csr_pem().unwrap();
         let mut sent = Sent {
@@ -208,7 +208,7 @@ fn a_proof_for_another_connection_request_node_cluster_or_time_is_refused() {
     ] {
         assert_eq!(refused(world.decide_with(change)), ReclaimRefusal::BadProof);
     }
-    // A man in the middle has a connection of his own to the manager.
+    // A man in the middle has its own connection to the manager.
     let relayed = refused(world.decide_with(|sent| sent.binding = Some(other())));
     assert_eq!(relayed, ReclaimRefusal::BadProof);
 }
@@ -247,7 +247,7 @@ fn foreign_and_malformed_certificates_are_refused() {
     let large =
         refused(world.decide_with(|sent| sent.certificate = vec![0; MAX_CERTIFICATE_BYTES + 1]));
     assert!(matches!(large, ReclaimRefusal::Certificate(_)), "{large:?}");
-    // A root with the same name that this cluster never had.
+    // A certificate from a root that has the same name but never belonged to this cluster.
     let thief = RootAuthority::generate(NOW).unwrap();
     let forged = thief.issue(
         &profile("n1", Role::Worker),
@@ -258,7 +258,7 @@ fn foreign_and_malformed_certificates_are_refused() {
     let forged = forged.unwrap().der.to_vec();
     let refusal = refused(world.decide_with(|sent| sent.certificate = forged));
     assert_eq!(refusal, ReclaimRefusal::UnknownIssuer);
-    // One of the same root for another cluster.
+    // A certificate that the same root issued for a different cluster.
     let mut elsewhere = profile("n1", Role::Worker);
     elsewhere.cluster_id = "another".to_owned();
     let issued = world
@@ -317,10 +317,10 @@ fn an_older_certificate_may_be_a_clones_and_is_refused() {
         serial: serial(1),
     };
     assert_eq!(refused(world.decide()), clone);
-    // An operator's approval only applies to a node that waits.
+    // An operator's approval applies only to a node that is waiting for one.
     world.record().approved = Some(world.old_key.public_key_digest());
     assert_eq!(refused(world.decide()), clone);
-    // The right serial, but another key than on record.
+    // The serial number is right, but the key differs from the recorded one.
     world.record().newest = Some(known(1, &newer));
     assert_eq!(refused(world.decide()), clone);
     world.record().newest = None;
@@ -427,7 +427,7 @@ fn a_certificate_reclaims_a_node_only_once() {
         addr: ADDR.to_owned(),
         at,
     });
-    // The same host repeats its request soon.
+    // The same host may retry shortly afterward.
     assert!(granted(&world.decide()));
     let elsewhere = world.decide_with(|sent| sent.addr = "192.0.2.8".to_owned());
     let taken = ReclaimWait::TakenBefore {
@@ -437,7 +437,7 @@ fn a_certificate_reclaims_a_node_only_once() {
     assert_eq!(waits(elsewhere), taken);
     world.now += RECLAIM_RETRY + Duration::SECOND;
     assert_eq!(waits(world.decide()), taken);
-    // The same request is granted again from any address at any time, as it is for the same key.
+    // A request for the same key is granted again, from any address and at any time.
     world.new_key = granted_key;
     let again = world.decide_with(|sent| sent.addr = "192.0.2.8".to_owned());
     assert!(matches!(again, ReclaimDecision::Again { .. }), "{again:?}");

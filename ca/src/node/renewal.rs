@@ -1,22 +1,21 @@
-//! When a node renews its certificate, and how long it waits after a failure.
+//! Certificate renewal timing and retry backoff.
 
 use std::time::Duration;
 
 use time::OffsetDateTime;
 
-/// Longest wait after a renewal fails, before [`BACKOFF_FACTOR`] is added. These are swarmkit's
-/// values.
+/// Base of the maximum delay after a failure; [`BACKOFF_FACTOR`] is added to it. Matches swarmkit.
 const BACKOFF_BASE: Duration = Duration::from_secs(5);
-/// Added to the longest wait, and doubled with each further failure.
+/// Added to the maximum delay, doubling with each consecutive failure.
 const BACKOFF_FACTOR: Duration = Duration::from_secs(5);
-/// The longest wait.
+/// Upper limit on the delay.
 const BACKOFF_MAX: Duration = Duration::from_secs(60 * 60);
 
-/// The time to renew a certificate: a whole number of minutes after `not_before`, between 50 and
-/// 80 % of its validity, chosen by `random`. swarmkit uses the same range.
+/// Returns when to renew a certificate. `random` picks a whole number of minutes after
+/// `not_before`, between 50% and 80% of the lifetime. swarmkit uses the same range.
 ///
-/// The validity includes the backdate, so a very short-lived certificate may be due at once: the
-/// result can lie in the past, which means now. It is never before `not_before`.
+/// The lifetime includes the backdate, so the result for a very short-lived certificate may be in
+/// the past, which means renew now. The result is never before `not_before`.
 pub fn renewal_time(
     not_before: OffsetDateTime,
     not_after: OffsetDateTime,
@@ -33,8 +32,8 @@ pub fn renewal_time(
     not_before.checked_add(after).unwrap_or(not_after)
 }
 
-/// The wait after `failures` failed renewals in a row: chosen by `random` from 0 up to, but not
-/// including, `min(5 s + 5 s × 2^(failures − 1), 1 h)`, as in swarmkit. Zero without a failure.
+/// Returns the delay after `failures` consecutive failed renewals, or zero if there were none. As
+/// in swarmkit, `random` picks a delay below `min(5 s + 5 s × 2^(failures − 1), 1 h)`.
 pub fn renewal_backoff(failures: u32, random: u64) -> Duration {
     if failures == 0 {
         return Duration::ZERO;
@@ -43,7 +42,7 @@ pub fn renewal_backoff(failures: u32, random: u64) -> Duration {
     let ceiling = BACKOFF_FACTOR
         .saturating_mul(growth)
         .saturating_add(BACKOFF_BASE);
-    let ceiling = ceiling.min(BACKOFF_MAX).as_millis() as u64; // at most an hour: fits
+    let ceiling = ceiling.min(BACKOFF_MAX).as_millis() as u64; // at most an hour, so the cast can't overflow
     Duration::from_millis(random % ceiling)
 }
 

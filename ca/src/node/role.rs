@@ -1,10 +1,10 @@
-//! The two roles of a node, and the OU that names them in its certificate.
+//! Node roles and the certificate OU for each.
 
 use std::fmt;
 
-/// OU of a manager's certificate, the same as swarmkit's.
+/// The OU in a manager's certificate. Matches swarmkit.
 pub const MANAGER_OU: &str = "swarm-manager";
-/// OU of a worker's certificate, the same as swarmkit's.
+/// The OU in a worker's certificate. Matches swarmkit.
 pub const WORKER_OU: &str = "swarm-worker";
 
 /// The role of a node.
@@ -17,7 +17,7 @@ pub enum Role {
 }
 
 impl Role {
-    /// The OU of a certificate with this role.
+    /// Returns the certificate OU for this role.
     pub const fn ou(self) -> &'static str {
         match self {
             Self::Worker => WORKER_OU,
@@ -25,7 +25,7 @@ impl Role {
         }
     }
 
-    /// The role that an OU names, if any.
+    /// Returns the role for an OU, if there is one.
     pub fn from_ou(ou: &str) -> Option<Self> {
         match ou {
             WORKER_OU => Some(Self::Worker),
@@ -34,7 +34,7 @@ impl Role {
         }
     }
 
-    /// `worker` or `manager`, as operators write it.
+    /// Returns `worker` or `manager`, as shown to operators.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Worker => "worker",

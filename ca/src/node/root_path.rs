@@ -1,8 +1,8 @@
-//! The path from a root that a node trusts to the cluster's present root.
+//! The path from a root that a node trusts to the cluster's current root.
 //!
-//! Each root rotation leaves a certificate of the new root signed by the one before it. A node that
-//! missed rotations fetches these cross-signed certificates and follows them from the root that it
-//! trusts to the present one. It checks each signature, so it need not trust the server.
+//! Each root rotation produces a certificate for the new root that is signed by the previous root.
+//! A node that missed rotations fetches these cross-signed certificates and follows them from its
+//! trusted root to the current root. It verifies each signature, so it needn't trust the server.
 
 use time::OffsetDateTime;
 use x509_parser::certificate::X509Certificate;
@@ -15,76 +15,81 @@ use crate::skew::time_text;
 use crate::x509::root::{ROOT_SIGNATURES, TrustBundle, TrustError, may_sign_certificates};
 use crate::x509::signature;
 
-/// Most steps of a path: as many former roots as a cluster stores.
+/// Maximum number of steps in a path, equal to the number of previous roots that a cluster keeps.
 pub const MAX_PATH_STEPS: usize = 16;
-/// Largest certificate of a step, in bytes of DER; a generated root has about 400.
+/// Maximum DER size of a step's certificate in bytes. A generated root takes about 400.
 const MAX_STEP_BYTES: usize = 4 * 1024;
 
-/// Why a path does not lead to the root at its end. `step` counts from 1.
+/// An error from following a root path. `step` starts at 1.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum RootPathError {
-    /// Too many steps, or too large ones.
-    #[error("the path to the cluster's present root has more than 16 steps, or too large ones")]
+    /// The path has too many steps, or a step is too large.
+    #[error(
+        "the path to the cluster's current root has more than 16 steps, or a step is too large"
+    )]
     TooLong,
-    /// The present root is not usable.
-    #[error("the root that the managers have now cannot be used: {0}")]
+    /// The current root is invalid.
+    #[error("the managers' current root cannot be used: {0}")]
     Present(#[source] TrustError),
-    /// There are several present roots.
-    #[error("the managers have several roots now, and the path leads to one only")]
+    /// There are several current roots.
+    #[error("the managers have several current roots, but a path can lead to only one")]
     SeveralRoots,
     /// A step is not a certificate.
-    #[error("step {step} of the path to the cluster's present root is malformed")]
+    #[error("step {step} of the path to the cluster's current root is malformed")]
     Malformed {
-        /// Which.
+        /// The step number.
         step: usize,
     },
-    /// A step is not signed by the root before it.
+    /// A step isn't signed by the previous root.
     #[error(
-        "step {step} of the path to the cluster's present root is not signed by the root before it"
+        "step {step} of the path to the cluster's current root is not signed by the previous root"
     )]
     NotSigned {
-        /// Which.
+        /// The step number.
         step: usize,
     },
     /// A step is not a CA certificate, or has unknown critical extensions.
-    #[error("step {step} of the path to the cluster's present root is not a root's certificate")]
+    #[error("step {step} of the path to the cluster's current root is not a root certificate")]
     NotARoot {
-        /// Which.
+        /// The step number.
         step: usize,
     },
-    /// A step is not valid now.
+    /// A step isn't currently valid.
     #[error(
-        "step {step} of the path to the cluster's present root is not valid at {}", time_text(*now)
+        "step {step} of the path to the cluster's current root is not valid at {}", time_text(*now)
     )]
     NotValid {
-        /// Which.
+        /// The step number.
         step: usize,
-        /// The time it was judged at.
+        /// The time of the check.
         now: OffsetDateTime,
     },
-    /// A step leads to a CA that is not accepted, or no longer.
+    /// A step leads to a CA that isn't accepted or is no longer accepted.
     #[error("step {step} leads to a root that the cluster does not accept: {source}")]
     Issuer {
-        /// Which.
+        /// The step number.
         step: usize,
-        /// Why.
+        /// The reason that the CA was rejected.
         source: ChainError,
     },
-    /// The path ends at another root than the managers'.
-    #[error("the path does not end at the root that the managers have now")]
+    /// The path ends at a root other than the managers' root.
+    #[error("the path does not end at the managers' current root")]
     Elsewhere,
 }
 
-/// Follows `steps` from the trusted roots, `held`, to the `present` root, and returns that.
+/// Follows `steps` from the trusted roots in `held` to the root in `present`, and returns that
+/// root.
 ///
-/// Each step is a CA certificate in DER, valid at `now`, with subject and key of a root, signed by
-/// the root before it with an algorithm that roots may use. The first is signed by one of the held
-/// roots that are valid at `now`; the last has subject and key of the only root in `present`, which
-/// is checked as every trust bundle is. Without a step, `present` must be the same as `held`.
+/// Each step is a DER CA certificate that is valid at `now`, carries a root's subject and key, and
+/// is signed by the previous root with an algorithm allowed for roots. The first step must be
+/// signed by a held root that is valid at `now`. The last step must match the only root in
+/// `present`, which is validated like any trust bundle. If there are no steps, `present` must equal
+/// `held`.
 ///
-/// `rules` restrict the issuers below the held roots. The first step must satisfy all of them; for
-/// later steps only the refused keys matter, as the root before has signed them.
+/// `rules` restricts the issuers under the held roots. The first step must satisfy all of the
+/// rules. Later steps are checked only against the rejected keys because the previous root signed
+/// them.
 ///
 /// # Errors
 /// See [`RootPathError`].
@@ -95,7 +100,7 @@ pub fn follow_root_path(
     rules: &IssuerRules,
     now: OffsetDateTime,
 ) -> Result<TrustBundle, RootPathError> {
-    // 1. Bounds, before anything is parsed or any signature checked.
+    // 1. Check the size limits before parsing anything or verifying signatures.
     if steps.len() > MAX_PATH_STEPS || steps.iter().any(|step| step.len() > MAX_STEP_BYTES) {
         return Err(RootPathError::TooLong);
     }
@@ -109,7 +114,7 @@ pub fn follow_root_path(
     if present.only_root().is_none() {
         return Err(RootPathError::SeveralRoots);
     }
-    // 2. Step by step, each from the root before it alone.
+    // 2. Verify each step against the previous root only.
     let mut from: Vec<IssuerInfo> = held.valid_issuers(now).cloned().collect();
     let mut rules = rules.clone();
     for (step, der) in (1..).zip(steps) {
@@ -119,14 +124,14 @@ pub fn follow_root_path(
         rules.only = None;
         from = vec![next];
     }
-    // 3. The last step is the present root, which is self-signed.
+    // 3. The last step must match the current, self-signed root.
     match from.first() == Some(present.issuer_info()) {
         true => Ok(present),
         false => Err(RootPathError::Elsewhere),
     }
 }
 
-/// Subject and key of the root in this step, which one of `from` must have signed.
+/// Verifies that a root in `from` signed this step, and returns the step's subject and key.
 fn follow_step(
     from: &[IssuerInfo],
     der: &[u8],
@@ -149,7 +154,7 @@ fn follow_step(
     Ok(IssuerInfo::of(&certificate))
 }
 
-/// Whether this issuer signed a certificate, with an algorithm that roots may use.
+/// Returns whether `issuer` signed the certificate with an algorithm allowed for roots.
 pub(crate) fn is_signed_by(certificate: &X509Certificate<'_>, issuer: &IssuerInfo) -> bool {
     let is_named = certificate.issuer().as_raw() == issuer.subject_der;
     if !is_named || !ROOT_SIGNATURES.contains(&certificate.signature_algorithm.algorithm) {
@@ -161,7 +166,7 @@ pub(crate) fn is_signed_by(certificate: &X509Certificate<'_>, issuer: &IssuerInf
     }
 }
 
-/// Whether there are critical extensions other than those that restrict a CA.
+/// Returns whether there are critical extensions other than the standard CA constraints.
 fn has_unknown_critical_extension(certificate: &X509Certificate<'_>) -> bool {
     certificate.extensions().iter().any(|extension| {
         let known = matches!(
@@ -174,36 +179,36 @@ fn has_unknown_critical_extension(certificate: &X509Certificate<'_>) -> bool {
     })
 }
 
-/// The record of a root that was replaced.
+/// The record of a root that has been replaced.
 #[derive(Debug, Clone, Copy)]
 pub struct FormerRoot<'a> {
-    /// The root in PEM, exactly as nodes store it.
+    /// The root in PEM format, exactly as nodes store it.
     pub root_pem: &'a [u8],
-    /// The root that replaced it, signed by it, in PEM; empty once that was deleted.
+    /// The next root in PEM format, cross-signed by this root. Empty if it has been deleted.
     pub next_cross_signed_pem: &'a [u8],
 }
 
-/// Why there is no path from a root to the present one.
+/// The reason that there is no path from a root to the current root.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum NoRootPath {
-    /// The root never was this cluster's, or its record was deleted.
+    /// The root never belonged to this cluster, or its record was deleted.
     #[error(
         "this cluster has no record of the root that the node trusts; run `docker swarm leave \
-         --force` on the node, then join it with a token of this cluster"
+         --force` on the node, then join with a token from this cluster"
     )]
     UnknownRoot,
     /// A cross-signed certificate on the path was deleted.
     #[error(
-        "the cluster's root was replaced too long ago, or as compromised, and nothing leads from \
-         the root that the node trusts to the present one; run `docker swarm leave --force` on \
-         the node, then join it with a token"
+        "there is no path from the root that the node trusts to the cluster's current root \
+         because the old root was compromised or was replaced too long ago; run `docker swarm \
+         leave --force` on the node, then join with a token"
     )]
     Dropped,
 }
 
-/// The steps in DER from the root whose PEM has the digest `held` to the present one. `former` are
-/// the roots before `present`, in the order in which they were replaced.
+/// Returns the DER steps from the root with the digest `held` to the current root. `former` lists
+/// the roots before `present` in the order that they were replaced.
 ///
 /// # Errors
 /// See [`NoRootPath`].
@@ -216,14 +221,14 @@ pub fn root_path(
     if digest(present) == held {
         return Ok(Vec::new());
     }
-    // A root can have been in use more than once: the path starts at the latest time.
+    // A root may have been used more than once, so start from its most recent use.
     let start = former
         .iter()
         .rposition(|root| digest(root.root_pem) == held)
         .ok_or(NoRootPath::UnknownRoot)?;
     let mut steps = Vec::new();
     for root in former.get(start..).unwrap_or_default() {
-        // Certificates after the first lead to older roots.
+        // Any certificates after the first one lead to older roots.
         let step = first_certificate(root.next_cross_signed_pem);
         steps.push(step.ok_or(NoRootPath::Dropped)?);
     }
@@ -246,7 +251,7 @@ mod tests {
         first_certificate(pem.as_bytes()).unwrap()
     }
 
-    /// From the first root to the last, each signing the next.
+    /// Returns the steps from the first root to the last, with each root signing the next.
     fn steps(roots: &[&RootAuthority]) -> Vec<Vec<u8>> {
         let pairs = roots.windows(2);
         pairs
@@ -281,7 +286,7 @@ mod tests {
             follow(&held, &forged, &second).unwrap_err(),
             RootPathError::NotSigned { step: 1 }
         );
-        // One left out, and two in the wrong order.
+        // Try a missing step, then two steps in the wrong order.
         let mut whole = steps(&[&held, &second, &third]);
         assert_eq!(
             follow(&held, &whole[1..], &third).unwrap_err(),
@@ -292,7 +297,8 @@ mod tests {
             follow(&held, &whole, &third).unwrap_err(),
             RootPathError::NotSigned { step: 1 }
         );
-        // Signed by the root before the one before it: each step starts where the last ended.
+        // The second step is signed by the first root, but each step must start where the previous
+        // one ended.
         let past = vec![
             der(&cross_sign(&second, &held)),
             der(&cross_sign(&third, &held)),
@@ -350,7 +356,7 @@ mod tests {
         };
         let foreign = ChainError::ForeignIssuer;
         assert_eq!(follow(&[&held, &thief], &pinned), refused(1, foreign));
-        // The cluster's own next root may sign the one after it.
+        // The cluster's own next root may sign its successor.
         assert_eq!(follow(&[&held, &ours, &next], &pinned), Ok(true));
     }
 
@@ -377,7 +383,7 @@ mod tests {
             follow_root_path(held.trust(), &path, present.trust().pem(), &rules, late).unwrap_err(),
             RootPathError::NotValid { step: 1, now: late }
         );
-        // A held root that has expired is refused too.
+        // The path is also rejected if the root that the node holds has expired.
         let short = foreign_root(Duration::from_secs(3600));
         let path = steps(&[&short, &second]);
         let late = NOW + time::Duration::hours(2);

@@ -1,12 +1,12 @@
-//! Join tokens: `SWMTKN-1-<digest>-<secret>`, as in swarmkit.
+//! Join tokens in swarmkit's format, `SWMTKN-1-<digest>-<secret>`.
 //!
 //! | Part | Meaning |
 //! |---|---|
-//! | `SWMTKN-1` | kind and version |
+//! | `SWMTKN-1` | type and version |
 //! | digest, 50 characters | SHA-256 of the trust bundle's PEM, in base 36 |
 //! | secret, 25 characters | 16 random bytes, in base 36 |
 //!
-//! Base 36 is `0-9a-z`, lower case, most significant first, padded with `0`.
+//! Base 36 uses `0-9a-z`, with the most significant digit first, and is padded with `0`.
 
 use std::fmt;
 
@@ -18,61 +18,61 @@ use crate::node::limited::SecretDigest;
 use crate::node::role::Role;
 use crate::x509::digest::BundleDigest;
 
-/// Random bytes in a token's secret.
+/// Number of random bytes in a token's secret.
 pub const TOKEN_SECRET_BYTES: usize = 16;
 
 const PREFIX: &str = "SWMTKN";
 const VERSION: &str = "1";
 const DIGEST_CHARS: usize = 50;
 const SECRET_CHARS: usize = 25;
-/// Characters of a whole token.
+/// Total length of a token in characters.
 const TOKEN_CHARS: usize = PREFIX.len() + 1 + VERSION.len() + 1 + DIGEST_CHARS + 1 + SECRET_CHARS;
 
 /// A join token. `Debug` hides its secret, and its text is wiped on drop.
 pub struct JoinToken {
     text: Zeroizing<String>,
     digest: BundleDigest,
-    /// SHA-256 of the text. Tokens are compared by it, so that timing reveals nothing about the
-    /// secret.
+    /// SHA-256 of the text. Comparisons use this so that timing reveals nothing about the secret.
     fingerprint: [u8; 32],
 }
 
-/// The tokens of a cluster, one per role.
+/// A cluster's join tokens, one per role.
 #[derive(Debug)]
 pub struct JoinTokens {
     worker: JoinToken,
     manager: JoinToken,
 }
 
-/// Why a token is refused. Each mistake has its own remedy.
+/// The reason that a token was rejected. Each case has a different fix.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum TokenError {
-    /// Not a token, or one that was truncated or changed in copying.
+    /// The text isn't a token, or it was truncated or altered while being copied.
     #[error(
-        "invalid join token: {problem}; copy the whole token that `docker swarm join-token \
-         worker` prints on a manager"
+        "invalid join token: {problem}; run `docker swarm join-token worker` on a manager and \
+         copy the entire token"
     )]
     Shape {
-        /// What is wrong with it.
+        /// Description of the problem.
         problem: &'static str,
     },
-    /// A well-formed token for another root.
+    /// The token is well formed but is for a different root.
     #[error(
-        "the join token is for another cluster or for a root certificate that was replaced; get \
-         the current one with `docker swarm join-token worker` on a manager of this cluster"
+        "the join token is for a different cluster or for a root certificate that has been \
+         replaced; to get the current token, run `docker swarm join-token worker` on a manager in \
+         this cluster"
     )]
     WrongDigest,
-    /// A token for this root with another secret than the current one.
+    /// The token is for this root, but its secret isn't current.
     #[error(
-        "a valid join token is necessary to join this cluster, and this one was rotated or \
-         mistyped; get the current one with `docker swarm join-token worker` on a manager"
+        "a valid join token is necessary to join this cluster, but this token was rotated or \
+         mistyped; to get the current token, run `docker swarm join-token worker` on a manager"
     )]
     WrongSecret,
-    /// The bundle that a manager sent is not the one that the token is for.
+    /// The bundle that the manager sent doesn't match the token.
     #[error(
         "remote CA does not match fingerprint, expected: {}, found: {}; check the manager's \
-         address, and get a current token with `docker swarm join-token worker` there",
+         address, and run `docker swarm join-token worker` on that manager to get a current token",
         expected.hex(), found.hex()
     )]
     BundleMismatch {
@@ -84,7 +84,7 @@ pub enum TokenError {
 }
 
 impl JoinToken {
-    /// A token for a cluster with this trust bundle, from 16 random bytes that stay secret.
+    /// Generates a token from a trust bundle digest and 16 secret random bytes.
     pub fn generate(digest: BundleDigest, secret: &[u8; TOKEN_SECRET_BYTES]) -> Self {
         let mut text = Zeroizing::new(String::with_capacity(TOKEN_CHARS));
         for part in [PREFIX, "-", VERSION, "-"] {
@@ -101,30 +101,36 @@ impl JoinToken {
         }
     }
 
-    /// Reads a token, strictly: exact lengths, lower-case base 36, numbers that fit.
+    /// Parses a token strictly, requiring exact lengths, lowercase base 36, and in-range values.
     ///
     /// # Errors
-    /// [`TokenError::Shape`].
+    /// Returns [`TokenError::Shape`] if the token is malformed.
     pub fn parse(text: &str) -> Result<Self, TokenError> {
         let shape = |problem| TokenError::Shape { problem };
-        // A bound first: untrusted text is split only if it can be a token.
+        // Check the length before splitting untrusted input.
         if text.len() > 2 * TOKEN_CHARS {
             return Err(shape("it is too long"));
         }
         let mut parts = text.split('-');
         if parts.next() != Some(PREFIX) {
-            return Err(shape("it does not begin with SWMTKN-1-"));
+            return Err(shape("it does not start with SWMTKN-1-"));
         }
         match parts.next() {
             Some(VERSION) => {}
-            Some("2") => return Err(shape("version 2 is for FIPS clusters and not supported")),
-            _ => return Err(shape("it does not begin with SWMTKN-1-")),
+            Some("2") => {
+                return Err(shape(
+                    "version 2 tokens are for FIPS clusters, which are not supported",
+                ));
+            }
+            _ => return Err(shape("it does not start with SWMTKN-1-")),
         }
         let (Some(digest), Some(secret), None) = (parts.next(), parts.next(), parts.next()) else {
-            return Err(shape("it does not have four parts joined by dashes"));
+            return Err(shape("it does not have four dash-separated parts"));
         };
         if digest.len() != DIGEST_CHARS || secret.len() != SECRET_CHARS {
-            return Err(shape("its last two parts do not have 50 and 25 characters"));
+            return Err(shape(
+                "its last two parts must be 50 and 25 characters long",
+            ));
         }
         let digest = read_base36::<32>(digest).map_err(shape)?;
         let mut value = read_base36::<TOKEN_SECRET_BYTES>(secret).map_err(shape)?;
@@ -136,21 +142,21 @@ impl JoinToken {
         })
     }
 
-    /// The text for operators. It contains the secret.
+    /// Returns the token text for display to operators. It contains the secret.
     pub fn expose_text(&self) -> &str {
         &self.text
     }
 
-    /// The digest that the fetched trust bundle must have.
+    /// Returns the digest that the fetched trust bundle must have.
     pub fn digest(&self) -> BundleDigest {
         self.digest
     }
 
-    /// Checks a fetched trust bundle, exact bytes, against this token.
+    /// Checks the exact bytes of a fetched trust bundle against this token.
     ///
     /// # Errors
-    /// [`TokenError::BundleMismatch`] when the manager is of another cluster, or its root was
-    /// replaced since the token was printed.
+    /// Returns [`TokenError::BundleMismatch`] if the manager belongs to a different cluster or its
+    /// root was replaced after the token was printed.
     pub fn check_bundle(&self, pem: &[u8]) -> Result<(), TokenError> {
         let found = BundleDigest::of(pem);
         if found == self.digest {
@@ -163,17 +169,16 @@ impl JoinToken {
         }
     }
 
-    /// Returns true if `presented` is this token. The time that this takes says nothing about the
-    /// secret.
+    /// Returns true if `presented` is this token. The timing reveals nothing about the secret.
     pub fn is(&self, presented: &str) -> bool {
         let presented = JoinToken::parse(presented);
         presented.is_ok_and(|presented| self.same(&presented.fingerprint).into())
     }
 
-    /// The digest of the secret, which is stored if this is a limited token.
+    /// Returns the digest of the secret, which is what gets stored for a limited token.
     pub(crate) fn secret_digest(&self) -> SecretDigest {
         let secret = self.text.rsplit('-').next().unwrap_or_default();
-        // The same text was parsed or written when the token was made.
+        // This can't fail because the text was validated or generated when the token was created.
         let mut secret = read_base36::<TOKEN_SECRET_BYTES>(secret).unwrap_or_default();
         let digest = SecretDigest::of(&secret);
         secret.zeroize();
@@ -192,7 +197,7 @@ impl fmt::Debug for JoinToken {
 }
 
 impl JoinTokens {
-    /// New tokens for both roles. The secrets must be random and differ.
+    /// Generates tokens for both roles. The secrets must be random and distinct.
     pub fn generate(
         digest: BundleDigest,
         worker_secret: &[u8; TOKEN_SECRET_BYTES],
@@ -204,10 +209,10 @@ impl JoinTokens {
         }
     }
 
-    /// The tokens of the cluster object.
+    /// Parses the tokens stored in the cluster object.
     ///
     /// # Errors
-    /// [`TokenError::Shape`] when a text is not a token.
+    /// Returns [`TokenError::Shape`] if either token is malformed.
     pub fn parse(worker: &str, manager: &str) -> Result<Self, TokenError> {
         Ok(Self {
             worker: JoinToken::parse(worker)?,
@@ -215,7 +220,7 @@ impl JoinTokens {
         })
     }
 
-    /// The token for a role.
+    /// Returns the token for a role.
     pub fn token(&self, role: Role) -> &JoinToken {
         match role {
             Role::Worker => &self.worker,
@@ -223,7 +228,7 @@ impl JoinTokens {
         }
     }
 
-    /// Replaces the token for a role. The old one is invalid at once.
+    /// Replaces the token for a role, immediately invalidating the old token.
     pub fn rotate(&mut self, role: Role, digest: BundleDigest, secret: &[u8; TOKEN_SECRET_BYTES]) {
         let token = JoinToken::generate(digest, secret);
         match role {
@@ -232,19 +237,19 @@ impl JoinTokens {
         }
     }
 
-    /// The role that a presented token admits to.
+    /// Returns the role that a presented token grants.
     ///
-    /// The whole token is compared, by digests of equal length, in constant time and always with
-    /// both tokens. Only after that is it determined which part is wrong.
+    /// The entire token is always compared against both tokens in constant time, using fixed-length
+    /// digests. Only then does this determine which part is wrong.
     ///
     /// # Errors
-    /// [`TokenError`] for a wrong shape, digest or secret.
+    /// Returns a [`TokenError`] if the format, digest, or secret is wrong.
     pub fn role_of(&self, presented: &str) -> Result<Role, TokenError> {
         let presented = JoinToken::parse(presented)?;
         let manager = self.manager.same(&presented.fingerprint);
         let worker = self.worker.same(&presented.fingerprint);
         if bool::from(worker) {
-            // If both tokens were the same, the lesser role would win.
+            // If both tokens were ever identical, the less privileged role would win.
             Ok(Role::Worker)
         } else if bool::from(manager) {
             Ok(Role::Manager)
@@ -257,14 +262,14 @@ impl JoinTokens {
     }
 }
 
-/// Appends a big-endian number in base 36, padded to `CHARS`, which must be enough for it.
+/// Appends a big-endian number in base 36, padded to `CHARS` digits. The number must fit.
 fn push_base36<const BYTES: usize, const CHARS: usize>(mut number: [u8; BYTES], text: &mut String) {
     let mut digits = Zeroizing::new([0u8; CHARS]);
     for digit in digits.iter_mut().rev() {
         let mut remainder = 0u32;
         for byte in &mut number {
             let value = remainder << 8 | u32::from(*byte);
-            *byte = (value / 36) as u8; // the quotient of a digit below 36 · 256
+            *byte = (value / 36) as u8; // value < 36 * 256, so the quotient fits in a byte
             remainder = value % 36;
         }
         *digit = b"0123456789abcdefghijklmnopqrstuvwxyz"[remainder as usize];
@@ -275,14 +280,14 @@ fn push_base36<const BYTES: usize, const CHARS: usize>(mut number: [u8; BYTES], 
     }
 }
 
-/// Reads a number in lower-case base 36 that fits `BYTES` bytes.
+/// Parses a lowercase base 36 number that fits in `BYTES` bytes.
 fn read_base36<const BYTES: usize>(text: &str) -> Result<[u8; BYTES], &'static str> {
     let mut number = [0u8; BYTES];
     for character in text.bytes() {
         let digit = match character {
             b'0'..=b'9' => character - b'0',
             b'a'..=b'z' => character - b'a' + 10,
-            _ => return Err("it has characters other than digits and lower-case letters"),
+            _ => return Err("it contains characters other than digits and lowercase letters"),
         };
         let mut carry = u32::from(digit);
         for byte in number.iter_mut().rev() {
@@ -291,7 +296,7 @@ fn read_base36<const BYTES: usize>(text: &str) -> Result<[u8; BYTES], &'static s
             carry = value >> 8;
         }
         if carry != 0 {
-            return Err("one of its parts is too large a number");
+            return Err("one of its parts is out of range");
         }
     }
     Ok(number)
@@ -303,7 +308,7 @@ mod tests {
 
     use super::*;
 
-    /// The example in Docker's API description.
+    /// The example from Docker's API reference.
     const KNOWN: &str =
         "SWMTKN-1-3pu6hszjas19xyp7ghgosyx9k8atbfcr8p2is99znpy26u2lkl-7p73s1dx5in4tatdymyhg9hu2";
 

@@ -1,4 +1,4 @@
-//! Creates the rustls configurations for managers' servers, and for clients of managers and CAs.
+//! Builds rustls configurations for manager servers and for clients of managers and CAs.
 
 use std::sync::Arc;
 
@@ -25,28 +25,28 @@ static TLS12_TOO: &[&SupportedProtocolVersion] =
 /// Whether a server accepts clients without a certificate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum ClientCertificates {
-    /// Requested, and verified if the client sends one. Joining nodes have none yet.
+    /// A certificate is requested, and verified if sent. Joining nodes don't have one yet.
     #[default]
     Optional,
-    /// The handshake fails without one.
+    /// The handshake fails without a certificate.
     Required,
 }
 
-/// Options of a server or client.
+/// Options for a server or client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct TlsOptions {
-    /// Also allow TLS 1.2, for old Docker Engines. Callers should log that they set it.
+    /// Also allows TLS 1.2, for old Docker Engines. Callers should log when they enable this.
     pub allow_tls12: bool,
-    /// Server side only.
+    /// Whether client certificates are required. Applies only to servers.
     pub client_certificates: ClientCertificates,
 }
 
-/// Why a configuration cannot be built.
+/// An error from building a TLS configuration.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum TlsError {
     /// The provider does not support the chosen versions.
-    #[error("TLS cannot be set up; report this as a fault")]
+    #[error("failed to set up TLS; please report this as a bug")]
     Config(#[from] rustls::Error),
 }
 
@@ -60,8 +60,8 @@ impl TlsOptions {
     }
 }
 
-/// ring, with AES-128 before AES-256, as in Go. Certificates and key exchange have a strength of
-/// 128 bits too, and these handshakes use SHA-256, which processors have instructions for.
+/// Returns the ring provider, preferring AES-128 to AES-256 as Go does. The certificates and key
+/// exchange also have 128-bit strength, and this suite uses SHA-256, which CPUs accelerate.
 fn provider() -> Arc<CryptoProvider> {
     let mut provider = rustls::crypto::ring::default_provider();
     let is_aes128 =
@@ -72,10 +72,10 @@ fn provider() -> Arc<CryptoProvider> {
     Arc::new(provider)
 }
 
-/// The configuration of a server; build it once, and use it for every connection.
+/// Builds a server configuration. Build it once and reuse it for every connection.
 ///
-/// A client certificate must verify if the client sends one, whatever the option. The caller checks
-/// its cluster and role with [`crate::peer_identity`] and the node table.
+/// A client certificate is always verified if one is sent, even when it is optional. The caller
+/// must check the client's cluster and role using [`crate::peer_identity`] and the node table.
 ///
 /// # Errors
 /// See [`TlsError`].
@@ -93,12 +93,12 @@ pub fn server_tls(live: &Arc<LiveTls>, options: TlsOptions) -> Result<Arc<Server
     Ok(Arc::new(config))
 }
 
-/// The configuration for connections to managers, with this node's certificate if it has one. The
-/// caller gives the server name to verify when it connects: [`crate::MANAGER_SERVER_NAME`] or
-/// [`crate::CA_SERVER_NAME`].
+/// Builds a client configuration for connecting to managers, using this node's certificate if it
+/// has one. When connecting, the caller supplies the server name to verify, either
+/// [`crate::MANAGER_SERVER_NAME`] or [`crate::CA_SERVER_NAME`].
 ///
-/// Once this node has a certificate, managers of other clusters are refused even if they have the
-/// same root.
+/// Once this node has a certificate, it rejects managers from other clusters even if they share its
+/// root.
 ///
 /// # Errors
 /// See [`TlsError`].
@@ -107,18 +107,18 @@ pub fn client_tls(live: &Arc<LiveTls>, options: TlsOptions) -> Result<Arc<Client
     let verifier = ServerVerifier::new(Trust::Live(Arc::clone(live)));
     let config = ClientConfig::builder_with_details(provider(), time)
         .with_protocol_versions(options.versions())?
-        .dangerous() // the verifier is ours: it reads the live trust and checks roots' validity
+        .dangerous() // our verifier reads the live trust bundle and checks root validity
         .with_custom_certificate_verifier(Arc::new(verifier))
         .with_client_cert_resolver(Arc::new(LiveResolver(Arc::clone(live))));
     Ok(finish(config))
 }
 
-/// The configuration for HTTPS to an external CA, with this node's certificate. The CA's server
-/// needs a certificate for the name in its address, issued by one of `roots`, which need not be the
-/// cluster's. TLS 1.2 is allowed, as older versions of cfssl support nothing newer.
+/// Builds a client configuration for HTTPS to an external CA, using this node's certificate. The CA
+/// server's certificate must match its address and be issued by one of `roots`, which may differ
+/// from the cluster's. TLS 1.2 is allowed because older cfssl versions support nothing newer.
 ///
 /// # Errors
-/// See [`TlsError`]; also if rustls does not accept a root.
+/// Returns a [`TlsError`], including when rustls rejects a root.
 pub fn signer_tls(
     live: &Arc<LiveTls>,
     roots: &[&TrustBundle],
@@ -137,8 +137,8 @@ pub fn signer_tls(
     Ok(Arc::new(config))
 }
 
-/// The configuration for requesting a first certificate: the manager is verified, and no client
-/// certificate is sent. TLS 1.3 only, which managers have supported for years.
+/// Builds a client configuration for requesting a node's first certificate. It verifies the
+/// manager, sends no client certificate, and requires TLS 1.3, which managers have long supported.
 ///
 /// # Errors
 /// See [`TlsError`].
@@ -155,9 +155,9 @@ pub fn join_tls(
     Ok(finish(config))
 }
 
-/// The configuration for fetching the trust bundle before the node trusts any root: the server is
-/// **not verified**. Check the bundle with [`crate::JoinToken::check_bundle`], and send nothing
-/// secret.
+/// Builds a client configuration for fetching the trust bundle before the node trusts any root. The
+/// server is **not verified**, so don't send any secrets, and check the bundle with
+/// [`crate::JoinToken::check_bundle`].
 ///
 /// # Errors
 /// See [`TlsError`].
@@ -165,7 +165,7 @@ pub fn fetch_root_tls() -> Result<Arc<ClientConfig>, TlsError> {
     let time = Arc::new(ClockTime(Arc::new(SystemClock)));
     let config = ClientConfig::builder_with_details(provider(), time)
         .with_protocol_versions(TLS13_ONLY)?
-        .dangerous() // nothing is trusted yet; the digest in the token decides
+        .dangerous() // nothing is trusted yet; the bundle is checked against the token's digest
         .with_custom_certificate_verifier(Arc::new(DangerAcceptAnyServer))
         .with_no_client_auth();
     Ok(finish(config))

@@ -1,4 +1,4 @@
-//! The current certificate and trust bundle of a node. Every TLS handshake reads them here, so that
+//! A node's current certificate and trust bundle. Every TLS handshake reads them from here so that
 //! they can be replaced at run time.
 
 use std::sync::Arc;
@@ -15,12 +15,12 @@ use crate::node::chain::{ChainError, IssuerRules, NodeCredentials, VerifiedChain
 use crate::node::identity::NodeIdentity;
 use crate::x509::root::TrustBundle;
 
-/// A node's credentials and trust. They can be replaced while connections are open, and every
-/// configuration reads them at each handshake.
+/// A node's credentials and trust bundle. They can be replaced while connections are open, and
+/// every configuration reads them on each handshake.
 #[derive(Debug)]
 pub struct LiveTls {
     credentials: ArcSwapOption<NodeCredentials>,
-    /// Presented while `credentials` are not valid by the clock.
+    /// Presented while `credentials` are expired or not yet valid.
     fallback: ArcSwapOption<NodeCredentials>,
     trust: ArcSwap<TrustBundle>,
     issuers: ArcSwap<IssuerRules>,
@@ -28,7 +28,7 @@ pub struct LiveTls {
 }
 
 impl LiveTls {
-    /// Starts with a trust bundle and, if the node has them already, its credentials.
+    /// Creates an instance from a trust bundle and the node's credentials, if it has any yet.
     pub fn new(
         trust: Arc<TrustBundle>,
         credentials: Option<Arc<NodeCredentials>>,
@@ -43,44 +43,44 @@ impl LiveTls {
         })
     }
 
-    /// Presents these credentials from the next handshake on. Former ones that are still valid
-    /// become the fallback, in case these were signed while the clock was wrong: see
-    /// [`LiveTls::set_fallback`].
+    /// Presents these credentials in all future handshakes. If the previous credentials are still
+    /// valid, they become the fallback in case the new ones were signed while the clock was wrong.
+    /// See [`LiveTls::set_fallback`].
     pub fn swap_identity(&self, credentials: Arc<NodeCredentials>) {
         let (role, now) = (credentials.identity().role, self.clock.now());
         let former = self.credentials.swap(Some(credentials));
         match former.filter(|former| former.identity().role == role) {
             Some(former) if former.identity().is_valid_at(now) => self.fallback.store(Some(former)),
             Some(_) => {}
-            // Credentials of another role must not be presented.
+            // Credentials for a different role must not be presented.
             None => self.fallback.store(None),
         }
     }
 
-    /// Presents these credentials while the node's own are not valid by the clock. They are kept in
-    /// memory only, and do not change [`LiveTls::identity`].
+    /// Sets the credentials to present while the node's own are expired or not yet valid. They are
+    /// kept only in memory and don't affect [`LiveTls::identity`].
     pub fn set_fallback(&self, credentials: Arc<NodeCredentials>) {
         self.fallback.store(Some(credentials));
     }
 
-    /// Whether the certificate that is presented is valid by the clock.
+    /// Returns whether the certificate that this node presents is currently valid.
     pub fn has_valid_certificate(&self) -> bool {
         let now = self.clock.now();
         let presented = self.presented();
         presented.is_some_and(|presented| presented.identity().is_valid_at(now))
     }
 
-    /// Verifies against this bundle from the next handshake on.
+    /// Verifies all future handshakes against this bundle.
     pub fn swap_trust(&self, trust: Arc<TrustBundle>) {
         self.trust.store(trust);
     }
 
-    /// Accepts only leaves that these rules allow, from the next handshake on.
+    /// Applies these issuer rules to all future handshakes.
     pub fn set_issuer_rules(&self, rules: IssuerRules) {
         self.issuers.store(Arc::new(rules));
     }
 
-    /// The current rules for issuers.
+    /// Returns the current issuer rules.
     pub fn issuer_rules(&self) -> Arc<IssuerRules> {
         self.issuers.load_full()
     }
@@ -88,12 +88,12 @@ impl LiveTls {
     /// Checks that the rules accept the issuer of a verified chain.
     ///
     /// # Errors
-    /// [`ChainError::ForeignIssuer`] and [`ChainError::FormerIssuer`].
+    /// Returns [`ChainError::ForeignIssuer`] or [`ChainError::FormerIssuer`].
     pub fn check_issuer(&self, verified: &VerifiedChain) -> Result<(), ChainError> {
         self.issuers.load().check(&verified.issuer)
     }
 
-    /// This node's identity, once it has credentials.
+    /// Returns this node's identity, if it has credentials.
     pub fn identity(&self) -> Option<NodeIdentity> {
         self.credentials
             .load()
@@ -101,17 +101,17 @@ impl LiveTls {
             .map(|credentials| credentials.identity().clone())
     }
 
-    /// The credentials, once the node has them.
+    /// Returns this node's credentials, if it has any.
     pub fn credentials(&self) -> Option<Arc<NodeCredentials>> {
         self.credentials.load_full()
     }
 
-    /// The trust bundle.
+    /// Returns the trust bundle.
     pub fn trust(&self) -> Arc<TrustBundle> {
         self.trust.load_full()
     }
 
-    /// The clock that decides validity.
+    /// Returns the clock used for validity checks.
     pub fn clock(&self) -> &Arc<dyn Clock> {
         &self.clock
     }
@@ -133,7 +133,7 @@ impl LiveTls {
     }
 }
 
-/// Presents the current chain and key, on either side of a connection.
+/// Presents the current chain and key on either side of a connection.
 #[derive(Debug)]
 pub(super) struct LiveResolver(pub(super) Arc<LiveTls>);
 
@@ -144,8 +144,8 @@ impl ResolvesServerCert for LiveResolver {
 }
 
 impl rustls::client::ResolvesClientCert for LiveResolver {
-    /// Ignores the root hints: a node has only one chain, and a server that refuses it gives a
-    /// better error than one that gets none.
+    /// Ignores the root hints. A node has only one chain, and a server reports a clearer error for
+    /// a rejected chain than for a missing one.
     fn resolve(&self, _: &[&[u8]], _: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
         self.0.certified()
     }
@@ -155,7 +155,7 @@ impl rustls::client::ResolvesClientCert for LiveResolver {
     }
 }
 
-/// A [`Clock`] for rustls.
+/// Adapts a [`Clock`] for rustls.
 #[derive(Debug)]
 pub struct ClockTime(pub Arc<dyn Clock>);
 

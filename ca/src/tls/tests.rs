@@ -17,14 +17,14 @@ use crate::test_roots::*;
 use crate::test_util::ManualClock;
 use crate::{BACKDATE, CA_SERVER_NAME, MANAGER_SERVER_NAME, NodeIdentity, RootAuthority};
 
-/// A root, a clock and a manager.
+/// A root, a clock, and a manager.
 struct World {
     root: RootAuthority,
     clock: Arc<ManualClock>,
     manager: Arc<LiveTls>,
 }
 
-/// The result on both sides: a TLS 1.3 client finishes before the server verifies its certificate.
+/// The result on each side. A TLS 1.3 client finishes before the server verifies its certificate.
 #[derive(Debug)]
 struct Outcome {
     client: Result<(), Error>,
@@ -84,7 +84,7 @@ fn connect(
     (client, ServerConnection::new(Arc::clone(server)).unwrap())
 }
 
-/// Carries bytes both ways until neither side has more to send.
+/// Transfers bytes in both directions until neither side has more to send.
 fn exchange(client: &mut ClientConnection, server: &mut ServerConnection) -> Outcome {
     let (mut client_result, mut server_result) = (Ok(()), Ok(()));
     while client.wants_write() || server.wants_write() {
@@ -169,12 +169,12 @@ fn the_former_certificate_is_presented_while_the_new_one_is_not_valid_yet() {
         let now = world.clock.now();
         node.swap_identity(credentials(&world.root, &profile("w", role), now));
     };
-    // 1. A certificate from a time when the clock was ahead is presented until the clock is corrected.
+    // 1. A certificate issued while the clock was ahead is presented until the clock is corrected.
     world.clock.advance(time::Duration::days(80));
     renew(&worker, Role::Worker);
     renew(&world.manager, Role::Manager);
     assert_eq!(world.call(&worker).server, Ok(()));
-    // 2. Then the former one is presented.
+    // 2. After the correction, the previous certificate is presented.
     world.clock.set(NOW);
     assert!(worker.has_valid_certificate());
     assert_eq!(
@@ -183,7 +183,7 @@ fn the_former_certificate_is_presented_while_the_new_one_is_not_valid_yet() {
     );
     let outcome = world.call(&worker);
     assert_eq!((outcome.client, outcome.server), (Ok(()), Ok(())));
-    // 3. A former one of another role is not.
+    // 3. A previous certificate with a different role is not presented.
     world.clock.advance(time::Duration::days(80));
     renew(&worker, Role::Manager);
     world.clock.set(NOW);
@@ -195,7 +195,7 @@ fn a_client_certificate_of_another_cluster_is_refused() {
     let (world, other) = (World::new(), World::new());
     let stranger = other.node("w", Role::Worker);
     stranger.swap_trust(bundle(&world.root));
-    // Both clusters have the same id here; only their roots differ.
+    // Both clusters have the same ID here. Only their roots differ.
     let outcome = world.call(&stranger);
     let bad = Error::InvalidCertificate(CertificateError::BadSignature);
     assert_eq!(outcome.server, Err(bad));
@@ -232,7 +232,7 @@ fn a_manager_of_another_cluster_under_the_same_root_is_refused() {
         text_of(&outcome.client),
         refused_with(ChainError::OtherCluster { found }).to_string()
     );
-    // A node without a certificate has no cluster id to compare with yet.
+    // A node without a certificate doesn't have a cluster ID to compare against yet.
     let outcome = world.call(&anonymous(&world.root, &world.clock));
     assert_eq!((outcome.client, outcome.server), (Ok(()), Ok(())));
 }
@@ -265,13 +265,13 @@ fn an_expired_root_is_refused_by_both_sides() {
     let now = world.clock.now();
     let refusal = refused_with(ChainError::NoValidRoot { now }).to_string();
     assert_eq!(text_of(&world.call(&worker).client), refusal);
-    // Past the client's check, the server refuses too.
+    // If the client skips its check, the server rejects the handshake too.
     let client = unverifying_client(&worker);
     let outcome = handshake(&client, &world.server(), MANAGER_SERVER_NAME);
     assert_eq!(text_of(&outcome.server), refusal);
 }
 
-/// A client that presents the node's chain and does not verify the server.
+/// Returns a client that presents the node's chain and doesn't verify the server.
 fn unverifying_client(node: &Arc<LiveTls>) -> Arc<ClientConfig> {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let config = ClientConfig::builder_with_provider(provider)
@@ -288,7 +288,7 @@ fn advice_about_clocks_has_the_direction() {
     let world = World::new();
     let late_clock = Arc::new(ManualClock::at(NOW));
     let worker = live(&world.root, &late_clock, "w", Role::Worker);
-    // A manager certified three days from now, by the worker's clock.
+    // By the worker's clock, the manager's certificate is issued three days in the future.
     world.clock.advance(time::Duration::days(3));
     world.manager.swap_identity(credentials(
         &world.root,
@@ -401,7 +401,7 @@ fn no_session_is_resumed() {
             ..TlsOptions::default()
         };
         let server = server_tls(&world.manager, options).unwrap();
-        // A client that would resume if it were offered a ticket or a session id.
+        // This client would resume a session if it were offered a ticket or a session ID.
         let mut eager = (*unverifying_client(&worker)).clone();
         eager.resumption = rustls::client::Resumption::in_memory_sessions(8);
         let ours = client_tls(&worker, options).unwrap();
@@ -423,12 +423,12 @@ fn open_connections_survive_a_change_of_certificate_or_trust() {
     let (mut caller, mut listener) = connect(&client, &server, MANAGER_SERVER_NAME);
     assert_eq!(exchange(&mut caller, &mut listener).server, Ok(()));
 
-    // The worker is promoted: the next handshake shows it, over the same configurations.
+    // Promote the worker. The next handshake shows the new role without new TLS configs.
     worker.swap_identity(credentials(&world.root, &profile("w", Role::Manager), NOW));
     let outcome = handshake(&client, &server, MANAGER_SERVER_NAME);
     assert_eq!(outcome.peer.unwrap().role, Role::Manager);
 
-    // The manager trusts another root: the next handshake fails, the open connection lives.
+    // Change the manager's root. The next handshake fails, but the open connection survives.
     world
         .manager
         .swap_trust(bundle(&RootAuthority::generate(NOW).unwrap()));

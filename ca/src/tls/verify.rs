@@ -1,4 +1,4 @@
-//! Verifies the peer's certificate in TLS handshakes, and explains failed handshakes to operators.
+//! Verifies peer certificates in TLS handshakes and explains handshake failures to operators.
 
 use std::sync::{Arc, LazyLock};
 
@@ -19,11 +19,11 @@ use crate::node::role::Role;
 use crate::skew::describe_validity_skew;
 use crate::x509::root::TrustBundle;
 
-/// Algorithms for handshake signatures: all that ring can verify.
+/// Handshake signature algorithms, which include everything that ring can verify.
 static HANDSHAKE: LazyLock<WebPkiSupportedAlgorithms> =
     LazyLock::new(|| rustls::crypto::ring::default_provider().signature_verification_algorithms);
 
-/// Methods that are the same in all verifiers: the certificate's key must sign the handshake.
+/// Methods shared by all verifiers. They check that the certificate's key signed the handshake.
 macro_rules! handshake_signatures {
     () => {
         fn verify_tls12_signature(
@@ -50,7 +50,7 @@ macro_rules! handshake_signatures {
     };
 }
 
-/// Verifies a client's chain against the current trust.
+/// Verifies a client's chain against the current trust bundle.
 #[derive(Debug)]
 pub(super) struct ClientVerifier {
     live: Arc<LiveTls>,
@@ -68,8 +68,8 @@ impl ClientCertVerifier for ClientVerifier {
         self.certificates == ClientCertificates::Required
     }
 
-    /// Empty: the trust can change, and Docker Engines send a certificate only if there are no
-    /// hints, or if one matches its issuer byte for byte.
+    /// Returns no hints because the trust bundle can change, and Docker Engine sends a certificate
+    /// only if there are no hints or a hint matches its issuer byte for byte.
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
         &[]
     }
@@ -89,14 +89,14 @@ impl ClientCertVerifier for ClientVerifier {
     handshake_signatures!();
 }
 
-/// The source of a client's trust.
+/// The source of a client's trust bundle.
 #[derive(Debug)]
 pub(super) enum Trust {
     Live(Arc<LiveTls>),
     Fixed(Arc<TrustBundle>),
 }
 
-/// Verifies a manager: chain, server name among its DNS names, role, and cluster once known.
+/// Verifies a manager's chain, server name, and role, and its cluster once that is known.
 #[derive(Debug)]
 pub(super) struct ServerVerifier {
     trust: Trust,
@@ -114,7 +114,7 @@ impl ServerVerifier {
         }
     }
 
-    /// Checks beyond those of TLS: the server must be a manager, and of this node's cluster.
+    /// Checks that the server is a manager in this node's cluster, which TLS alone doesn't verify.
     fn check_identity(&self, verified: &VerifiedChain) -> Result<(), ChainError> {
         if verified.identity.role != Role::Manager {
             return Err(ChainError::NotAManager(verified.identity.role));
@@ -163,8 +163,8 @@ impl ServerCertVerifier for ServerVerifier {
     handshake_signatures!();
 }
 
-/// Accepts any server. Only for fetching the trust bundle, whose digest is then compared with the
-/// one in the join token.
+/// Accepts any server. Used only to fetch the trust bundle, whose digest is then compared with the
+/// digest in the join token.
 #[derive(Debug)]
 pub(super) struct DangerAcceptAnyServer;
 
@@ -197,7 +197,7 @@ fn verify(
     verify_chain(&chain, trust, wall_time(now), purpose).map_err(to_rustls)
 }
 
-/// The matching rustls error, so that the peer gets the right alert.
+/// Converts to the matching rustls error so that the peer receives the right alert.
 fn to_rustls(error: ChainError) -> Error {
     let refusal = match error {
         ChainError::Expired { not_after, now } => CertificateError::ExpiredContext {
@@ -217,23 +217,23 @@ fn to_rustls(error: ChainError) -> Error {
     Error::InvalidCertificate(refusal)
 }
 
-/// A message for the operator about a failed handshake where rustls' own is not helpful: clocks
-/// that disagree, another cluster, an expired certificate of this node.
+/// Explains a handshake failure to the operator in cases where the rustls message isn't helpful,
+/// such as clock skew, a different cluster, or an expired certificate on this node.
 pub fn describe_handshake_failure(error: &Error) -> Option<String> {
     use rustls::AlertDescription as Alert;
     let refusal = match error {
         Error::InvalidCertificate(refusal) => refusal,
         Error::AlertReceived(Alert::CertificateExpired) => {
             return Some(
-                "the manager says that this node's certificate is not valid at this time; compare \
-                 the clocks of the hosts, or run `docker swarm leave` here and join again"
+                "the manager rejected this node's certificate as expired or not yet valid; check \
+                 the clocks on both hosts, or run `docker swarm leave` on this node and join again"
                     .to_owned(),
             );
         }
         Error::AlertReceived(Alert::UnknownCA | Alert::DecryptError) => {
             return Some(
-                "the manager says that this node's certificate is not of its cluster; run \
-                 `docker swarm leave` here and join again"
+                "the manager rejected this node's certificate because it does not belong to the \
+                 manager's cluster; run `docker swarm leave` on this node and join again"
                     .to_owned(),
             );
         }

@@ -1,8 +1,8 @@
-//! Certificate requests of nodes, of which only the key is used.
+//! Node certificate requests. Only the public key is used.
 //!
-//! rcgen's own parser takes the key's type from the signature algorithm and refuses harmless
-//! extensions, so requests are parsed here. Subject, attributes and extensions of a request are
-//! ignored: the manager's record decides the contents of a certificate.
+//! Requests are parsed here because rcgen's parser infers the key type from the signature algorithm
+//! and rejects harmless extensions. A request's subject, attributes, and extensions are ignored
+//! because the manager's records determine what goes in the certificate.
 
 use rcgen::PublicKeyData;
 use x509_parser::certification_request::X509CertificationRequest;
@@ -17,8 +17,8 @@ use crate::x509::digest::PublicKeyDigest;
 use crate::x509::pem;
 use crate::x509::pem::PemError;
 
-/// Largest request that is read, in bytes of PEM. A Docker Engine's has about 330. One with an RSA
-/// key of 8,192 bits has about 3,000, and is refused for its key rather than its size.
+/// Maximum PEM size of a request in bytes. Docker Engine's requests are about 330 bytes. A request
+/// with an 8,192-bit RSA key is about 3,000, so it is rejected for its key type, not its size.
 pub const MAX_CSR_PEM_BYTES: usize = 8 * 1024;
 
 const LABELS: [&str; 2] = ["CERTIFICATE REQUEST", "NEW CERTIFICATE REQUEST"];
@@ -32,50 +32,51 @@ pub struct Csr {
     has_only_key: bool,
 }
 
-/// Why a certificate request is refused.
+/// The reason that a certificate request was rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum CsrError {
-    /// Not one clean PEM block of the right type, or too large.
+    /// The input is too large or isn't a single well-formed PEM block of the right type.
     #[error(
-        "the certificate request cannot be read, {problem}; send one PEM block of type \
+        "cannot read the certificate request: {problem}; send a single PEM block of type \
          CERTIFICATE REQUEST"
     )]
     Pem {
-        /// What is wrong with it.
+        /// The PEM error.
         problem: PemError,
     },
-    /// Not a request in DER.
-    #[error("the certificate request is malformed; make a new one with a P-256 key")]
+    /// The block doesn't contain a valid DER request.
+    #[error("the certificate request is malformed; create a new request with a P-256 key")]
     Malformed,
-    /// Bytes after the request, inside the PEM block.
-    #[error("the certificate request is followed by {bytes} more byte(s); make a new one")]
+    /// The PEM block contains extra bytes after the request.
+    #[error("the certificate request has {bytes} trailing byte(s); create a new request")]
     TrailingBytes {
-        /// How many.
+        /// Number of extra bytes.
         bytes: usize,
     },
-    /// A key that is neither P-256 nor P-384.
-    #[error("the certificate request is for {kind} key; make a new one with a P-256 key")]
+    /// The key is neither P-256 nor P-384.
+    #[error("the certificate request uses {kind} key; create a new request with a P-256 key")]
     UnsupportedKey {
-        /// The kind of key, with article.
+        /// The key type with its article, such as "an RSA".
         kind: &'static str,
     },
-    /// Not signed with ECDSA and SHA-256 or SHA-384.
+    /// The request isn't signed with ECDSA and SHA-256 or SHA-384.
     #[error(
-        "the certificate request is not signed with ECDSA and SHA-256 or SHA-384; make a new one"
+        "the certificate request must be signed with ECDSA and SHA-256 or SHA-384; create a new \
+         request"
     )]
     UnsupportedSignature,
-    /// The proof of possession fails.
+    /// The proof of possession is invalid.
     #[error(
-        "the certificate request is not signed by the key it is for; make a new one with the key \
-         at hand"
+        "the certificate request's signature does not match its public key; create a new request \
+         with a key that you hold"
     )]
     BadSignature,
 }
 
 impl Csr {
-    /// Reads one PEM block of type `CERTIFICATE REQUEST` or `NEW CERTIFICATE REQUEST` and
-    /// verifies the proof of possession.
+    /// Parses a single `CERTIFICATE REQUEST` or `NEW CERTIFICATE REQUEST` PEM block and verifies
+    /// the proof of possession.
     ///
     /// # Errors
     /// See [`CsrError`].
@@ -102,7 +103,7 @@ impl Csr {
         let spki_der = info.subject_pki.raw.to_vec();
         let key = rcgen::SubjectPublicKeyInfo::from_der(&spki_der)
             .ok()
-            // A key with several encodings would have several digests.
+            // Require the canonical encoding so that each key has only one digest.
             .filter(|key| key.subject_public_key_info() == spki_der)
             .ok_or(CsrError::Malformed)?;
         let digest = PublicKeyDigest::of_spki(&spki_der);
@@ -114,27 +115,27 @@ impl Csr {
         })
     }
 
-    /// The key for rcgen.
+    /// Returns the key in rcgen's format.
     pub(crate) fn key(&self) -> &rcgen::SubjectPublicKeyInfo {
         &self.key
     }
 
-    /// The contents of the public key's BIT STRING.
+    /// Returns the contents of the public key's BIT STRING.
     pub(crate) fn key_bytes(&self) -> &[u8] {
         rcgen::PublicKeyData::der_bytes(&self.key)
     }
 
-    /// The public key as SubjectPublicKeyInfo in DER.
+    /// Returns the public key as a DER-encoded SubjectPublicKeyInfo.
     pub fn spki_der(&self) -> &[u8] {
         &self.spki_der
     }
 
-    /// Whether it has neither subject nor attributes, like those of Docker Engines and Waxseal.
+    /// Returns true if there is no subject or attribute, as in Docker Engine and Waxseal requests.
     pub fn has_only_key(&self) -> bool {
         self.has_only_key
     }
 
-    /// The digest of the public key.
+    /// Returns the digest of the public key.
     pub fn public_key_digest(&self) -> PublicKeyDigest {
         self.digest
     }
@@ -146,13 +147,13 @@ impl std::fmt::Debug for Csr {
     }
 }
 
-/// Requires P-256 or P-384 as a named curve: on another curve the same point is another key.
+/// Requires the named curve P-256 or P-384. The same point on another curve is a different key.
 fn check_key_algorithm(algorithm: &AlgorithmIdentifier<'_>) -> Result<(), CsrError> {
     if algorithm.algorithm != OID_KEY_TYPE_EC_PUBLIC_KEY {
         let kind = match algorithm.algorithm.to_id_string().as_str() {
             "1.2.840.113549.1.1.1" => "an RSA",
             "1.3.101.112" => "an Ed25519",
-            _ => "an unknown kind of",
+            _ => "an unknown type of",
         };
         return Err(CsrError::UnsupportedKey { kind });
     }
@@ -163,7 +164,7 @@ fn check_key_algorithm(algorithm: &AlgorithmIdentifier<'_>) -> Result<(), CsrErr
     match curve {
         Some(curve) if curve == OID_EC_P256 || curve == OID_NIST_EC_P384 => Ok(()),
         _ => Err(CsrError::UnsupportedKey {
-            kind: "an EC (neither P-256 nor P-384)",
+            kind: "a non-P-256, non-P-384 EC",
         }),
     }
 }
@@ -208,18 +209,18 @@ mod tests {
 
     #[test]
     fn refuses_another_curve() {
-        // P-256's OID, 1.2.840.10045.3.1.7, turned into that of another curve.
+        // Change the P-256 OID, 1.2.840.10045.3.1.7, to another curve's OID.
         let mut der = good();
         let p256 = [0x2a, 0x86, 0x48, 0xce, 0x3d, 0x03, 0x01, 0x07];
         let at = der.windows(8).position(|window| window == p256).unwrap();
         der[at + 7] = 0x01;
-        let kind = "an EC (neither P-256 nor P-384)";
+        let kind = "a non-P-256, non-P-384 EC";
         assert_eq!(parse_der(&der), Err(CsrError::UnsupportedKey { kind }));
     }
 
     #[test]
     fn refuses_another_signature_algorithm() {
-        // ecdsa-with-SHA256, 1.2.840.10045.4.3.2, turned into ecdsa-with-SHA512.
+        // Change ecdsa-with-SHA256, 1.2.840.10045.4.3.2, to ecdsa-with-SHA512.
         let mut der = good();
         let sha256 = [0x2a, 0x86, 0x48, 0xce, 0x3d, 0x04, 0x03, 0x02];
         let at = der.windows(8).position(|window| window == sha256).unwrap();

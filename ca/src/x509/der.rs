@@ -1,5 +1,5 @@
-//! A small DER reader and writer, for the forms of private keys, and for fields of certificates
-//! that are copied byte for byte.
+//! A small DER reader and writer, used to convert private key formats and to copy certificate
+//! fields byte for byte.
 
 use zeroize::Zeroizing;
 
@@ -9,21 +9,20 @@ pub(crate) const OCTET_STRING: u8 = 0x04;
 pub(crate) const OID: u8 = 0x06;
 pub(crate) const SEQUENCE: u8 = 0x30;
 
-/// The tag `[number]` of a constructed value.
+/// Returns the context-specific tag `[number]` for a constructed value.
 pub(crate) const fn context(number: u8) -> u8 {
     0xa0 | number
 }
 
-/// A DER value.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Value<'a> {
     pub(crate) tag: u8,
     pub(crate) contents: &'a [u8],
-    /// The contents with tag and length.
+    /// The full encoding, including the tag and length.
     pub(crate) raw: &'a [u8],
 }
 
-/// The first value, and the bytes after it. Supports only short tags and definite lengths.
+/// Returns the first value and the remaining bytes. Supports only short tags and definite lengths.
 pub(crate) fn first(bytes: &[u8]) -> Option<(Value<'_>, &[u8])> {
     let (&tag, rest) = bytes.split_first()?;
     let (&first, rest) = rest.split_first()?;
@@ -42,7 +41,7 @@ pub(crate) fn first(bytes: &[u8]) -> Option<(Value<'_>, &[u8])> {
     Some((value, rest))
 }
 
-/// All values in `contents`; `None` if anything else is in it.
+/// Parses all values in `contents`. Returns `None` if any bytes aren't part of a value.
 pub(crate) fn all(mut contents: &[u8]) -> Option<Vec<Value<'_>>> {
     let mut values = Vec::new();
     while !contents.is_empty() {
@@ -53,7 +52,7 @@ pub(crate) fn all(mut contents: &[u8]) -> Option<Vec<Value<'_>>> {
     Some(values)
 }
 
-/// The values in a sequence; `None` unless `bytes` are exactly one sequence.
+/// Parses the values in a sequence. Returns `None` unless `bytes` is exactly one sequence.
 pub(crate) fn sequence(bytes: &[u8]) -> Option<Vec<Value<'_>>> {
     match first(bytes)? {
         (value, []) if value.tag == SEQUENCE => all(value.contents),
@@ -61,8 +60,8 @@ pub(crate) fn sequence(bytes: &[u8]) -> Option<Vec<Value<'_>>> {
     }
 }
 
-/// A value whose contents are the concatenated parts. It may be a private key, so it is wiped on
-/// drop, and its memory is allocated once.
+/// Encodes a value from the concatenated `parts`. It may be a private key, so the buffer is
+/// allocated once and wiped on drop.
 pub(crate) fn write(tag: u8, parts: &[&[u8]]) -> Zeroizing<Vec<u8>> {
     let length: usize = parts.iter().map(|part| part.len()).sum();
     let digits = length.to_be_bytes();
@@ -81,7 +80,7 @@ pub(crate) fn write(tag: u8, parts: &[&[u8]]) -> Zeroizing<Vec<u8>> {
     value
 }
 
-/// A BIT STRING of whole bytes.
+/// Encodes a BIT STRING with no unused bits.
 pub(crate) fn bits(contents: &[u8]) -> Zeroizing<Vec<u8>> {
     write(BIT_STRING, &[&[0], contents])
 }

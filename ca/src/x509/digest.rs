@@ -1,30 +1,30 @@
-//! SHA-256 digests that name a trust bundle or a public key.
+//! SHA-256 digests that identify a trust bundle or a public key.
 
 use std::fmt;
 
 use sha2::{Digest, Sha256};
 
-/// SHA-256 over the exact PEM bytes of a trust bundle, not over its DER: join tokens contain it.
+/// The SHA-256 of a trust bundle's exact PEM bytes (not its DER), as used in join tokens.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub struct BundleDigest([u8; 32]);
 
 impl BundleDigest {
-    /// The digest of these exact bytes, parsed or not.
+    /// Computes the digest of these exact bytes without parsing them.
     pub fn of(pem: &[u8]) -> Self {
         Self(Sha256::digest(pem).into())
     }
 
-    /// A digest from its bytes, as in a join token.
+    /// Creates a digest from raw bytes, such as those in a join token.
     pub const fn from_bytes(bytes: [u8; 32]) -> Self {
         Self(bytes)
     }
 
-    /// The 32 bytes.
+    /// Returns the raw bytes.
     pub const fn as_bytes(&self) -> &[u8; 32] {
         &self.0
     }
 
-    /// 64 lower-case hexadecimal digits.
+    /// Returns the digest as 64 lowercase hex digits.
     pub fn hex(&self) -> String {
         hex(&self.0)
     }
@@ -42,22 +42,22 @@ impl fmt::Debug for BundleDigest {
     }
 }
 
-/// SHA-256 over the DER of a SubjectPublicKeyInfo, which identifies a key.
+/// The SHA-256 of a DER-encoded SubjectPublicKeyInfo, which identifies a key.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct PublicKeyDigest([u8; 32]);
 
 impl PublicKeyDigest {
-    /// The digest of a SubjectPublicKeyInfo in DER.
+    /// Computes the digest of a DER-encoded SubjectPublicKeyInfo.
     pub fn of_spki(spki_der: &[u8]) -> Self {
         Self(Sha256::digest(spki_der).into())
     }
 
-    /// A digest from its recorded bytes.
+    /// Creates a digest from stored bytes.
     pub const fn from_bytes(bytes: [u8; 32]) -> Self {
         Self(bytes)
     }
 
-    /// The 32 bytes.
+    /// Returns the raw bytes.
     pub const fn as_bytes(&self) -> &[u8; 32] {
         &self.0
     }
@@ -80,7 +80,7 @@ fn hex(bytes: &[u8]) -> String {
     bytes
         .iter()
         .fold(String::with_capacity(bytes.len() * 2), |mut text, byte| {
-            // Writing to a string does not fail.
+            // Writing to a string can't fail.
             let _ = write!(text, "{byte:02x}");
             text
         })

@@ -1,4 +1,4 @@
-//! Certificates of CAs other than the cluster's, such as an operator's CA for the API over TCP.
+//! Certificates from CAs other than the cluster's, such as an operator's CA for the TCP API.
 
 use rustls::pki_types::SubjectPublicKeyInfoDer;
 use time::OffsetDateTime;
@@ -9,19 +9,19 @@ use x509_parser::x509::X509Version;
 use crate::x509::root::may_sign_certificates;
 use crate::x509::signature;
 
-/// An unverified certificate of any CA.
+/// An unverified certificate from any CA.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ForeignCertificate {
-    /// Start of its validity.
+    /// Start of the validity period.
     pub not_before: OffsetDateTime,
-    /// End of its validity.
+    /// End of the validity period.
     pub not_after: OffsetDateTime,
-    /// Whether it is a CA certificate that may sign others.
+    /// Whether this is a CA certificate that may sign other certificates.
     pub is_ca: bool,
 }
 
 impl ForeignCertificate {
-    /// Reads one certificate in DER; `None` if the bytes are anything else.
+    /// Parses a single DER certificate. Returns `None` for any other input.
     pub fn read(der: &[u8]) -> Option<ForeignCertificate> {
         let Ok(([], certificate)) = X509Certificate::from_der(der) else {
             return None;
@@ -34,20 +34,20 @@ impl ForeignCertificate {
         })
     }
 
-    /// Whether it is valid at `now`.
+    /// Returns whether the certificate is valid at `now`.
     pub fn is_valid_at(&self, now: OffsetDateTime) -> bool {
         self.not_before <= now && now <= self.not_after
     }
 }
 
-/// The key of a version 1 certificate, `None` for other versions. Version 1 has no extensions;
-/// `openssl x509 -req` writes it without `-extfile`, and rustls cannot read it.
+/// Returns the key from a version 1 certificate, or `None` for other versions. `openssl x509 -req`
+/// writes version 1 (no extensions) unless `-extfile` is given, and rustls can't parse it.
 pub fn version1_key(der: &[u8]) -> Option<SubjectPublicKeyInfoDer<'static>> {
     let certificate = version1(der)?;
     Some(certificate.public_key().raw.to_vec().into())
 }
 
-/// Whether `der` is a version 1 certificate signed by this CA.
+/// Returns whether `der` is a version 1 certificate signed by `ca`.
 pub fn is_version1_of(der: &[u8], ca: &[u8]) -> bool {
     match (version1(der), X509Certificate::from_der(ca)) {
         (Some(leaf), Ok(([], ca))) => signature::is_issued_by(&leaf, &ca),

@@ -1,4 +1,4 @@
-//! A strict reader of PEM blocks (RFC 7468), with bounds, and the matching writer.
+//! A strict, size-limited PEM (RFC 7468) reader and a matching writer.
 
 use std::fmt::Write;
 
@@ -10,7 +10,7 @@ const BEGIN: &str = "-----BEGIN ";
 const END: &str = "-----END ";
 const DASHES: &str = "-----";
 
-/// Characters of base64 on a line, as Go and OpenSSL write it.
+/// Number of base64 characters per line, matching Go and OpenSSL.
 const LINE_CHARS: usize = 64;
 
 /// A PEM block: its label and decoded contents.
@@ -22,59 +22,57 @@ pub(crate) struct Block {
     pub(crate) der: Zeroizing<Vec<u8>>,
 }
 
-/// Whether text outside of blocks, such as `openssl x509 -text` writes, is skipped.
+/// Controls whether to skip text outside of blocks, such as the output of `openssl x509 -text`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum SurroundingText {
     Refuse,
     Skip,
 }
 
-/// Bounds on the input.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Limits {
     pub(crate) bytes: usize,
     pub(crate) blocks: usize,
 }
 
-/// Why bytes are not the expected PEM.
+/// An error from parsing PEM.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum PemError {
-    /// Over the size limit; nothing was read.
-    #[error("it has {bytes} bytes, and at most {limit} are accepted")]
+    /// The input exceeds the size limit and wasn't parsed.
+    #[error("it is {bytes} bytes, but the maximum is {limit}")]
     TooLarge {
-        /// Its size.
+        /// Size of the input in bytes.
         bytes: usize,
-        /// The limit.
+        /// Maximum size in bytes.
         limit: usize,
     },
-    /// More blocks than expected.
+    /// The input has more blocks than expected.
     #[error("it has more than {limit} PEM block(s)")]
     TooManyBlocks {
-        /// How many are accepted.
+        /// Maximum number of blocks.
         limit: usize,
     },
-    /// There is no block.
-    #[error("it holds no PEM block")]
+    /// The input has no blocks.
+    #[error("it does not contain a PEM block")]
     Empty,
-    /// Not text.
+    /// The input isn't ASCII text.
     #[error("it is not ASCII text")]
     NotText,
-    /// Text before, between or after the blocks.
-    #[error("there is text outside of its PEM block")]
+    /// There is text before, between, or after the blocks.
+    #[error("it contains text outside of the PEM block")]
     Outside,
-    /// A block has no end line or another label there, or a line of dashes is malformed.
-    #[error("a PEM block has no matching begin and end lines")]
+    /// A block's end line is missing or has a different label, or a boundary line is malformed.
+    #[error("a PEM block has missing or mismatched BEGIN and END lines")]
     Boundary,
-    /// A block has a header, or contents that are not base64.
-    #[error("a PEM block holds something else than base64")]
+    /// A block has headers or invalid base64.
+    #[error("a PEM block contains invalid base64")]
     Body,
-    /// A block has another label than expected.
-    #[error("it holds a PEM block of another type than expected")]
+    /// A block has an unexpected label.
+    #[error("it contains a PEM block of an unexpected type")]
     Label,
 }
 
-/// Reads all blocks.
 pub(crate) fn read(
     pem: &[u8],
     limits: Limits,
@@ -132,8 +130,8 @@ fn boundary<'a>(line: &'a str, kind: &str) -> Option<&'a str> {
     line.strip_prefix(kind)?.strip_suffix(DASHES)
 }
 
-/// Reads up to the end line of `label`. `capacity` bounds the contents, so that no buffer grows and
-/// leaves a copy of a key behind.
+/// Reads up to the end line for `label`. `capacity` is an upper bound on the contents, which keeps
+/// buffers from growing and leaving copies of a key in memory.
 fn read_body<'a>(
     label: &str,
     lines: &mut impl Iterator<Item = &'a str>,
@@ -160,16 +158,16 @@ fn read_body<'a>(
     Err(PemError::Boundary)
 }
 
-/// Writes one block, 64 characters a line, as Go's encoder does.
+/// Encodes one block with 64 characters per line, matching Go's encoder.
 pub(crate) fn write(label: &str, der: &[u8]) -> Zeroizing<String> {
-    // Allocated once: a buffer that grows leaves a copy of the key behind.
+    // Allocate once, because a growing buffer would leave copies of the key in memory.
     let base64_chars = der.len().div_ceil(3) * 4;
     let mut base64 = Zeroizing::new(vec![0; base64_chars]);
     let written = STANDARD.encode_slice(der, &mut base64).unwrap_or(0);
     let lines = base64_chars.div_ceil(LINE_CHARS);
     let frame = 2 * (label.len() + END.len() + BEGIN.len() + DASHES.len());
     let mut pem = Zeroizing::new(String::with_capacity(base64_chars + lines + frame));
-    // Writing to a string does not fail.
+    // Writing to a string can't fail.
     let _ = writeln!(pem, "{BEGIN}{label}{DASHES}");
     for line in base64[..written].chunks(LINE_CHARS) {
         for character in line {

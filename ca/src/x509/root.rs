@@ -1,4 +1,4 @@
-//! Trust bundles: the roots that a node trusts.
+//! Trust bundles, which hold the roots that a node trusts.
 
 use rustls::pki_types::{CertificateDer, TrustAnchor};
 use time::OffsetDateTime;
@@ -18,18 +18,18 @@ use crate::x509::pem::{Limits, PemError, SurroundingText};
 use crate::x509::signature::{curve_of, is_unverifiable_root};
 use crate::x509::{pem, signature};
 
-/// Largest bundle that is read, in bytes of PEM; a generated root has about 550.
+/// Maximum PEM size of a bundle in bytes. A generated root takes about 550.
 pub const MAX_BUNDLE_BYTES: usize = 64 * 1024;
-/// Most roots in a bundle; a cluster has one, or a few if an operator configures them.
+/// Maximum number of roots in a bundle. A cluster has one unless an operator configures more.
 pub const MAX_ROOTS: usize = 16;
-/// Least remaining validity of a root that the cluster rotates to.
+/// Minimum remaining lifetime for a rotation's new root.
 pub(crate) const MIN_ROOT_LIFE: time::Duration = time::Duration::days(365);
-/// The smallest RSA key whose signatures ring verifies.
+/// The smallest RSA key size that ring can verify.
 const MIN_RSA_BITS: usize = 2048;
-/// First byte of a point with both coordinates (SEC 1 section 2.3.3).
+/// First byte of an uncompressed point (SEC 1 section 2.3.3).
 const UNCOMPRESSED: u8 = 4;
 
-/// Signature algorithms that Docker Engines accept in roots.
+/// Signature algorithms that Docker Engine accepts in roots.
 pub(crate) const ROOT_SIGNATURES: [Oid<'static>; 6] = [
     OID_PKCS1_SHA256WITHRSA,
     OID_PKCS1_SHA384WITHRSA,
@@ -55,94 +55,95 @@ struct Root {
     issuer: IssuerInfo,
     not_before: OffsetDateTime,
     not_after: OffsetDateTime,
-    /// Most certificates allowed between it and a leaf, if limited.
+    /// Maximum number of certificates between this root and a leaf, if limited.
     path_len: Option<u32>,
 }
 
-/// Why a trust bundle is refused. `position` counts from 1.
+/// The reason that a trust bundle was rejected. `position` starts at 1.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum TrustError {
-    /// Not a PEM bundle.
-    #[error(
-        "the root certificates cannot be read, {problem}; copy them again from where they came from"
-    )]
+    /// The input isn't a valid PEM bundle.
+    #[error("cannot read the root certificates: {problem}; copy them again from their source")]
     Pem {
-        /// What is wrong with it.
+        /// The PEM error.
         problem: PemError,
     },
-    /// Not a certificate.
-    #[error("root certificate {position} is malformed; copy it again from where it came from")]
+    /// A block isn't a valid certificate.
+    #[error("root certificate {position} is malformed; copy it again from its source")]
     Malformed {
-        /// Which.
+        /// Position in the bundle.
         position: usize,
     },
-    /// An algorithm that Docker Engines refuse, or that ring cannot verify.
+    /// The algorithm is rejected by Docker Engine or unsupported by ring.
     #[error(
-        "root certificate {position} is signed with {algorithm}; use ECDSA on P-256, P-384 or \
-         P-521, or RSA with at least 2048 bits, and SHA-256, SHA-384 or SHA-512"
+        "root certificate {position} is signed with {algorithm}; use ECDSA (P-256, P-384, or \
+         P-521) or RSA (at least 2048 bits) with SHA-256, SHA-384, or SHA-512"
     )]
     UnsupportedSignature {
-        /// Which.
+        /// Position in the bundle.
         position: usize,
-        /// The algorithm's name, or its object identifier.
+        /// The algorithm's name or object identifier.
         algorithm: String,
     },
-    /// A key that ring cannot verify signatures with.
+    /// ring can't verify signatures with this key.
     #[error(
-        "root certificate {position} has a key that cannot be used; use RSA with at least 2048 \
-         bits, or EC on P-256, P-384 or P-521 with an uncompressed point"
+        "root certificate {position} has an unsupported key; use RSA with at least 2048 bits, or \
+         EC (P-256, P-384, or P-521) with an uncompressed point"
     )]
     UnsupportedKey {
-        /// Which.
+        /// Position in the bundle.
         position: usize,
     },
-    /// Issuer and subject differ.
-    #[error("root certificate {position} is not self-signed; give the root, not an intermediate")]
-    NotSelfSigned {
-        /// Which.
-        position: usize,
-    },
-    /// No basicConstraints with CA:TRUE, or a key usage without keyCertSign.
-    #[error("root certificate {position} is not a CA certificate; give one with CA:TRUE")]
-    NotACa {
-        /// Which.
-        position: usize,
-    },
-    /// It does not verify against itself.
+    /// The issuer and subject differ.
     #[error(
-        "the signature of root certificate {position} is wrong; copy it again from where it came from"
+        "root certificate {position} is not self-signed; provide the root, not an intermediate"
     )]
-    BadSignature {
-        /// Which.
+    NotSelfSigned {
+        /// Position in the bundle.
         position: usize,
     },
-    /// Not valid yet.
+    /// The certificate lacks CA:TRUE, or its key usage lacks keyCertSign.
     #[error(
-        "root certificate {position} is not valid before {}, and it is {} here; compare the \
-         clocks of the hosts",
+        "root certificate {position} is not a CA certificate; provide a certificate with CA:TRUE"
+    )]
+    NotACa {
+        /// Position in the bundle.
+        position: usize,
+    },
+    /// The self-signature is invalid.
+    #[error("root certificate {position} has an invalid signature; copy it again from its source")]
+    BadSignature {
+        /// Position in the bundle.
+        position: usize,
+    },
+    /// The root isn't valid yet.
+    #[error(
+        "root certificate {position} is not valid before {}, but the time on this host is {}; \
+         check the clocks on your hosts",
         time_text(*not_before), time_text(*now)
     )]
     NotValidYet {
-        /// Which.
+        /// Position in the bundle.
         position: usize,
-        /// Start of its validity.
+        /// Start of the validity period.
         not_before: OffsetDateTime,
-        /// The time it was judged at.
+        /// The time of the check.
         now: OffsetDateTime,
     },
-    /// Expired.
+    /// The root has expired.
     #[error(
-        "root certificate {position} is not valid after {}, and it is {} here; compare the clocks of \
-         the hosts, and rotate the cluster to a valid root with `docker swarm ca --rotate`",
+        "root certificate {position} is not valid after {}, and the time on this host is {}; \
+         check the clocks on your hosts, and rotate to a valid root with `docker swarm ca \
+         --rotate`",
         time_text(*not_after), time_text(*now)
     )]
     Expired {
-        /// Which.
+        /// Position in the bundle.
         position: usize,
-        /// End of its validity.
+        /// End of the validity period.
         not_after: OffsetDateTime,
-        /// The time it was judged at.
+        /// The time of the check.
         now: OffsetDateTime,
     },
 }
@@ -150,14 +151,14 @@ pub enum TrustError {
 /// Subject and key of a certificate's issuer, as shown in `TLSInfo`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct IssuerInfo {
-    /// Subject of the issuer, a DER Name.
+    /// The issuer's subject as a DER-encoded Name.
     pub subject_der: Vec<u8>,
-    /// Public key of the issuer, a DER SubjectPublicKeyInfo.
+    /// The issuer's public key as a DER-encoded SubjectPublicKeyInfo.
     pub public_key_der: Vec<u8>,
 }
 
 impl IssuerInfo {
-    /// Subject and key of a CA certificate.
+    /// Extracts the subject and key from a CA certificate.
     pub(crate) fn of(certificate: &X509Certificate<'_>) -> IssuerInfo {
         IssuerInfo {
             subject_der: certificate.subject().as_raw().to_vec(),
@@ -167,10 +168,10 @@ impl IssuerInfo {
 }
 
 impl TrustBundle {
-    /// Reads a PEM bundle and checks each root: a self-signed CA certificate, verified against
-    /// itself, with an accepted signature algorithm, valid at `now`.
+    /// Parses a PEM bundle. Each root must be a CA certificate that is valid at `now` and has a
+    /// correct self-signature with a supported algorithm.
     ///
-    /// Text between the blocks is skipped, as Docker Engines do; the digest covers it.
+    /// As in Docker Engine, text between the blocks is skipped but still included in the digest.
     ///
     /// # Errors
     /// See [`TrustError`].
@@ -198,23 +199,23 @@ impl TrustBundle {
         })
     }
 
-    /// The bytes exactly as they were read. `GetRootCACertificate` returns them, and join tokens
-    /// contain their digest.
+    /// Returns the bytes exactly as they were read. `GetRootCACertificate` serves these bytes, and
+    /// join tokens contain their digest.
     pub fn pem(&self) -> &[u8] {
         &self.pem
     }
 
-    /// SHA-256 over [`TrustBundle::pem`].
+    /// Returns the SHA-256 of [`TrustBundle::pem`].
     pub fn digest(&self) -> BundleDigest {
         self.digest
     }
 
-    /// Subject and key of the first root, for the cluster's `TLSInfo`.
+    /// Returns the first root's subject and key, for the cluster's `TLSInfo`.
     pub fn issuer_info(&self) -> &IssuerInfo {
         &self.first.issuer
     }
 
-    /// End of validity of the root that expires first.
+    /// Returns the earliest expiration time among the roots.
     pub fn not_after(&self) -> OffsetDateTime {
         self.roots()
             .map(|root| root.not_after)
@@ -222,7 +223,7 @@ impl TrustBundle {
             .unwrap_or(self.first.not_after)
     }
 
-    /// The roots that are valid at `now`. rustls does not check the validity of trust anchors.
+    /// Returns the roots that are valid at `now`. rustls doesn't check trust anchor validity.
     pub(crate) fn valid_anchors(&self, now: OffsetDateTime) -> Vec<TrustAnchor<'_>> {
         self.roots()
             .filter(|root| root.not_before <= now && now <= root.not_after)
@@ -238,7 +239,7 @@ impl TrustBundle {
             .collect()
     }
 
-    /// Subjects and keys of the roots that are valid at `now`.
+    /// Returns the subject and key of each root that is valid at `now`.
     pub(crate) fn valid_issuers(&self, now: OffsetDateTime) -> impl Iterator<Item = &IssuerInfo> {
         self.roots()
             .filter(move |root| root.not_before <= now && now <= root.not_after)
@@ -249,15 +250,16 @@ impl TrustBundle {
         self.root_of_anchor(anchor).map(|root| &root.issuer)
     }
 
-    /// Whether `count` certificates are allowed between this root and a leaf. webpki ignores the
-    /// path length of trust anchors; Docker Engines check it, and count every certificate.
+    /// Returns whether `count` certificates are allowed between this root and a leaf. webpki
+    /// ignores a trust anchor's path length, but Docker Engine enforces it and counts every
+    /// certificate.
     pub(crate) fn allows_intermediates(&self, anchor: &TrustAnchor<'_>, count: usize) -> bool {
         let root = self.root_of_anchor(anchor);
         let most = root.and_then(|root| root.path_len);
         most.is_none_or(|most| u32::try_from(count).is_ok_and(|count| count <= most))
     }
 
-    /// Whether the only root allows other CAs below it.
+    /// Returns whether the bundle's only root allows subordinate CAs.
     pub(crate) fn may_have_cas_below(&self) -> bool {
         self.first.path_len != Some(0)
     }
@@ -269,17 +271,17 @@ impl TrustBundle {
         })
     }
 
-    /// The root in DER, if there is exactly one.
+    /// Returns the root in DER format if there is exactly one.
     pub(crate) fn only_root(&self) -> Option<&[u8]> {
         self.others.is_empty().then_some(self.first.der.as_slice())
     }
 
-    /// How many roots there are.
+    /// Returns the number of roots.
     pub fn count(&self) -> usize {
         1 + self.others.len()
     }
 
-    /// The roots in DER.
+    /// Returns the roots in DER format.
     pub(crate) fn ders(&self) -> impl Iterator<Item = &[u8]> {
         self.roots().map(|root| root.der.as_slice())
     }
@@ -354,8 +356,7 @@ impl Root {
     }
 }
 
-/// Whether signatures of this kind of key can be verified here: P-256, P-384, P-521, RSA (whose
-/// size ring checks itself).
+/// Returns whether the key type is P-256, P-384, P-521, or RSA. ring checks the RSA key size.
 fn is_verifiable(certificate: &X509Certificate<'_>) -> bool {
     let key = certificate.public_key();
     match curve_of(key) {
@@ -364,7 +365,7 @@ fn is_verifiable(certificate: &X509Certificate<'_>) -> bool {
     }
 }
 
-/// Whether ring supports the key: RSA from 2048 bits, uncompressed points.
+/// Returns whether ring supports the key: RSA with at least 2048 bits, or an uncompressed point.
 fn has_usable_key(certificate: &X509Certificate<'_>) -> bool {
     match certificate.public_key().parsed() {
         Ok(PublicKey::RSA(key)) => key.key_size() >= MIN_RSA_BITS,
@@ -373,7 +374,7 @@ fn has_usable_key(certificate: &X509Certificate<'_>) -> bool {
     }
 }
 
-/// Common names of signature algorithms that are refused.
+/// Returns a readable name for an unsupported signature algorithm.
 fn name_of(algorithm: &Oid<'_>) -> String {
     let id = algorithm.to_id_string();
     match id.as_str() {
@@ -388,7 +389,7 @@ fn name_of(algorithm: &Oid<'_>) -> String {
     .to_owned()
 }
 
-/// Whether a certificate is a CA certificate that may sign others.
+/// Returns whether a certificate is a CA certificate that may sign other certificates.
 pub(crate) fn may_sign_certificates(certificate: &X509Certificate<'_>) -> bool {
     let is_ca =
         matches!(certificate.basic_constraints(), Ok(Some(constraints)) if constraints.value.ca);

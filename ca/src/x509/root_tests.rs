@@ -9,9 +9,9 @@ use crate::test_roots::{NOW, cross_sign, foreign_params};
 
 const DAY: Duration = Duration::from_secs(86_400);
 
-/// `openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=legacy -sha1 -days 3650`.
+/// Generated with `openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=legacy -sha1 -days 3650`.
 const SHA1_ROOT: &str = include_str!("../../testdata/sha1-root.crt");
-/// The same with `-sha256`.
+/// Generated with the same command, but with `-sha256`.
 const RSA_ROOT: &str = include_str!("../../testdata/rsa-root.crt");
 
 fn refused(pem: &str) -> TrustError {
@@ -61,7 +61,7 @@ fn refuses_roots_that_are_not_self_signed() {
         RootAuthority::generate(NOW).unwrap(),
         RootAuthority::generate(NOW).unwrap(),
     );
-    // A cross-signed root with equal names looks self-signed.
+    // A cross-signed root whose subject and issuer match looks self-signed.
     assert_eq!(
         refused(&cross_sign(&new, &old)),
         TrustError::BadSignature { position: 1 }

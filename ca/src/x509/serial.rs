@@ -2,49 +2,49 @@
 
 use std::fmt;
 
-/// Length of a serial in bytes, the most that RFC 5280 §4.1.2.2 allows.
+/// Length of a serial number in bytes, the maximum allowed by RFC 5280 §4.1.2.2.
 pub const SERIAL_BYTES: usize = 20;
 
-/// A certificate's serial number: a positive integer below 2^159, big-endian, left-padded with
-/// zeros.
+/// A certificate serial number: a positive, big-endian, zero-padded integer below 2^159.
 ///
-/// It is recorded before the certificate is signed, so the caller generates it, not the signer.
+/// It must be recorded before the certificate is signed, so the caller generates it rather than the
+/// signer.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Serial([u8; SERIAL_BYTES]);
 
-/// Why bytes are not a serial.
+/// An error for an invalid serial number.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum SerialError {
-    /// More than 20 significant bytes.
-    #[error("a certificate serial has {bytes} bytes; at most 20 are allowed")]
+    /// The number has more than 20 significant bytes.
+    #[error("the certificate serial number is {bytes} bytes long, but the maximum is 20")]
     TooLong {
-        /// Its length without leading zeros.
+        /// Length in bytes, excluding leading zeros.
         bytes: usize,
     },
-    /// Zero is not positive.
-    #[error("a certificate serial is zero; it must be positive")]
+    /// The number is zero.
+    #[error("the certificate serial number is zero, but it must be positive")]
     Zero,
     /// The top bit is set.
-    #[error("a certificate serial is negative; it must be positive")]
+    #[error("the certificate serial number is negative, but it must be positive")]
     Negative,
 }
 
 impl Serial {
-    /// A serial from 20 random bytes; the top bit is cleared so that it is positive.
+    /// Creates a serial number from 20 random bytes, clearing the top bit to make it positive.
     ///
     /// # Errors
-    /// [`SerialError::Zero`] if nothing but the top bit was set, which a working random source
-    /// does not produce.
+    /// Returns [`SerialError::Zero`] if all other bits are zero, which indicates a broken random
+    /// source.
     pub fn from_random(mut random: [u8; SERIAL_BYTES]) -> Result<Self, SerialError> {
         random[0] &= 0x7f;
         Self::from_bytes(&random)
     }
 
-    /// A serial from its big-endian bytes, with or without leading zeros.
+    /// Creates a serial number from big-endian bytes, with or without leading zeros.
     ///
     /// # Errors
-    /// [`SerialError`] when it is zero, negative or longer than 20 bytes.
+    /// Returns a [`SerialError`] if the number is zero, negative, or longer than 20 bytes.
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, SerialError> {
         let significant = match bytes.iter().position(|byte| *byte != 0) {
             Some(first) => &bytes[first..],
@@ -63,7 +63,7 @@ impl Serial {
         Ok(Self(serial))
     }
 
-    /// The 20 bytes, big-endian.
+    /// Returns the 20 big-endian bytes.
     pub fn as_bytes(&self) -> &[u8; SERIAL_BYTES] {
         &self.0
     }

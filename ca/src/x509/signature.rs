@@ -1,5 +1,5 @@
-//! Verification of certificate signatures. ring lacks P-521, which Docker Engines accept in roots,
-//! so the crate `p521` verifies those.
+//! Certificate signature verification. Docker Engine accepts P-521 roots, which ring doesn't
+//! support, so the `p521` crate verifies those.
 
 use p521::ecdsa::signature::hazmat::PrehashVerifier;
 use p521::ecdsa::{DerSignature, VerifyingKey};
@@ -16,8 +16,8 @@ use x509_parser::oid_registry::{
 };
 use x509_parser::x509::SubjectPublicKeyInfo;
 
-/// Signature algorithms accepted in a chain: ECDSA or RSA with SHA-2, as Docker Engines accept in
-/// roots, as far as they can be verified here. Ed25519 is missing, as Docker Engines refuse it.
+/// Signature algorithms accepted in a chain: the verifiable ECDSA and RSA algorithms with SHA-2
+/// that Docker Engine accepts in roots. Ed25519 is omitted because Docker Engine rejects it.
 pub(crate) static CHAIN_ALGORITHMS: &[&dyn SignatureVerificationAlgorithm] = &[
     algorithms::ECDSA_P256_SHA256,
     algorithms::ECDSA_P256_SHA384,
@@ -44,7 +44,7 @@ static P521_SHA512: P521 = P521 {
     signature: alg_id::ECDSA_SHA512,
 };
 
-/// ECDSA on P-521 with one hash.
+/// ECDSA on P-521 with a specific hash function.
 #[derive(Debug)]
 struct P521 {
     hash: &'static digest::Algorithm,
@@ -74,10 +74,10 @@ impl SignatureVerificationAlgorithm for P521 {
     }
 }
 
-/// Verifies that this key signed a certificate.
+/// Verifies that `key` signed the certificate.
 ///
 /// # Errors
-/// As those of [`X509Certificate::verify_signature`].
+/// Same as [`X509Certificate::verify_signature`].
 pub(crate) fn check(
     certificate: &X509Certificate<'_>,
     key: &SubjectPublicKeyInfo<'_>,
@@ -102,15 +102,15 @@ pub(crate) fn check(
         .map_err(|_| X509Error::SignatureVerificationError)
 }
 
-/// Whether this CA issued a certificate: it has the issuer's name and signature.
+/// Returns whether `ca` issued the certificate, checking both the issuer name and the signature.
 pub(crate) fn is_issued_by(certificate: &X509Certificate<'_>, ca: &X509Certificate<'_>) -> bool {
     certificate.issuer().as_raw() == ca.subject().as_raw()
         && check(certificate, ca.public_key()).is_ok()
 }
 
-/// Whether a root is signed on P-256 or P-384 with SHA-512, as `openssl` does where that is the
-/// default hash. ring cannot verify that, but the key itself is usable, and the self-signature of a
-/// trusted root proves nothing more.
+/// Returns whether a root is signed with SHA-512 on P-256 or P-384, as happens when SHA-512 is the
+/// default hash for `openssl`. ring can't verify that combination, but the key is usable, and a
+/// trusted root's self-signature doesn't prove anything anyway.
 pub(crate) fn is_unverifiable_root(certificate: &X509Certificate<'_>) -> bool {
     let (outer, inner) = (
         &certificate.signature_algorithm,
@@ -121,7 +121,7 @@ pub(crate) fn is_unverifiable_root(certificate: &X509Certificate<'_>) -> bool {
         && [Some(OID_EC_P256), Some(OID_NIST_EC_P384)].contains(&curve_of(certificate.public_key()))
 }
 
-/// The named curve of an EC key.
+/// Returns the named curve of an EC key.
 pub(crate) fn curve_of<'k>(key: &'k SubjectPublicKeyInfo<'_>) -> Option<Oid<'k>> {
     if key.algorithm.algorithm != OID_KEY_TYPE_EC_PUBLIC_KEY {
         return None;

@@ -1,4 +1,4 @@
-//! Verifies chains that another library made, in the format of C2SP's x509-limbo.
+//! Verifies chains that another library generated, in the format of C2SP's x509-limbo.
 //!
 //! `generate.py` writes `vectors.json`.
 
@@ -19,7 +19,7 @@ fn joined(case: &Value, field: &str) -> String {
     texts.map(|text| text.as_str().expect("a text")).collect()
 }
 
-/// The verdict on a case, with its reason.
+/// Verifies a case, and returns the reason if it is rejected.
 fn judge(case: &Value) -> Result<(), String> {
     let now = OffsetDateTime::parse(text(case, "validation_time"), &Rfc3339).expect("a time");
     let purpose = match text(case, "validation_kind") {
@@ -56,7 +56,7 @@ fn every_chain_is_judged_as_expected() {
     assert!(cases.len() >= 80, "{} cases", cases.len());
 }
 
-/// Each chain is refused for the reason that its case tests, not for another one.
+/// Each chain must be rejected for the reason that its case tests, not for some other reason.
 #[test]
 fn chains_are_refused_for_the_expected_reason() {
     let vectors: Value = serde_json::from_str(VECTORS).unwrap();

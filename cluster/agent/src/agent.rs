@@ -1,4 +1,4 @@
-//! Starts and stops the agent: its session, certificate renewal and worker.
+//! Starts and stops the agent, including its session, certificate renewal, and worker.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -19,19 +19,19 @@ use crate::{
     },
 };
 
-/// An agent cannot be started.
+/// An error from starting an agent.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum StartError {
     /// The node has no certificate.
     #[error("this node has no certificate; join a cluster first")]
     NoIdentity,
-    /// No manager is known.
-    #[error("no manager is known; leave the cluster and join it again")]
+    /// The list of managers is empty.
+    #[error("no manager addresses are known; leave the cluster and join it again")]
     NoManagers,
 }
 
-/// A running agent. Dropping it stops its loops; tasks keep running.
+/// A running agent. Dropping it stops its background loops, but tasks keep running.
 pub struct Agent {
     context: Arc<AgentContext>,
     leaving: CancellationToken,
@@ -42,10 +42,10 @@ pub struct Agent {
 }
 
 impl Agent {
-    /// Starts session, renewal and worker.
+    /// Starts the session, certificate renewal, and the worker.
     ///
     /// # Errors
-    /// [`StartError`].
+    /// Returns a [`StartError`] if the node has no certificate or no managers.
     pub fn start(mut config: AgentConfig) -> Result<Agent, StartError> {
         let identity = config.tls.identity().ok_or(StartError::NoIdentity)?;
         let managers = std::mem::take(&mut config.managers);
@@ -73,22 +73,22 @@ impl Agent {
         })
     }
 
-    /// The agent's status, and its changes.
+    /// Subscribes to the agent's status.
     pub fn status(&self) -> watch::Receiver<AgentStatus> {
         self.context.status.subscribe()
     }
 
-    /// The last status of each task that is running or has ended here, by task id.
+    /// Returns the latest status of each running or finished task on this node, keyed by task ID.
     pub fn tasks(&self) -> BTreeMap<String, TaskStatus> {
         self.context.reports.all()
     }
 
-    /// A handle that requests renewals of the certificate.
+    /// Returns a handle for requesting certificate renewals.
     pub fn renewals(&self) -> Renewals {
         Renewals(Arc::clone(&self.context))
     }
 
-    /// Replaces the known managers, for example when they are lost. The next session's manager
+    /// Replaces the known managers, such as after they are lost. The manager in the next session
     /// sends its own list.
     pub fn use_managers(&self, managers: Vec<ManagerAddress>) {
         if !managers.is_empty() {
@@ -98,13 +98,13 @@ impl Agent {
         }
     }
 
-    /// A handle that adds managers.
+    /// Returns a handle for adding managers.
     pub fn known_managers(&self) -> KnownManagers {
         KnownManagers(Arc::clone(&self.context))
     }
 
-    /// Counts renewals of the certificate, each of which may change the role. The count changes
-    /// once the new identity is in use.
+    /// Subscribes to the number of certificate renewals, each of which may change the role. The
+    /// count is updated once the new identity is in use.
     pub fn renewed(&self) -> watch::Receiver<u64> {
         self.context.renewals.subscribe()
     }
@@ -117,9 +117,9 @@ impl Agent {
         end(self.worker).await;
     }
 
-    /// Stops the agent and its tasks, and deletes their records. Takes as long as the longest grace
-    /// period, and some seconds more for tasks that do not end or whose records cannot be deleted:
-    /// these are logged and returned.
+    /// Stops the agent and its tasks, and deletes the task records. This takes as long as the
+    /// longest grace period, plus a few seconds if a task doesn't exit or its records can't be
+    /// deleted. Such tasks are logged and returned.
     pub async fn leave(self) -> Vec<NotRemoved> {
         end(self.versions).await;
         self.leaving.cancel();
@@ -141,29 +141,29 @@ impl Agent {
 
 async fn end<T>(task: AbortOnDropHandle<T>) {
     task.abort();
-    // An aborted task always ends with an error.
+    // An aborted task always returns an error.
     let _ = task.await;
 }
 
-/// Requests renewals of an agent's certificate; independent of the agent's lifetime.
+/// A handle for requesting certificate renewals. It can outlive the agent.
 #[derive(Clone)]
 pub struct Renewals(Arc<AgentContext>);
 
 impl Renewals {
-    /// Renews the certificate now. If a renewal is running whose key already exists, another one
-    /// follows it.
+    /// Renews the certificate now. If a renewal in progress has already generated its key, another
+    /// renewal follows it.
     pub fn request(&self) {
         self.0.renewal_requests.request();
     }
 }
 
-/// Adds managers to those that an agent knows; independent of the agent's lifetime.
+/// A handle for adding to an agent's known managers. It can outlive the agent.
 #[derive(Clone)]
 pub struct KnownManagers(Arc<AgentContext>);
 
 impl KnownManagers {
-    /// Adds a manager at `address`, `host:port`. The agent tries it at once, and prefers it to the
-    /// others, which may have moved. Returns all known managers.
+    /// Adds a manager at `address` (`host:port`) and returns all known managers. The agent tries
+    /// the new manager immediately and prefers it over the others, which may have moved.
     pub fn add(&self, address: &str) -> Vec<ManagerAddress> {
         let mut all = Vec::new();
         self.0.status.send_modify(|status| {
@@ -179,12 +179,12 @@ impl KnownManagers {
         all
     }
 
-    /// Checks that a manager of this node's cluster answers at `address`, `host:port`. It is
-    /// verified by the root that this node trusts, or by a newer one that this root has signed,
-    /// directly or through others.
+    /// Checks that a manager in this node's cluster responds at `address` (`host:port`). The
+    /// manager is verified against this node's trusted root, or against a newer root that the
+    /// trusted root has signed directly or indirectly.
     ///
     /// # Errors
-    /// A text that says who answers instead, or why nobody does.
+    /// Returns a message that describes what responded instead, or why nothing did.
     pub fn check<'a>(&'a self, address: &'a str) -> BoxFuture<'a, Result<(), String>> {
         Box::pin(async move {
             let manager = ManagerAddress::from_address(address);

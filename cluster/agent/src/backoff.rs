@@ -1,9 +1,9 @@
-//! Delays between attempts to open a session, and between polls for a certificate.
+//! Backoff delays for opening sessions and polling for certificates.
 
 use std::time::Duration;
 
-/// Delay before the next attempt at a session: random, with an upper limit that grows from 0.1 s to
-/// 8 s, as in the Docker Engine.
+/// Random backoff between session attempts. The upper bound grows from 0.1 s to 8 s, as in Docker
+/// Engine.
 #[derive(Debug, Default)]
 pub(crate) struct SessionBackoff {
     max_delay: Duration,
@@ -18,7 +18,6 @@ impl SessionBackoff {
         self.max_delay = Duration::ZERO;
     }
 
-    /// Returns the delay before the next attempt.
     pub(crate) fn next(&mut self, random: u64) -> Duration {
         self.max_delay = (self.max_delay * 2 + MIN_SESSION_DELAY).min(MAX_SESSION_DELAY);
         random_below(self.max_delay, random)
@@ -28,8 +27,8 @@ impl SessionBackoff {
 const MIN_POLL_DELAY: Duration = Duration::from_secs(1);
 const MAX_POLL_DELAY: Duration = Duration::from_secs(30);
 
-/// Delay before a certificate's status is polled again, after `polls` answers without it: random
-/// below `min(1 s + 1 s × 2^(polls − 1), 30 s)`, as in swarmkit.
+/// Returns the delay before polling a certificate's status again after `polls` unsuccessful polls.
+/// As in swarmkit, it is a random value below `min(1 s + 1 s × 2^(polls − 1), 30 s)`.
 pub(crate) fn poll_delay(polls: u32, random: u64) -> Duration {
     let Some(doublings) = polls.checked_sub(1) else {
         return Duration::ZERO;

@@ -1,4 +1,4 @@
-//! State that the agent's loops share: session, renewal and worker.
+//! State shared by the agent's session, renewal, and worker loops.
 
 use std::{
     sync::{
@@ -31,27 +31,26 @@ use crate::{
     tasks::{containers::Containers, executor::Executor},
 };
 
-/// Time limit for connecting to a manager if another one can be tried.
+/// Connection timeout to use when there is another manager to try.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Settings and dependencies of an agent.
+/// An agent's settings and dependencies.
 pub struct AgentConfig {
-    /// Wall time.
+    /// The wall clock.
     pub clock: Arc<dyn Clock>,
-    /// This node's identity, which must exist, and its trust bundle. The agent replaces both while
-    /// it runs.
+    /// This node's identity (required) and trust bundle. The agent updates both as it runs.
     pub tls: Arc<LiveTls>,
-    /// The known managers, at least one.
+    /// The known managers. Must not be empty.
     pub managers: Vec<ManagerAddress>,
-    /// Stores the state that must outlive the process.
+    /// Storage for state that must survive a restart.
     pub store: Arc<dyn IdentityStore>,
     /// This node's own CA, if it is a manager.
     pub local_ca: Option<Arc<dyn LocalCa>>,
-    /// Runs the tasks.
+    /// The executor that runs tasks.
     pub executor: Arc<dyn Executor>,
-    /// The gate to the Docker Engine of this host, which runs the containers.
+    /// The gate to this host's Docker Engine, which runs the containers.
     pub gate: Option<Arc<Gate>>,
-    /// Facts that this node reports about itself.
+    /// Host information that this node reports.
     pub facts: HostFacts,
 }
 
@@ -66,21 +65,20 @@ pub(crate) struct AgentContext {
     pub(crate) node_id: String,
     pub(crate) status: watch::Sender<AgentStatus>,
     pub(crate) reports: Arc<Reports>,
-    /// All assigned tasks, native ones and containers; `None` until a manager has named them.
+    /// All assigned tasks, both native and container. `None` until a manager sends assignments.
     pub(crate) assigned: watch::Sender<Option<AssignedSet>>,
-    /// A manager requests a renewal before it is due.
+    /// Notified when a manager requests an early renewal.
     pub(crate) renew: Notify,
-    /// No manager accepts this node's certificate, or this node trusts no manager's.
+    /// Notified when no manager accepts this node's certificate, or the node trusts none of theirs.
     pub(crate) reclaim_needed: Notify,
-    /// An operator has added managers.
+    /// Notified when an operator adds managers.
     pub(crate) new_managers: Notify,
-    /// Requests of this node itself for a renewal.
+    /// Renewal requests that originate on this node.
     pub(crate) renewal_requests: RenewalRequests,
-    /// Counts renewals; a session with an older identity is restarted.
+    /// The number of renewals. A session that uses an older identity is restarted.
     pub(crate) renewals: watch::Sender<u64>,
-    /// The latest certificate request, to distinguish its answers from those to others.
+    /// The latest certificate request, used to recognize the responses that belong to it.
     newest_csr: Mutex<Option<String>>,
-    /// Recent failures of managers.
     recent_failures: Mutex<RecentFailures>,
 }
 
@@ -118,19 +116,19 @@ impl AgentContext {
         }
     }
 
-    /// Returns true if the current certificate has expired, or is not yet valid because it was
+    /// Returns true if the current certificate has expired, or isn't valid yet because it was
     /// issued while a clock was ahead.
     pub(crate) fn is_out_of_validity(&self) -> bool {
         let identity = self.tls.identity();
         identity.is_some_and(|identity| !identity.is_valid_at(self.now()))
     }
 
-    /// Returns true if this node's certificate is valid now, under these roots.
+    /// Returns true if this node's certificate is currently valid under these roots.
     pub(crate) fn is_valid_under(&self, trust: &TrustBundle) -> bool {
         !self.is_out_of_validity() && self.check_own_certificate(trust).is_ok()
     }
 
-    /// Checks that these roots verify this node's certificate.
+    /// Checks that this node's certificate chains to these roots.
     pub(crate) fn check_own_certificate(&self, trust: &TrustBundle) -> Result<(), ChainError> {
         let Some(credentials) = self.tls.credentials() else {
             return Ok(());
@@ -140,18 +138,17 @@ impl AgentContext {
         Ok(())
     }
 
-    /// Returns true if this node has a session.
     pub(crate) fn has_session(&self) -> bool {
         self.status.borrow().session.is_registered()
     }
 
-    /// This node's description, with what its Docker Engine adds.
+    /// Returns this node's description, including the details from its Docker Engine.
     pub(crate) fn describe(&self) -> NodeDescription {
         let engine = self.containers.description();
         self.facts.describe(&self.tls, engine.as_deref())
     }
 
-    /// The cluster of this node's certificate.
+    /// Returns the cluster ID in this node's certificate.
     pub(crate) fn cluster_id(&self) -> Option<String> {
         let identity = self.tls.identity();
         identity.map(|identity| identity.cluster_id.clone())
@@ -161,8 +158,8 @@ impl AgentContext {
         self.clock.now()
     }
 
-    /// Chooses a manager, if possible one that was not tried. Also returns true if another untried
-    /// one is left.
+    /// Chooses a manager, preferring untried ones. Also returns whether another untried manager
+    /// remains.
     pub(crate) fn choose_manager(&self, tried: &[String]) -> Option<(ManagerAddress, bool)> {
         let status = self.status.borrow();
         let managers = &status.managers;
@@ -173,15 +170,14 @@ impl AgentContext {
         Some((chosen.clone(), managers.iter().any(is_other)))
     }
 
-    /// The recent failures of managers.
     pub(crate) fn recent_failures(&self) -> MutexGuard<'_, RecentFailures> {
         self.recent_failures.lock()
     }
 
-    /// Connects to a manager, with a shorter time limit if another one can be tried.
+    /// Connects to a manager, using a shorter timeout if there is another manager to try.
     ///
     /// # Errors
-    /// [`DialError`], which is recorded as a failure of the manager.
+    /// Returns a [`DialError`] and records a failure for that manager.
     pub(crate) async fn dial(
         &self,
         manager: &ManagerAddress,
@@ -214,7 +210,7 @@ impl AgentContext {
     }
 }
 
-/// Requests for a renewal. Only a key that is made after a request fulfils it.
+/// Pending renewal requests. Only a key generated after a request satisfies it.
 #[derive(Debug, Default)]
 pub(crate) struct RenewalRequests {
     open: AtomicBool,
@@ -227,12 +223,12 @@ impl RenewalRequests {
         self.changed.notify_one();
     }
 
-    /// Clears the requests; called before a new key is made.
+    /// Clears the pending requests. Called before generating a new key.
     pub(crate) fn clear(&self) {
         self.open.store(false, Ordering::Release);
     }
 
-    /// Completes when there is an open request. Cancel-safe.
+    /// Waits until there is a pending request. Cancel-safe.
     pub(crate) async fn wait(&self) {
         while !self.open.load(Ordering::Acquire) {
             self.changed.notified().await;

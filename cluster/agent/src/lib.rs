@@ -1,8 +1,8 @@
-//! The agent of a node: it joins the cluster, renews the node's certificate, keeps a session with a
-//! manager and runs the assigned tasks.
+//! The node agent, which joins the cluster, renews the node's certificate, maintains a session with
+//! a manager, and runs the assigned tasks.
 //!
-//! [`join()`] turns a join token into an identity; [`Agent`] does the rest. The daemon stores the
-//! agent's state on disk, through [`IdentityStore`].
+//! [`join()`] turns a join token into an identity, and [`Agent`] does the rest. The daemon persists
+//! the agent's state through [`IdentityStore`].
 
 // `println!` and `eprintln!` panic if the output is full or closed.
 #![deny(clippy::print_stdout, clippy::print_stderr)]

@@ -14,11 +14,11 @@ pub struct AgentStatus {
     pub session: SessionStatus,
     /// The known managers.
     pub managers: Vec<ManagerAddress>,
-    /// The node object as last sent by a manager, with availability and desired role.
+    /// The latest node object from a manager, including the availability and desired role.
     pub node: Option<Arc<Node>>,
-    /// Next renewal of the certificate, and the error of the last one.
+    /// The time of the next certificate renewal, and the error from the last attempt.
     pub renewal: RenewalStatus,
-    /// Requests of managers that this node ignores, one sentence each.
+    /// A sentence describing each manager request that this node is ignoring.
     pub ignored: Vec<&'static str>,
     /// Number of running tasks.
     pub running_tasks: usize,
@@ -27,10 +27,10 @@ pub struct AgentStatus {
 /// State of a node's session.
 #[derive(Clone, Debug, Default)]
 pub enum SessionStatus {
-    /// There is no session yet, or the last one has ended; the agent retries.
+    /// There is no session yet, or the last session has ended. The agent keeps retrying.
     #[default]
     Connecting,
-    /// A manager could not be reached or returned an error; the agent retries.
+    /// A manager was unreachable or returned an error. The agent keeps retrying.
     Failing {
         /// Number of consecutive failures.
         failures: u32,
@@ -41,13 +41,14 @@ pub enum SessionStatus {
     Registered {
         /// The manager's address.
         manager: String,
-        /// Start of the session.
+        /// When the session started.
         since: OffsetDateTime,
     },
-    /// Managers refuse this node: it was removed, or its certificate is not accepted. The agent
-    /// retries. Tasks keep running, unless the node was removed and its executor stops orphans.
+    /// The managers reject this node because it was removed or its certificate isn't accepted. The
+    /// agent keeps retrying. Tasks keep running unless the node was removed and its executor stops
+    /// orphans.
     Refused {
-        /// What happened, and how to resolve it.
+        /// A description of the problem and how to fix it.
         error: String,
     },
 }
@@ -58,7 +59,7 @@ impl SessionStatus {
         matches!(self, SessionStatus::Registered { .. })
     }
 
-    /// The error of the last attempt, if there is one.
+    /// Returns the error from the last attempt, if any.
     pub fn error(&self) -> Option<&str> {
         match self {
             SessionStatus::Failing { error, .. } | SessionStatus::Refused { error } => Some(error),
@@ -67,13 +68,13 @@ impl SessionStatus {
     }
 }
 
-/// State of the certificate's renewal.
+/// State of certificate renewal.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RenewalStatus {
     /// Time of the next renewal.
     pub due: Option<OffsetDateTime>,
-    /// The error of the last renewal; `None` after a success.
+    /// The error from the last renewal, or `None` if it succeeded.
     pub error: Option<String>,
-    /// The reason why this node must reclaim its identity with its old key, if it must.
+    /// The reason that this node must rejoin with its old key, if any.
     pub reclaim_reason: Option<&'static str>,
 }

@@ -1,4 +1,4 @@
-//! Traits by which the agent stores its state and uses the node's own CA.
+//! Traits that the agent uses to store its state and to access the node's own CA.
 
 use std::{io, sync::Arc};
 
@@ -7,51 +7,50 @@ use waxseal_ca::{IssuerRules, NodeCredentials, TrustBundle};
 
 use crate::session::managers::ManagerAddress;
 
-/// The CA of this node, if it is a manager.
+/// This node's own CA, if it is a manager.
 pub trait LocalCa: Send + Sync {
-    /// Issues a recorded certificate for a key of this node; `None` if it is not the leader.
+    /// Issues and records a certificate for this node. Returns `None` if it isn't the leader.
     ///
     /// # Errors
-    /// The status that another manager would answer.
+    /// Returns the same status that a remote manager would return.
     fn issue<'a>(
         &'a self,
         csr_pem: &'a str,
     ) -> BoxFuture<'a, Option<Result<SelfIssuedChain, tonic::Status>>>;
 
-    /// Issues a short-lived certificate that is not recorded, since managers need valid
-    /// certificates before they can elect a leader; `None` without the root's key.
+    /// Issues a short-lived certificate without recording it, since managers need valid
+    /// certificates before they can elect a leader. Returns `None` if the root key isn't available.
     ///
     /// # Errors
-    /// The reason why this node gets no certificate.
+    /// Returns the reason that this node can't get a certificate.
     fn issue_temporary(&self, csr_pem: &str) -> Option<Result<SelfIssuedChain, tonic::Status>>;
 }
 
 /// A certificate that a node issued to itself.
 pub struct SelfIssuedChain {
-    /// The certificate and its intermediates, in PEM.
+    /// The certificate and its intermediates in PEM format.
     pub chain_pem: Vec<u8>,
-    /// The root in its own state, in PEM.
+    /// The root from the node's own state in PEM format.
     pub root_pem: Vec<u8>,
 }
 
-/// Stores a node's identity and the managers that it knows.
+/// Stores a node's identity and its known managers.
 ///
-/// The agent uses a new identity or trust bundle only after it is stored, so that after a restart
-/// the node is never behind what managers have seen.
+/// The agent uses a new identity or trust bundle only after storing it, so a restarted node is
+/// never behind what the managers have seen.
 pub trait IdentityStore: Send + Sync {
-    /// Stores certificate chain, key and trust bundle atomically. Called once for each certificate,
-    /// in order; the certificate's role is the node's from then on.
+    /// Atomically stores the certificate chain, key, and trust bundle. Called once per certificate,
+    /// in order. From then on, the node has the role in that certificate.
     fn save_identity<'a>(
         &'a self,
         credentials: &'a Arc<NodeCredentials>,
         trust: &'a Arc<TrustBundle>,
     ) -> BoxFuture<'a, io::Result<()>>;
 
-    /// Stores the trust bundle only.
+    /// Stores only the trust bundle.
     fn save_trust<'a>(&'a self, trust: &'a TrustBundle) -> BoxFuture<'a, io::Result<()>>;
 
-    /// Stores the rules about accepted issuers under this trust bundle. Unchanged ones are not
-    /// written again.
+    /// Stores the issuer rules for this trust bundle. Skips the write if they haven't changed.
     fn save_issuers<'a>(
         &'a self,
         rules: &'a IssuerRules,

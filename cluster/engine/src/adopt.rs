@@ -1,8 +1,8 @@
-//! Takes over an engine that was a node of its own, with its containers running.
+//! Takes over an engine that was a separate node, without stopping its containers.
 //!
-//! The managers send the engine here. It comes with its former certificate, which the gate accepts for
-//! this one node. Until its tasks are this node's, the gate holds it; then it renews its certificate, and
-//! gets one from the gate.
+//! The managers redirect the engine to the gate. It connects with its previous certificate, which
+//! the gate accepts for this one node. The gate keeps the engine on hold until its tasks have been
+//! reassigned to this node. The engine then renews its certificate and gets one from the gate.
 
 use std::{fs, io, path::Path, sync::Arc};
 
@@ -11,23 +11,23 @@ use waxseal_ca::TrustBundle;
 
 use crate::{Gate, context::GateContext};
 
-/// Where an engine finds the gate.
+/// The details that an engine needs to connect to the gate.
 #[derive(Clone, Debug)]
 pub struct GateOffer {
-    /// The gate's own node id.
+    /// The gate's own node ID.
     pub gate_id: String,
-    /// `host:port`.
+    /// The gate's address as `host:port`.
     pub gate_addr: String,
-    /// The gate's root in PEM.
+    /// The gate's root in PEM format.
     pub gate_root: Vec<u8>,
 }
 
 impl Gate {
-    /// Accepts an engine that has a certificate of the cluster as the node `former_id`. It runs the
-    /// containers of `node_id` from now on.
+    /// Prepares to accept an engine whose cluster certificate has the node ID `former_id`. From now
+    /// on, that engine runs the containers for `node_id`.
     ///
     /// # Errors
-    /// If `roots`, the cluster's in PEM, cannot be used.
+    /// Fails if `roots`, the cluster's roots in PEM format, is invalid.
     pub fn expect(
         &self,
         former_id: &str,
@@ -51,14 +51,14 @@ impl Gate {
         })
     }
 
-    /// Waits until that engine is here.
+    /// Waits until the expected engine has connected.
     pub async fn arrived(&self) {
-        // The gate keeps the sender.
+        // This can't fail because the gate holds the sender.
         let _ = self.context.arrived.subscribe().wait_for(|has| *has).await;
     }
 }
 
-/// Also accepts certificates below these roots.
+/// Trusts these roots in addition to the gate's own root.
 fn trust(context: &GateContext, roots: &[u8]) -> Result<(), waxseal_ca::TrustError> {
     let tls = &context.certificates.tls;
     let own = context.certificates.root_pem().as_bytes();
@@ -69,18 +69,18 @@ fn trust(context: &GateContext, roots: &[u8]) -> Result<(), waxseal_ca::TrustErr
 }
 
 impl GateContext {
-    /// Trusts what the record says that it has to, at the start.
+    /// At startup, restores trust in the previous roots if a takeover was in progress.
     pub(crate) fn resume_adoption(&self) {
         let roots = self.former_roots();
         if roots.is_empty() {
             return;
         }
         if let Err(error) = trust(self, &roots) {
-            tracing::warn!(%error, "the Docker Engine of this host cannot show its former certificate");
+            tracing::warn!(%error, "cannot accept the previous certificate of this host's Docker Engine");
         }
     }
 
-    /// Ends the time in which the former certificate counts: the engine has one of the gate.
+    /// Stops accepting the previous certificate, now that the engine has one from the gate.
     pub(crate) fn finish_adoption(&self) {
         if self.former_roots().is_empty() {
             return;
@@ -95,15 +95,16 @@ impl GateContext {
             tls.swap_trust(Arc::new(own));
         }
         self.arrived.send_replace(false);
-        tracing::info!("the Docker Engine of this host belongs to this node now");
+        tracing::info!("this host's Docker Engine now belongs to this node");
     }
 }
 
-/// Corrects the addresses that an engine reads at its next start: its host has moved, or it was taken over.
-/// Then it listened everywhere, also on the gate's own address, and knew another manager.
+/// Updates the addresses that the engine reads at its next start, after a host address change or a
+/// takeover. Before a takeover, the engine listened on all addresses, including the gate's, and
+/// used a different manager.
 ///
 /// # Errors
-/// If its file cannot be read or written.
+/// Fails if the engine's state file can't be read or written.
 pub(crate) fn correct_addresses(root: &Path, own: &str, gate: &str) -> io::Result<()> {
     let path = root.join("swarm/docker-state.json");
     let former: Value = serde_json::from_slice(&fs::read(&path)?)?;

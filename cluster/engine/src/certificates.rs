@@ -1,8 +1,8 @@
-//! The gate's CA, which is this host's alone: it certifies the gate and the engine for good.
+//! The gate's host-local CA, which issues non-expiring certificates to the gate and the engine.
 //!
-//! The cluster does not trust it, and the engine trusts nothing else. So a rotation of the cluster's
-//! root, a renewal or a wrong clock never touches the engine, and a stolen key of the engine opens
-//! one loopback port of one host.
+//! The cluster doesn't trust this CA, and the engine trusts nothing else. As a result, root
+//! rotations, renewals, and clock errors never affect the engine, and a stolen engine key gives
+//! access to only one loopback port on one host.
 
 use std::{net::Ipv4Addr, sync::Arc};
 
@@ -16,15 +16,15 @@ use crate::record::GateRecord;
 
 type AnyError = Box<dyn std::error::Error + Send + Sync>;
 
-/// The CA with the gate's own certificate.
+/// The CA and the gate's own certificate.
 pub(crate) struct Certificates {
     root: RootAuthority,
     organization: String,
-    /// The gate's identity and trust, for its listener.
+    /// The identity and trust bundle for the gate's listener.
     pub(crate) tls: Arc<LiveTls>,
 }
 
-/// A record with a new CA and new names, for a gate at this address.
+/// Creates a record with a new CA and new IDs for a gate at this address.
 pub(crate) fn new_record(address: Ipv4Addr) -> Result<GateRecord, AnyError> {
     let root = RootAuthority::generate_permanent()?;
     let id = || random_id(getrandom::fill);
@@ -39,7 +39,7 @@ pub(crate) fn new_record(address: Ipv4Addr) -> Result<GateRecord, AnyError> {
 }
 
 impl Certificates {
-    /// Loads the CA of a record and issues a new certificate for the gate.
+    /// Loads the CA from a record and issues a new certificate for the gate.
     pub(crate) fn load(
         record: &GateRecord,
         clock: Arc<dyn Clock>,
@@ -64,12 +64,11 @@ impl Certificates {
         })
     }
 
-    /// The root in PEM.
     pub(crate) fn root_pem(&self) -> &str {
         self.root.cert_pem()
     }
 
-    /// Certifies the engine as this node.
+    /// Issues the engine a certificate with this node ID.
     pub(crate) fn certify(&self, node_id: &str, csr_pem: &[u8]) -> Result<String, AnyError> {
         let csr = Csr::parse(csr_pem)?;
         let (organization, role) = (&self.organization, Role::Worker);
@@ -79,7 +78,7 @@ impl Certificates {
         Ok(issued.pem)
     }
 
-    /// A new join token, which the caller has to remember.
+    /// Generates a join token. The caller is responsible for storing it.
     pub(crate) fn new_token(&self) -> Result<JoinToken, getrandom::Error> {
         let mut secret = [0u8; TOKEN_SECRET_BYTES];
         getrandom::fill(&mut secret)?;

@@ -1,4 +1,4 @@
-//! State that the gate's services and loops share.
+//! State shared by the gate's services and loops.
 
 use std::{
     net::{IpAddr, Ipv4Addr},
@@ -34,43 +34,43 @@ use crate::{
     record::{GateRecord, GateStore},
 };
 
-/// Additional time in which an engine finds a gate that was away itself.
+/// Extra time for the engine to reconnect after the gate itself was down.
 pub(crate) const START_TIMEOUT: Duration = Duration::from_secs(25);
 
 pub(crate) struct GateContext {
     pub(crate) certificates: Certificates,
     store: Arc<dyn GateStore>,
     record: Mutex<GateRecord>,
-    /// What the cluster has sent for the engine.
+    /// The data that the cluster has sent for the engine.
     pub(crate) cluster: watch::Sender<FromCluster>,
-    /// The connection to this node's manager, while there is one.
+    /// The connection to this node's manager, if there is one.
     pub(crate) manager: watch::Sender<Option<ManagerChannel>>,
-    /// True if a request already waited in vain for that connection.
+    /// True if a request has already timed out waiting for that connection.
     pub(crate) manager_overdue: AtomicBool,
     /// Signals that standalone containers may have failed to attach to their networks.
     pub(crate) restart_due: Notify,
-    /// The membership that the engine should have.
+    /// The engine's desired membership.
     pub(crate) wanted: watch::Sender<Wanted>,
     pub(crate) status: watch::Sender<EngineStatus>,
     pub(crate) statuses: Statuses,
     pub(crate) logs: Subscriptions,
-    /// The engine's session, open or ended.
+    /// The engine's latest session, which may have ended.
     pub(crate) session: Mutex<Option<Arc<Session>>>,
-    /// True once an engine that is taken over is here.
+    /// True once an engine that is being taken over has connected.
     pub(crate) arrived: watch::Sender<bool>,
-    /// When the engine was heard last, or the gate began to wait for it.
+    /// When the engine was last heard from, or when the gate started waiting for it.
     pub(crate) heard: Mutex<Instant>,
-    /// The number of the key set that the engine's process received last; 0 if that was before this daemon
-    /// started, `None` if the process is new.
+    /// The number of the last key set sent to the engine process. This is 0 if its keys predate
+    /// this daemon process, and `None` if the engine process is new.
     pub(crate) keys_given: Mutex<Option<u64>>,
-    /// True while the engine's process has not been told of its node.
+    /// True until the engine process has been sent its node object.
     pub(crate) engine_is_new: AtomicBool,
-    /// The join that runs now.
+    /// The join in progress.
     pub(crate) joining: Mutex<Option<OpenJoin>>,
 }
 
-/// What the cluster has sent for the engine. Without a node the gate holds the engine: it stays
-/// connected, and its containers run on.
+/// The data that the cluster has sent for the engine. Until there is a node, the gate keeps the
+/// engine on hold, so it stays connected and its containers keep running.
 #[derive(Clone, Default)]
 pub(crate) struct FromCluster {
     pub(crate) node: Option<Arc<Node>>,
@@ -78,29 +78,29 @@ pub(crate) struct FromCluster {
     pub(crate) assigned: Option<Arc<AssignedSet>>,
 }
 
-/// The membership that the engine should have.
+/// The engine's desired membership.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Wanted {
-    /// Not known yet: this host's node is starting, or locked. The engine stays as it is.
+    /// Not known yet because the node is starting or locked. The engine is left as it is.
     #[default]
     Unknown,
-    /// It runs the containers of this node.
+    /// The engine should run this node's containers.
     Member(Membership),
-    /// This host is in no cluster.
+    /// This host isn't in a cluster.
     Nothing,
 }
 
 /// The node that an engine belongs to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Membership {
-    /// The id of this host's node.
+    /// This host's node ID.
     pub node_id: String,
     /// The address at which other hosts reach the engine.
     pub address: IpAddr,
 }
 
 impl Wanted {
-    /// The address that the engine's gossip listens on.
+    /// Returns the address that the engine listens on for gossip.
     pub(crate) fn address(&self) -> Option<IpAddr> {
         match self {
             Wanted::Member(membership) => Some(membership.address),
@@ -109,25 +109,25 @@ impl Wanted {
     }
 }
 
-/// A join of the engine that this daemon has asked for.
+/// An engine join that this daemon started.
 pub(crate) struct OpenJoin {
-    /// Empty once it was used.
+    /// `None` once the token has been used.
     pub(crate) token: Option<JoinToken>,
     pub(crate) node_id: String,
-    /// The request and the certificate, once it was issued.
+    /// The request and its certificate, once issued.
     pub(crate) issued: Option<(Vec<u8>, String)>,
 }
 
-/// What is known of the engine.
+/// The engine's last known status.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct EngineStatus {
-    /// How the engine describes itself; `None` while it runs no containers for this node.
+    /// The engine's description of itself. `None` while it isn't running this node's containers.
     pub description: Option<Arc<NodeDescription>>,
-    /// True while it is connected.
+    /// Whether the engine is connected.
     pub connected: bool,
-    /// Why it does not run this node's containers, or not all, and what to do about it.
+    /// Why the engine can't run some or all of this node's containers, and how to fix it.
     pub problem: Option<String>,
-    /// Names of its authorization plugins, as of the last check.
+    /// Names of the engine's authorization plugins, as of the last check.
     pub authorization_plugins: Vec<String>,
 }
 
@@ -138,7 +138,7 @@ impl GateContext {
         store: Arc<dyn GateStore>,
     ) -> GateContext {
         let status = EngineStatus {
-            // It may have run on while this daemon was away.
+            // The engine may have kept running while this daemon was down.
             description: record.description.clone().map(Arc::new),
             ..EngineStatus::default()
         };
@@ -163,19 +163,19 @@ impl GateContext {
         }
     }
 
-    /// The gate's address, for its port and for that of the gossip.
+    /// Returns the gate's address, which is used for both the gate and gossip ports.
     pub(crate) fn address(&self) -> Ipv4Addr {
         let address = self.record.lock().address.parse();
         address.unwrap_or(Ipv4Addr::LOCALHOST)
     }
 
-    /// The id of this host's node as the engine has it; empty while it is not behind the gate.
+    /// Returns the node ID that the engine uses. Empty while the engine isn't behind the gate.
     pub(crate) fn node_id(&self) -> String {
         self.record.lock().node_id.clone()
     }
 
-    /// The gate as the only manager that the engine knows. Its id is not that of the host's node: the
-    /// engine would take the gate for itself, and would be introduced to no other engine.
+    /// Returns the gate as the engine's only manager. The gate's ID must differ from the node ID,
+    /// or the engine would mistake the gate for itself and never be introduced to other engines.
     pub(crate) fn managers(&self) -> Vec<WeightedPeer> {
         let gate_id = self.record.lock().gate_id.clone();
         let peer = ManagerPeer {
@@ -188,12 +188,12 @@ impl GateContext {
         }]
     }
 
-    /// The address that the engine joins.
+    /// Returns the address that the engine joins.
     pub(crate) fn manager_address(&self) -> String {
         format!("{}:{}", self.address(), crate::PORT)
     }
 
-    /// Changes the record. What cannot be stored is used anyway, and told.
+    /// Updates the record. If it can't be saved, logs a warning and uses the change anyway.
     pub(crate) fn change_record(&self, change: impl FnOnce(&mut GateRecord)) {
         let mut record = self.record.lock();
         let before = record.clone();
@@ -202,25 +202,26 @@ impl GateContext {
             return;
         }
         if let Err(error) = self.store.save(&record.encode_checked()) {
-            tracing::warn!(%error, "what is known of the Docker Engine cannot be stored");
+            tracing::warn!(%error, "failed to save the gate's record for the Docker Engine");
         }
     }
 
-    /// The address or interface for the traffic of containers; empty if the operator named none.
+    /// Returns the address or interface for container traffic. Empty if the operator didn't set
+    /// one.
     pub(crate) fn data_path(&self) -> String {
         self.record.lock().data_path.clone()
     }
 
-    /// The roots of the certificate that an engine which is taken over still has.
+    /// Returns the roots for the previous certificate of an engine that is being taken over.
     pub(crate) fn former_roots(&self) -> Vec<u8> {
         self.record.lock().former_roots.clone()
     }
 
-    /// Checks that the caller is the engine, by the certificate that the gate has issued to it, or by that
-    /// of the node that it was before. Every user and every container on the host's network can connect.
+    /// Checks that the caller is the engine, using either the certificate from the gate or its
+    /// previous node certificate. Any user or container on the host's network can connect.
     ///
     /// # Errors
-    /// `Unauthenticated` and `PermissionDenied`.
+    /// Returns `Unauthenticated` or `PermissionDenied`.
     pub(crate) fn check_engine<T>(&self, request: &Request<T>) -> Result<Certified, Status> {
         let identity = Peer::of(request)?.member()?;
         let record = self.record.lock();
@@ -229,18 +230,18 @@ impl GateContext {
             Role::Worker if is(&record.node_id) => Ok(Certified::Here),
             Role::Worker if is(&record.former_id) => Ok(Certified::Before),
             _ => Err(Status::permission_denied(
-                "Permission denied: only the Docker Engine of this node may call",
+                "Permission denied: only this node's Docker Engine may make this call",
             )),
         }
     }
 
-    /// Records that the engine was heard.
+    /// Records that the engine was just heard from.
     pub(crate) fn heard_now(&self) {
         *self.heard.lock() = Instant::now();
     }
 
-    /// Returns true if this host has another address than when the engine joined. Overlay networks would
-    /// not work. Only an engine that was just started joins again, as it has no tasks to lose.
+    /// Returns true if the host's address has changed since the engine joined, which breaks overlay
+    /// networks. Only a newly started engine joins again, since it has no tasks to lose.
     pub(crate) fn must_join_again(&self) -> bool {
         let address = self.wanted.borrow().address();
         let joined = self.record.lock().engine_address.parse::<IpAddr>();
@@ -248,20 +249,20 @@ impl GateContext {
         has_moved && self.engine_is_new.load(Ordering::Relaxed)
     }
 
-    /// Returns true if the cluster has no task for the engine, also none for a container of a user's own
-    /// in one of its networks.
+    /// Returns true if the cluster has no unfinished tasks for the engine, including network
+    /// attachments for standalone containers.
     pub(crate) fn has_no_tasks(&self) -> bool {
         let cluster = self.cluster.borrow();
         let assigned = cluster.assigned.as_ref();
         assigned.is_some_and(|assigned| self.statuses.have_all_ended(assigned))
     }
 
-    /// Returns true while the engine may not have found the gate yet.
+    /// Returns true while the engine may not have had time to connect to the gate.
     pub(crate) fn is_starting(&self) -> bool {
         Instant::now() < *self.heard.lock()
     }
 
-    /// Ends the engine's session. If it comes back, it describes itself in a new one.
+    /// Ends the engine's session. If the engine reconnects, it sends a new description.
     pub(crate) fn disconnect(&self) {
         if let Some(session) = self.session.lock().take() {
             session.end();

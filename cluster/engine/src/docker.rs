@@ -1,4 +1,4 @@
-//! The few calls that the gate makes to the engine's own API: its state in swarm mode, join, leave.
+//! A minimal Docker Engine API client, mainly for reading the swarm state, joining, and leaving.
 
 use std::{
     path::{Path, PathBuf},
@@ -14,36 +14,36 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tokio::{net::UnixStream, time::timeout};
 use tokio_util::task::AbortOnDropHandle;
 
-/// Timeout for an answer. An engine gives up a join after 20 s and continues it in the background; a
-/// leave waits for the containers to end.
+/// Response timeout. The engine stops waiting for a join after 20 s and continues it in the
+/// background, and a leave waits for containers to stop.
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// Limit for an answer; `/info` has some kilobytes.
+/// Maximum response size. `/info` returns a few kilobytes.
 const MAX_BYTES: usize = 4 << 20;
 
-/// The socket of an engine.
+/// The path of an engine's API socket.
 #[derive(Clone, Debug)]
 pub(crate) struct DockerSocket(PathBuf);
 
-/// Why a call to the engine failed.
+/// An error from calling the engine.
 #[derive(Debug, thiserror::Error)]
 pub enum DockerError {
-    /// No answer, or none that is understood.
-    #[error("the Docker Engine does not answer at {}: {reason}", socket.display())]
+    /// The engine didn't respond, or its response couldn't be parsed.
+    #[error("cannot reach the Docker Engine at {}: {reason}", socket.display())]
     Unreachable {
-        /// Its socket.
+        /// Path of the engine's socket.
         socket: PathBuf,
-        /// What happened.
+        /// The underlying error.
         reason: String,
     },
-    /// The engine's own text.
+    /// The engine returned an error.
     #[error("{message}")]
     Refused {
-        /// What the engine said.
+        /// The engine's error message.
         message: String,
     },
 }
 
-/// What the gate reads of `/info`.
+/// The fields that the gate reads from `/info`.
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub(crate) struct Info {
@@ -65,7 +65,7 @@ pub(crate) struct SwarmInfo {
     #[serde(rename = "NodeID")]
     pub(crate) node_id: String,
     pub(crate) node_addr: String,
-    /// `inactive`, `pending`, `active`, `error` or `locked`.
+    /// `inactive`, `pending`, `active`, `error`, or `locked`.
     pub(crate) local_node_state: String,
     pub(crate) control_available: bool,
     pub(crate) error: String,
@@ -95,20 +95,20 @@ pub(crate) struct Join<'a> {
 /// The state of a container.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ContainerState {
-    /// It runs.
+    /// The container is running.
     Running {
-        /// Its first process.
+        /// PID of the container's main process.
         pid: u32,
-        /// When that started, in the engine's words.
+        /// The start time, as formatted by the engine.
         started_at: String,
     },
-    /// All its processes are frozen.
+    /// All of the container's processes are frozen.
     Paused,
-    /// It does not run.
+    /// The container isn't running.
     Stopped,
 }
 
-/// The part of a container's description that tells whether it runs.
+/// The part of a container inspect response that holds its state.
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 struct Inspected {
@@ -158,7 +158,7 @@ impl DockerSocket {
         let path = format!("/containers/{id}/json");
         let state = match self.call(Method::GET, &path, Bytes::new()).await {
             Ok(body) => self.parse::<Inspected>(&body)?.state,
-            // It was removed meanwhile.
+            // The container was removed in the meantime.
             Err(DockerError::Refused { .. }) => InspectedState::default(),
             Err(error) => return Err(error),
         };
@@ -203,13 +203,13 @@ impl DockerSocket {
             }
             let message = match serde_json::from_slice::<ErrorBody>(&body) {
                 Ok(error) => error.message,
-                Err(_) => format!("the Docker Engine answered {status}"),
+                Err(_) => format!("the Docker Engine responded with {status}"),
             };
             Err(DockerError::Refused { message })
         };
         match timeout(TIMEOUT, exchange).await {
             Ok(answer) => answer,
-            Err(_) => Err(self.unreachable(&"no answer in time")),
+            Err(_) => Err(self.unreachable(&"the request timed out")),
         }
     }
 
@@ -254,7 +254,7 @@ mod tests {
 
     use super::*;
 
-    /// An engine that gives one answer.
+    /// Starts a fake engine that sends one fixed response.
     async fn answering(answer: &'static str) -> (tempfile::TempDir, DockerSocket) {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("s");

@@ -1,9 +1,8 @@
-//! The gate: a small swarm manager on the loopback interface, for the Docker Engine of this host alone.
+//! The gate, a small swarm manager on the loopback interface that serves only this host's engine.
 //!
-//! The engine runs the containers of this host's node. It never meets the cluster's root, its
-//! certificates or its managers, so that no rotation, renewal or change of the leader touches it.
-//! While this node is locked or has no manager, the gate holds the engine: it stays connected and its
-//! containers run on.
+//! The engine runs this node's containers. It never sees the cluster's root, certificates, or
+//! managers, so rotations, renewals, and leader changes don't affect it. While this node is locked
+//! or has no manager, the gate keeps the engine connected so that its containers keep running.
 
 // `println!` and `eprintln!` panic if the output is full or closed.
 #![deny(clippy::print_stdout, clippy::print_stderr)]
@@ -61,45 +60,45 @@ use crate::{
     services::{attach, ca, gossip, log_broker},
 };
 
-/// The gate's port. Only root can listen below 1024, so that no other user takes it while the daemon
-/// is away.
+/// The gate's port. Only root can listen on ports below 1024, so no other user can take it while
+/// the daemon is down.
 const PORT: u16 = 237;
-/// Loopback addresses to choose from, for several daemons on one host.
+/// Loopback addresses to choose from, so that several daemons can run on one host.
 const ADDRESSES: std::ops::RangeInclusive<u8> = 2..=62;
-/// Interval between attempts to listen while another process has the port.
+/// Interval between attempts to listen while another process is using the port.
 const BUSY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Settings and dependencies of a gate.
+/// A gate's settings and dependencies.
 pub struct GateConfig {
-    /// Wall time.
+    /// The wall clock.
     pub clock: Arc<dyn Clock>,
-    /// Keeps the gate's own record.
+    /// Storage for the gate's record.
     pub store: Arc<dyn GateStore>,
-    /// The engine's socket.
+    /// Path of the engine's socket.
     pub docker: PathBuf,
-    /// True if TLS 1.2 is accepted, from old engines.
+    /// Whether to accept TLS 1.2, for old engines.
     pub allow_tls12: bool,
 }
 
-/// A gate cannot be started.
+/// An error from starting a gate.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum GateError {
-    /// Its record cannot be read or written.
-    #[error("the record of this host's Docker Engine cannot be used")]
+    /// The gate's record can't be read or written.
+    #[error("cannot read or write the gate's record for this host's Docker Engine")]
     Record(#[source] Box<dyn std::error::Error + Send + Sync>),
     /// No loopback address is free.
     #[error(
-        "port {PORT} is taken on all loopback addresses, or this daemon is not root, which the gate to \
-         this host's Docker Engine needs"
+        "cannot start the gate to this host's Docker Engine: either port {PORT} is in use on all \
+         loopback addresses, or this daemon is not running as root"
     )]
     NoAddress,
-    /// Its certificates cannot be made.
-    #[error("the certificates for this host's Docker Engine cannot be made")]
+    /// The gate's certificates can't be created.
+    #[error("failed to create the certificates for this host's Docker Engine")]
     Certificates(#[source] Box<dyn std::error::Error + Send + Sync>),
 }
 
-/// A running gate. Dropping it ends its connections; the engine and its containers run on.
+/// A running gate. Dropping it closes its connections, but the engine's containers keep running.
 pub struct Gate {
     context: Arc<GateContext>,
     docker: PathBuf,
@@ -107,10 +106,10 @@ pub struct Gate {
 }
 
 impl Gate {
-    /// Starts the gate, which holds the engine until this node is a member of a cluster.
+    /// Starts the gate, which keeps the engine on hold until this node is a cluster member.
     ///
     /// # Errors
-    /// [`GateError`].
+    /// See [`GateError`].
     pub fn start(config: GateConfig) -> Result<Gate, GateError> {
         let record = load(&*config.store)?;
         let clock = Arc::clone(&config.clock);
@@ -147,18 +146,18 @@ impl Gate {
         })
     }
 
-    /// The engine's socket.
+    /// Returns the path of the engine's socket.
     pub fn socket(&self) -> &Path {
         &self.docker
     }
 
-    /// What is known of the engine, and its changes.
+    /// Subscribes to the engine's status.
     pub fn status(&self) -> watch::Receiver<EngineStatus> {
         self.context.status.subscribe()
     }
 
-    /// Has the engine join as this node, or leave if this host is in no cluster. A node that is
-    /// starting or locked says nothing.
+    /// Makes the engine join as this node, or leave if `membership` is `None`. A node that is
+    /// starting or locked doesn't call this.
     pub fn set_membership(&self, membership: Option<Membership>) {
         let wanted = membership.map_or(Wanted::Nothing, Wanted::Member);
         self.context.wanted.send_if_modified(|now| {
@@ -168,7 +167,7 @@ impl Gate {
         });
     }
 
-    /// Takes another address of this host, for an engine that runs this node's containers.
+    /// Updates this host's address if the engine is running this node's containers.
     pub fn change_address(&self, address: IpAddr) {
         self.context.wanted.send_if_modified(|now| match now {
             Wanted::Member(membership) if membership.address != address => {
@@ -179,35 +178,35 @@ impl Gate {
         });
     }
 
-    /// Sets the address or interface that the engine uses for the traffic of containers between hosts
-    /// from its next join on. An empty one is that at which it joins.
+    /// Sets the address or interface for container traffic between hosts, starting with the
+    /// engine's next join. An empty value means the address that the engine joins with.
     pub fn set_data_path(&self, address: &str) {
         self.context
             .change_record(|record| address.clone_into(&mut record.data_path));
     }
 
-    /// Waits until the engine runs this node's containers. Returns false if it does not, for a reason that
-    /// [`Gate::status`] has.
+    /// Waits until the engine is ready to run this node's containers. Returns false if it can't, in
+    /// which case [`Gate::status`] has the reason.
     pub async fn joined(&self) -> bool {
         let mut status = self.context.status.subscribe();
         let is_decided =
             |status: &EngineStatus| status.description.is_some() || status.problem.is_some();
-        // The gate keeps the sender.
+        // This can't fail because the gate holds the sender.
         let decided = status.wait_for(is_decided).await;
         decided.is_ok_and(|status| status.description.is_some())
     }
 
-    /// Waits until the engine has left, or is taken back. The service tasks end before that.
+    /// Waits until the engine has left, which stops its service tasks, or is asked to join again.
     pub async fn left(&self) {
         let mut status = self.context.status.subscribe();
         let is_gone = |_: &EngineStatus| {
             self.context.node_id().is_empty() || *self.context.wanted.borrow() != Wanted::Nothing
         };
-        // The gate keeps the sender.
+        // This can't fail because the gate holds the sender.
         let _ = status.wait_for(is_gone).await;
     }
 
-    /// Takes what the cluster says of this node and its networks.
+    /// Applies the cluster's latest node object and network keys.
     pub fn follow_node(&self, node: &Node, keys: Vec<EncryptionKey>) {
         self.context.cluster.send_modify(|cluster| {
             cluster.node = Some(Arc::new(node.clone()));
@@ -215,7 +214,7 @@ impl Gate {
         });
     }
 
-    /// Takes the containers that are assigned to this node.
+    /// Sets the container tasks that are assigned to this node.
     pub fn assign(&self, assigned: AssignedSet) {
         let assigned = Arc::new(assigned);
         let is_adopting = !self.context.former_roots().is_empty();
@@ -227,7 +226,7 @@ impl Gate {
             .send_modify(|cluster| cluster.assigned = Some(assigned));
     }
 
-    /// Ends all containers of this node. Returns false if it had none.
+    /// Stops all of this node's containers. Returns false if there were none.
     pub fn end_all(&self) -> bool {
         let assigned = self.context.cluster.borrow().assigned.clone();
         let had_tasks = assigned.is_none_or(|set| !set.tasks.is_empty());
@@ -237,10 +236,10 @@ impl Gate {
         had_tasks
     }
 
-    /// The state of a container.
+    /// Returns the state of a container.
     ///
     /// # Errors
-    /// When the engine does not answer.
+    /// Fails if the engine doesn't respond.
     pub fn container_state<'a>(
         &'a self,
         id: &'a str,
@@ -248,12 +247,12 @@ impl Gate {
         Box::pin(async move { DockerSocket::new(&self.docker).container_state(id).await })
     }
 
-    /// Changes who receives the statuses of containers.
+    /// Sets the receiver for container statuses.
     pub fn set_status_receiver(&self, receiver: Option<Arc<dyn StatusReceiver>>) {
         self.context.statuses.receive(receiver);
     }
 
-    /// Sets the connection to a manager, for questions of the engine.
+    /// Sets the manager connection that the engine's requests are forwarded to.
     pub fn set_manager(&self, manager: Option<ManagerChannel>) {
         if manager.is_some() {
             self.context.manager_overdue.store(false, Ordering::Relaxed);
@@ -262,7 +261,7 @@ impl Gate {
         self.context.manager.send_replace(manager);
     }
 
-    /// The output of containers; `None` if the engine is away and the reader does not follow.
+    /// Subscribes to container output. Returns `None` if the engine is offline, unless following.
     pub fn logs(&self, subscription: SubscriptionMessage) -> Option<LogStream> {
         self.context.logs.open(subscription)
     }
@@ -289,7 +288,7 @@ fn routes(context: &Arc<GateContext>) -> Routes {
         )
 }
 
-/// Serves the engine, as soon as the port is free. Never returns.
+/// Serves the engine as soon as the port is free. Never returns.
 async fn serve(acceptor: Acceptor, address: SocketAddr) {
     let mut was_busy = false;
     let _listening: Listening = loop {
@@ -298,7 +297,8 @@ async fn serve(acceptor: Acceptor, address: SocketAddr) {
             Ok(listening) => break listening,
             Err(error) => {
                 if !was_busy {
-                    tracing::warn!(%address, %error, "this host's Docker Engine waits until the port is free");
+                    tracing::warn!(%address, %error, "the gate's port is in use; this host's Docker Engine cannot connect \
+                         until it is free");
                 }
                 was_busy = true;
                 sleep(BUSY_INTERVAL).await;
@@ -308,7 +308,7 @@ async fn serve(acceptor: Acceptor, address: SocketAddr) {
     std::future::pending().await
 }
 
-/// Loads the gate's record, or makes the first one.
+/// Loads the gate's record, creating it if necessary.
 fn load(store: &dyn GateStore) -> Result<GateRecord, GateError> {
     let unusable = |error: Box<dyn std::error::Error + Send + Sync>| GateError::Record(error);
     let stored = store.load().map_err(|error| unusable(error.into()))?;
@@ -316,8 +316,8 @@ fn load(store: &dyn GateStore) -> Result<GateRecord, GateError> {
         Some(Ok(record)) => return Ok(record),
         Some(Err(error @ RecordError::TooNew(_))) => return Err(unusable(Box::new(error))),
         Some(Err(RecordError::Damaged)) => tracing::warn!(
-            "the record of this host's Docker Engine is damaged and is made again; the engine joins \
-             again, which ends its service tasks"
+            "the gate's record is corrupt and will be re-created; this host's Docker Engine will \
+             join again, which stops its service tasks"
         ),
         None => {}
     }
@@ -328,8 +328,8 @@ fn load(store: &dyn GateStore) -> Result<GateRecord, GateError> {
     Ok(record)
 }
 
-/// A free loopback address. A manager may have port 2377 of every address, and an engine that is a node
-/// of its own the gossip's port, until it is behind the gate.
+/// Finds a free loopback address. A manager may hold port 2377 on every address, and an engine that
+/// is still a separate node may hold the gossip port until it moves behind the gate.
 fn free_address() -> Option<Ipv4Addr> {
     let is_free = |address: &Ipv4Addr, port: u16| TcpListener::bind((*address, port)).is_ok();
     let addresses = ADDRESSES.map(|last| Ipv4Addr::new(127, 0, 0, last));

@@ -1,5 +1,4 @@
-//! The log broker that the engine talks to: it passes the output of containers on to the readers that
-//! the cluster names.
+//! The log broker for the engine, which forwards container output to the cluster's subscribers.
 
 use std::{collections::HashMap, sync::Arc};
 
@@ -7,16 +6,16 @@ use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use waxseal_wire::swarmkit::{PublishLogsMessage, SubscriptionMessage};
 
-/// Batches between the engine and a reader; beyond that the engine waits.
+/// Number of batches buffered between the engine and a reader before the engine has to wait.
 const QUEUE: usize = 2;
 
-/// The readers of containers' output.
+/// The subscribers to container output.
 #[derive(Clone, Default)]
 pub(crate) struct Subscriptions(Arc<Mutex<Open>>);
 
 #[derive(Default)]
 struct Open {
-    /// The engine's stream.
+    /// The engine's subscription stream.
     engine: Option<mpsc::UnboundedSender<SubscriptionMessage>>,
     /// While the engine is disconnected, these readers wait for it.
     readers: HashMap<String, Reader>,
@@ -36,10 +35,10 @@ struct Reader {
     sender: mpsc::Sender<PublishLogsMessage>,
 }
 
-/// Notices the end of an engine's stream.
+/// A guard that detects when an engine's stream ends.
 pub(crate) struct Disconnection {
     subscriptions: Subscriptions,
-    /// Alive while the engine has no newer stream.
+    /// Stays alive until the engine opens a newer stream.
     engine: mpsc::WeakUnboundedSender<SubscriptionMessage>,
 }
 
@@ -51,7 +50,7 @@ impl Drop for Disconnection {
     }
 }
 
-/// The output of containers for one subscription. Dropping it ends the subscription.
+/// Container output for one subscription. Dropping it ends the subscription.
 pub struct LogStream {
     id: String,
     subscriptions: Subscriptions,
@@ -59,8 +58,8 @@ pub struct LogStream {
 }
 
 impl LogStream {
-    /// Returns the next lines. The output is complete once a batch has `close` set. Without such a
-    /// batch, `None` means that the output broke off.
+    /// Returns the next batch of lines. The output is complete once a batch has `close` set. If
+    /// `None` comes first, the output was cut off.
     pub async fn next(&mut self) -> Option<PublishLogsMessage> {
         self.receiver.recv().await
     }
@@ -73,10 +72,10 @@ impl Drop for LogStream {
 }
 
 impl Subscriptions {
-    /// Asks the engine for output; `None` if it is not connected and the reader does not wait for
-    /// more.
+    /// Requests output from the engine. Returns `None` if the engine is disconnected, unless the
+    /// reader is following.
     pub(crate) fn open(&self, mut message: SubscriptionMessage) -> Option<LogStream> {
-        // An engine crashes if there are none.
+        // The engine crashes if the options are missing.
         message.options.get_or_insert_default();
         let follows = message
             .options
@@ -84,7 +83,7 @@ impl Subscriptions {
             .is_some_and(|options| options.follow);
         let (sender, receiver) = mpsc::channel(QUEUE);
         let mut open = self.0.lock();
-        // The engine ignores an ID that it knows, even from an earlier session.
+        // The engine ignores IDs that it has already seen, even in an earlier session.
         message.id = format!("{}-{}", message.id, open.next_id);
         open.next_id += 1;
         let is_sent = open
@@ -117,7 +116,7 @@ impl Subscriptions {
         }
     }
 
-    /// Connects the engine, which gets the open subscriptions.
+    /// Connects the engine and sends it the open subscriptions.
     pub(crate) fn connect(&self) -> (mpsc::UnboundedReceiver<SubscriptionMessage>, Disconnection) {
         let (sender, receiver) = mpsc::unbounded_channel();
         let mut open = self.0.lock();
@@ -133,7 +132,7 @@ impl Subscriptions {
         (receiver, disconnection)
     }
 
-    /// Ends the readers that the engine was serving.
+    /// Closes the readers that the engine was serving.
     pub(crate) fn disconnect(&self) {
         self.0.lock().disconnect();
     }

@@ -1,4 +1,4 @@
-//! Has the engine join the gate, and leave it with the node.
+//! Makes the engine join the gate, and leave it when the node leaves the cluster.
 
 use std::{net::IpAddr, path::Path, sync::Arc, time::Duration};
 
@@ -10,42 +10,42 @@ use crate::{
     docker::{DockerError, DockerSocket, Info, Join, SwarmInfo},
 };
 
-/// Interval between checks while the engine is where it should be.
+/// Interval between checks while the engine is in the desired state.
 const INTERVAL: Duration = Duration::from_secs(30);
-/// Interval between attempts to bring it there.
+/// Interval between attempts to reach the desired state.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
-/// The first major version of engines whose overlay networks work between IPv6 addresses.
+/// The first major engine version that supports overlay networks between IPv6 addresses.
 const OVERLAY_OVER_IPV6: u32 = 29;
 
-/// What to do next.
+/// The next action to take.
 #[derive(Debug, PartialEq, Eq)]
 enum Step {
-    /// The engine is where it should be.
+    /// The engine is in the desired state.
     Stay,
-    /// It is on its way.
+    /// The engine is transitioning to the desired state.
     Wait,
     Join(Membership),
     Leave,
-    /// It is where it should be, but the host has another address since it joined.
+    /// The engine has joined, but the host's address has changed since then.
     Moved {
         to: IpAddr,
     },
-    /// It belongs to a swarm that is not ours to leave.
+    /// The engine belongs to a swarm that the gate must not make it leave.
     Foreign {
         is_manager: bool,
     },
 }
 
-/// Where a step has left the engine.
+/// The engine's state after a step.
 enum Place {
-    /// Where it should be, and what does not work there.
+    /// The engine is in the desired state. `limit` describes anything that doesn't work.
     Reached {
         limit: Option<String>,
     },
     OnItsWay,
 }
 
-/// Keeps the engine where it should be. Never returns.
+/// Keeps the engine in the desired state. Never returns.
 pub(crate) async fn keep(context: Arc<GateContext>, docker: DockerSocket) {
     let mut wanted = context.wanted.subscribe();
     loop {
@@ -63,25 +63,25 @@ pub(crate) async fn keep(context: Arc<GateContext>, docker: DockerSocket) {
         };
         tokio::select! {
             () = sleep(pause) => {}
-            // A restarted engine may have other settings.
+            // A restarted engine may have different settings.
             () = reconnected(&context), if pause == INTERVAL => {}
             changed = wanted.changed() => if changed.is_err() { return },
         }
     }
 }
 
-/// Completes when the engine has disconnected and then connected again.
+/// Waits until the engine has disconnected and then reconnected.
 async fn reconnected(context: &GateContext) {
     let mut status = context.status.subscribe();
     for connected in [false, true] {
-        // The gate keeps the sender.
+        // This can't fail because the gate holds the sender.
         let _ = status
             .wait_for(|status| status.connected == connected)
             .await;
     }
 }
 
-/// Takes one step.
+/// Takes one step toward the desired state.
 async fn step(context: &GateContext, docker: &DockerSocket) -> Result<Place, String> {
     let wanted = context.wanted.borrow().clone();
     if wanted == Wanted::Unknown {
@@ -89,7 +89,7 @@ async fn step(context: &GateContext, docker: &DockerSocket) -> Result<Place, Str
     }
     let info = match docker.info().await {
         Ok(info) => info,
-        // Engines start after their gate.
+        // The engine starts after the gate.
         Err(_) if context.is_starting() => return Ok(Place::OnItsWay),
         Err(error) => return Err(unreachable(&error)),
     };
@@ -97,7 +97,7 @@ async fn step(context: &GateContext, docker: &DockerSocket) -> Result<Place, Str
     let known_id = context.node_id();
     let next = match context.former_roots().is_empty() {
         true => next_step(&info.swarm, &wanted, &context.manager_address(), &known_id),
-        // The managers send it here.
+        // During a takeover, the managers redirect the engine to this gate.
         false => Step::Wait,
     };
     match next {
@@ -105,7 +105,7 @@ async fn step(context: &GateContext, docker: &DockerSocket) -> Result<Place, Str
             let Some(address) = wanted.address() else {
                 return Ok(Place::Reached { limit: None });
             };
-            // An engine that was taken over shows its former id until it starts again.
+            // An engine that was taken over reports its previous ID until it restarts.
             if info.swarm.node_id != known_id {
                 correct(context, &info, address);
             }
@@ -114,16 +114,16 @@ async fn step(context: &GateContext, docker: &DockerSocket) -> Result<Place, Str
             });
         }
         Step::Wait => {}
-        // Nothing ends by that.
+        // Leaving now doesn't stop any tasks.
         Step::Moved { .. } if context.must_join_again() || context.has_no_tasks() => {
             leave(context, docker).await?;
         }
         Step::Moved { to } => {
             correct(context, &info, to);
             return Err(format!(
-                "the Docker Engine of this host uses the former address {} for overlay networks until it \
-                 starts again. Have it join again at once with `docker -H unix://{} swarm leave --force`, \
-                 which ends its service tasks",
+                "this host's Docker Engine will use the previous address {} for overlay networks \
+                 until it restarts. To make it join again immediately, run `docker -H unix://{} \
+                 swarm leave --force`, which stops its service tasks",
                 info.swarm.node_addr,
                 docker.path().display()
             ));
@@ -132,16 +132,16 @@ async fn step(context: &GateContext, docker: &DockerSocket) -> Result<Place, Str
         Step::Leave => leave(context, docker).await?,
         Step::Foreign { is_manager } => {
             let what = match is_manager {
-                true => "manages a swarm of its own".to_owned(),
+                true => "is a manager of another swarm".to_owned(),
                 false => format!(
-                    "is a worker by itself. If that is in this cluster, `waxseal engine adopt {}` on a \
-                     manager moves it to this node with its containers",
+                    "is already a swarm worker on its own. If it is in this cluster, run `waxseal \
+                     engine adopt {}` on a manager to move it and its containers to this node",
                     info.swarm.node_id
                 ),
             };
             return Err(format!(
-                "the Docker Engine of this host {what}. Take it out of its swarm with `docker -H \
-                 unix://{} swarm leave --force`, which ends its service tasks",
+                "this host's Docker Engine {what}. To remove it from its swarm, run `docker -H \
+                 unix://{} swarm leave --force`, which stops its service tasks",
                 docker.path().display()
             ));
         }
@@ -149,12 +149,12 @@ async fn step(context: &GateContext, docker: &DockerSocket) -> Result<Place, Str
     Ok(Place::OnItsWay)
 }
 
-/// Decides by the engine's state. `gate` is the address that it joined if it is behind the gate, and
-/// `known_id` the node id that the gate has certified it for.
+/// Chooses the next step from the engine's state. `gate` is the address that an engine behind the
+/// gate has joined, and `known_id` is the node ID in the certificate that the gate issued to it.
 fn next_step(swarm: &SwarmInfo, wanted: &Wanted, gate: &str, known_id: &str) -> Step {
     let managers = swarm.remote_managers.as_deref().unwrap_or_default();
     let is_behind = managers.iter().any(|manager| manager.addr == gate)
-        // An engine in error, or one that was too slow to leave, names no managers.
+        // An engine that is in an error state or timed out while leaving lists no managers.
         || (managers.is_empty() && !known_id.is_empty());
     match (swarm.local_node_state.as_str(), wanted) {
         ("inactive" | "", Wanted::Member(membership)) => Step::Join(membership.clone()),
@@ -164,9 +164,9 @@ fn next_step(swarm: &SwarmInfo, wanted: &Wanted, gate: &str, known_id: &str) -> 
         },
         (_, Wanted::Nothing) if !is_behind => Step::Stay,
         (_, Wanted::Nothing) | ("error", _) => Step::Leave,
-        // It gave up to leave while its containers still ended, and has to be asked again.
+        // The leave timed out while containers were still stopping, so it must be requested again.
         ("active", _) if swarm.node_id.is_empty() => Step::Leave,
-        // The host's node is another one by now, or the gate has lost its record.
+        // The host's node ID has changed, or the gate has lost its record.
         (_, Wanted::Member(membership)) if known_id != membership.node_id => Step::Leave,
         ("active", Wanted::Member(membership)) if has_moved(swarm, membership) => Step::Moved {
             to: membership.address,
@@ -176,40 +176,42 @@ fn next_step(swarm: &SwarmInfo, wanted: &Wanted, gate: &str, known_id: &str) -> 
     }
 }
 
-/// What an engine of this version cannot do at this address.
+/// Describes any limitation of this engine version at this address.
 fn limit_of(version: &str, address: IpAddr) -> Option<String> {
     let major: u32 = version.split('.').next()?.parse().ok()?;
     let is_old = address.is_ipv6() && major < OVERLAY_OVER_IPV6;
     is_old.then(|| {
         format!(
-            "overlay networks end at this host, as Docker Engine {version} connects hosts over IPv4 only. \
-             Use Docker Engine {OVERLAY_OVER_IPV6} or newer, or let this host join with an IPv4 address"
+            "overlay networks cannot reach other hosts because Docker Engine {version} connects \
+             hosts only over IPv4. Upgrade to Docker Engine {OVERLAY_OVER_IPV6} or later, or join \
+             this host with an IPv4 address"
         )
     })
 }
 
-/// Has an engine that was taken over, or whose host has moved, use this address from its next start on.
+/// Makes the engine use this address after its next restart, following a takeover or address
+/// change.
 fn correct(context: &GateContext, info: &Info, address: IpAddr) {
     let (root, address) = (Path::new(&info.docker_root_dir), address.to_string());
     match correct_addresses(root, &address, &context.manager_address()) {
         Ok(()) => context.change_record(|record| record.engine_address = address),
         Err(error) => {
-            tracing::warn!(%error, "the addresses of the Docker Engine cannot be corrected; overlay networks may \
-                                    fail after its next start");
+            tracing::warn!(%error, "failed to update the Docker Engine's addresses; overlay networks may fail after \
+                 it restarts");
         }
     }
 }
 
-/// Returns true if the engine has joined with another address than the host's present one.
+/// Returns true if the engine joined with an address other than the host's current address.
 fn has_moved(swarm: &SwarmInfo, membership: &Membership) -> bool {
     let joined = swarm.node_addr.parse::<IpAddr>();
     joined.is_ok_and(|joined| joined != membership.address)
 }
 
 async fn leave(context: &GateContext, docker: &DockerSocket) -> Result<(), String> {
-    tracing::info!("the Docker Engine of this host leaves; its service tasks end");
+    tracing::info!("this host's Docker Engine is leaving the swarm, which stops its service tasks");
     let left = docker.leave().await;
-    left.map_err(|error| format!("the Docker Engine of this host does not leave: {error}"))?;
+    left.map_err(|error| format!("this host's Docker Engine failed to leave the swarm: {error}"))?;
     context.forget_engine();
     Ok(())
 }
@@ -220,9 +222,9 @@ async fn join(
     membership: Membership,
 ) -> Result<(), String> {
     let token = context.certificates.new_token();
-    let token = token.map_err(|_| "the system gave no random bytes".to_owned())?;
+    let token = token.map_err(|_| "the system's random number generator failed".to_owned())?;
     let text = zeroize::Zeroizing::new(token.expose_text().to_owned());
-    // The engine opens its session before the join is answered.
+    // The engine opens its session before the join call returns.
     context.change_record(|record| {
         record.node_id.clone_from(&membership.node_id);
         record.engine_address = membership.address.to_string();
@@ -233,8 +235,8 @@ async fn join(
         issued: None,
     });
     let join = Join {
-        // Without them it would listen on every address, also on that of the gate, and advertise the
-        // loopback interface: no overlay network would work.
+        // Without these, the engine would listen on every address, including the gate's, and
+        // advertise the loopback interface, which breaks overlay networks.
         listen_addr: std::net::SocketAddr::new(membership.address, 2377).to_string(),
         advertise_addr: membership.address.to_string(),
         data_path_addr: &context.data_path(),
@@ -245,7 +247,7 @@ async fn join(
     let joined = docker.join(&join).await;
     if joined.is_ok() {
         context.joining.lock().take();
-        tracing::info!("the Docker Engine of this host runs the containers of this node");
+        tracing::info!("this host's Docker Engine is now running this node's containers");
     }
     joined.map_err(|error| {
         let cure = match error.to_string() {
@@ -255,12 +257,12 @@ async fn join(
             }
             _ => "",
         };
-        format!("the Docker Engine of this host does not join: {error}{cure}")
+        format!("this host's Docker Engine failed to join: {error}{cure}")
     })
 }
 
 fn unreachable(error: &DockerError) -> String {
-    format!("{error}; start it, or see `journalctl -u docker`")
+    format!("{error}; start it, or check `journalctl -u docker`")
 }
 
 impl GateContext {
@@ -273,7 +275,7 @@ impl GateContext {
         *self.keys_given.lock() = None;
         self.statuses.clear();
         self.cluster.send_replace(FromCluster::default());
-        // Last, as who waits until it has left looks then.
+        // Do this last because it wakes anyone who is waiting for the engine to leave.
         self.disconnect();
     }
 }

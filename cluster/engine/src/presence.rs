@@ -1,5 +1,5 @@
-//! Notices that the engine is away, and reports its tasks as failed: nobody else would, as the node
-//! itself is well.
+//! Detects when the engine is offline and reports its tasks as failed. Nothing else would, because
+//! the node itself is still healthy.
 
 use std::{mem, sync::Arc, time::Duration};
 
@@ -12,12 +12,11 @@ use waxseal_cluster::{
 
 use crate::context::{GateContext, START_TIMEOUT};
 
-/// Interval between checks.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// Silence after which an engine is away: three heartbeats.
+/// The engine is considered offline after this much silence (three heartbeats).
 const TIMEOUT: Duration = Duration::from_secs(16);
-/// Time between two checks from which on it was this process that did not run. A shorter pause leaves
-/// the engine's session open, and enough of [`TIMEOUT`] for its next heartbeat.
+/// A longer gap between checks means that this process was paused. A shorter pause leaves the
+/// engine's session open and enough of [`TIMEOUT`] for its next heartbeat.
 const PAUSE_THRESHOLD: Duration = Duration::from_secs(5);
 
 /// Watches the engine. Never returns.
@@ -27,7 +26,8 @@ pub(crate) async fn watch(context: Arc<GateContext>, clock: Arc<dyn Clock>) {
         sleep(INTERVAL).await;
         let now = Instant::now();
         if now - mem::replace(&mut checked, now) > PAUSE_THRESHOLD {
-            // The engine could not be heard, and has to find the gate again as after a restart.
+            // Heartbeats were missed during the pause, so let the engine reconnect as after a
+            // restart.
             *context.heard.lock() = now + START_TIMEOUT;
         }
         let silent_for = now.saturating_duration_since(*context.heard.lock());
@@ -35,14 +35,16 @@ pub(crate) async fn watch(context: Arc<GateContext>, clock: Arc<dyn Clock>) {
             continue;
         }
         if context.status.borrow().description.is_some() {
-            tracing::warn!("the Docker Engine of this host does not answer; its tasks have failed");
+            tracing::warn!(
+                "this host's Docker Engine is not responding; marking its tasks as failed"
+            );
             context.disconnect();
         }
         context.statuses.fail_all(&TaskStatus {
             timestamp: Some(timestamp(clock.now())),
             state: TaskState::Failed.into(),
-            message: "the Docker Engine of this node is away".to_owned(),
-            err: "the Docker Engine does not answer".to_owned(),
+            message: "this node's Docker Engine is offline".to_owned(),
+            err: "the Docker Engine is not responding".to_owned(),
             ..TaskStatus::default()
         });
     }

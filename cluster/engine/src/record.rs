@@ -1,57 +1,57 @@
-//! What the gate keeps on disk: its CA, its names and address, and what is known of the engine.
+//! The gate's on-disk record, which holds its CA, IDs, address, and the engine's last known state.
 //!
-//! The record has to be readable before a manager is unlocked, because running containers need the
-//! gate. So it holds no assignments, no secrets and no keys of the cluster. Its CA key opens one port
-//! of the loopback interface of this host.
+//! The record must be readable before a manager is unlocked because running containers need the
+//! gate. It therefore holds no assignments, secrets, or cluster keys. Its CA key gives access to
+//! only one loopback port on this host.
 
 use std::{fmt, io};
 
 use prost::Message;
 use waxseal_cluster::objects::NodeDescription;
 
-/// The format that this binary writes.
+/// The format version that this binary writes.
 const FORMAT: u32 = 1;
-/// Bytes of the checksum's encoding: tag and four bytes.
+/// Encoded size of the checksum field: a one-byte tag and four bytes of data.
 const CHECKSUM_FIELD_BYTES: usize = 5;
 
-/// The content of `engine.pb`.
+/// The contents of `engine.pb`.
 #[derive(Clone, PartialEq, Message)]
 #[prost(skip_debug)]
 pub(crate) struct GateRecord {
     #[prost(uint32, tag = "1")]
     pub(crate) format: u32,
-    /// The root of the gate's CA in PEM.
+    /// The gate CA's root certificate in PEM format.
     #[prost(string, tag = "2")]
     pub(crate) root_pem: String,
-    /// Its private key in PEM.
+    /// The root's private key in PEM format.
     #[prost(string, tag = "3")]
     pub(crate) root_key_pem: String,
-    /// The organization in the certificates, in place of a cluster's id.
+    /// The organization used in certificates instead of a cluster ID.
     #[prost(string, tag = "4")]
     pub(crate) organization: String,
-    /// The gate's own node id.
+    /// The gate's own node ID.
     #[prost(string, tag = "5")]
     pub(crate) gate_id: String,
-    /// The loopback address that it listens on.
+    /// The loopback address that the gate listens on.
     #[prost(string, tag = "6")]
     pub(crate) address: String,
-    /// The id of this host's node as the engine has it; empty while the engine is not behind the gate.
+    /// The node ID that the engine uses. Empty while the engine isn't behind the gate.
     #[prost(string, tag = "7")]
     pub(crate) node_id: String,
-    /// How the engine described itself last.
+    /// The engine's latest description of itself.
     #[prost(message, optional, tag = "8")]
     pub(crate) description: Option<NodeDescription>,
-    /// While the engine still has the certificate of a node of its own: that node's id, and the roots of
-    /// its cluster.
+    /// The engine's previous node ID and its cluster's roots, kept while it still uses the
+    /// certificate from before a takeover.
     #[prost(string, tag = "9")]
     pub(crate) former_id: String,
     #[prost(bytes = "vec", tag = "10")]
     pub(crate) former_roots: Vec<u8>,
-    /// The address that the engine has, or takes at its next start; empty if that is not known.
+    /// The address that the engine uses now or will use after a restart. Empty if unknown.
     #[prost(string, tag = "11")]
     pub(crate) engine_address: String,
-    /// The address or interface for the traffic of containers, as the operator wrote it; empty if that
-    /// is the address at which the engine joins.
+    /// The address or interface for container traffic, as the operator specified it. Empty to use
+    /// the address that the engine joins with.
     #[prost(string, tag = "12")]
     pub(crate) data_path: String,
     /// CRC-32 of the encoding without this field.
@@ -65,27 +65,29 @@ impl fmt::Debug for GateRecord {
     }
 }
 
-/// Keeps the gate's record across restarts of the daemon.
+/// Stores the gate's record across daemon restarts.
 pub trait GateStore: Send + Sync {
-    /// The bytes that were stored last; `None` if there are none.
+    /// Returns the stored bytes, or `None` if nothing has been stored.
     ///
     /// # Errors
-    /// If they cannot be read.
+    /// Fails if the bytes can't be read.
     fn load(&self) -> io::Result<Option<Vec<u8>>>;
 
-    /// Replaces them atomically, readable by this daemon only: they contain a private key.
+    /// Atomically replaces the bytes. They contain a private key, so only this daemon may read
+    /// them.
     ///
     /// # Errors
-    /// If they cannot be written.
+    /// Fails if the bytes can't be written.
     fn save(&self, bytes: &[u8]) -> io::Result<()>;
 }
 
-/// Why a record cannot be used.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum RecordError {
-    #[error("it is damaged")]
+    #[error("the record is corrupt")]
     Damaged,
-    #[error("it has format {0}, newer than the {FORMAT} that this binary reads")]
+    #[error(
+        "the record uses format version {0}, but this binary only supports up to version {FORMAT}"
+    )]
     TooNew(u32),
 }
 
@@ -115,7 +117,7 @@ impl GateRecord {
     }
 }
 
-/// CRC-32, never zero: a zero field is not written.
+/// Returns the CRC-32, but never zero, because protobuf omits fields that are zero.
 fn checksum(bytes: &[u8]) -> u32 {
     crc32fast::hash(bytes).max(1)
 }

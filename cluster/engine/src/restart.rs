@@ -1,8 +1,8 @@
 //! Starts standalone containers whose restart policy failed because the cluster was unavailable.
 //!
-//! A container needs a manager to attach to a cluster network. If none responds, for example
-//! because the managers are locked or still booting, the engine gives up and never tries again.
-//! The engine's own record of the failure identifies these containers, so the gate stores nothing.
+//! A container needs a manager to attach to a cluster network. If no manager responds, for example
+//! because the managers are locked or still booting, the engine gives up and never retries. The
+//! engine's own record of the failure identifies these containers, so the gate stores nothing.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -14,8 +14,8 @@ use crate::{
     docker::{DockerError, DockerSocket},
 };
 
-/// Delay before each attempt. The first lets the engine finish its own attempt. The last outlasts
-/// an attachment that was in progress, which the engine abandons after 20 seconds.
+/// Delay before each attempt. The first delay lets the engine finish its own attempt. The last one
+/// outlasts any attachment in progress, which the engine abandons after 20 seconds.
 const DELAYS: [Duration; 3] = [
     Duration::from_secs(1),
     Duration::from_secs(5),
@@ -25,7 +25,7 @@ const DELAYS: [Duration; 3] = [
 const LIST_EXITED: &str = "/containers/json?all=1&filters=%7B%22status%22%3A%5B%22exited%22%5D%7D";
 /// The label that marks the containers of service tasks.
 const TASK_LABEL: &str = "com.docker.swarm.task.id";
-/// Length of a cluster network's ID. The IDs of an engine's own networks have 64 characters.
+/// Length of a cluster network ID. The engine's local networks have 64-character IDs.
 const CLUSTER_ID_LENGTH: usize = 25;
 
 /// Restarts containers whenever the engine or a manager has reconnected. Never returns.
@@ -59,7 +59,7 @@ async fn restart_all(docker: &DockerSocket) -> Result<(), DockerError> {
         .iter()
         .filter(|listed| listed.is_standalone_in_cluster())
     {
-        // Inspected just before the start, because a user may have removed or started it.
+        // Inspect right before starting, in case a user has removed or started the container.
         let inspected = docker.get(&format!("/containers/{id}/json")).await;
         if !inspected.is_ok_and(|inspected: Inspected| inspected.failed_to_restart()) {
             continue;
@@ -74,7 +74,7 @@ async fn restart_all(docker: &DockerSocket) -> Result<(), DockerError> {
     Ok(())
 }
 
-/// An entry of `GET /containers/json`.
+/// An entry in the response to `GET /containers/json`.
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 struct Listed {
@@ -118,7 +118,7 @@ struct Inspected {
 #[serde(rename_all = "PascalCase", default)]
 struct State {
     status: String,
-    /// Why the last start failed. A successful start clears it.
+    /// The error from the last start. A successful start clears it.
     error: String,
 }
 
@@ -135,8 +135,8 @@ struct RestartPolicy {
 }
 
 impl Inspected {
-    /// Returns true if the container has a restart policy and its last start failed on a network.
-    /// A container that a user stopped has no error.
+    /// Returns true if the container has a restart policy and its last start failed with a network
+    /// error. A container that a user stopped has no error.
     fn failed_to_restart(&self) -> bool {
         let policy = self.host_config.restart_policy.name.as_str();
         self.state.status == "exited"

@@ -1,4 +1,5 @@
-//! Who may use the gate: the engine that this daemon has had join, and no other local user.
+//! Tests that only the engine that this daemon told to join can use the gate, not other local
+//! users.
 
 #![expect(clippy::unwrap_used, reason = "a fixture that fails is a failed test")]
 
@@ -48,8 +49,8 @@ impl GateStore for Kept {
     }
 }
 
-/// The API of an engine that is in no swarm. Passes on what it is told to join, and leaves that
-/// unanswered, as an engine does until it has joined.
+/// Serves the API of an engine that isn't in a swarm. Passes each join request to the test and
+/// leaves it pending, as an engine does until it has joined.
 fn serve_engine(socket: &Path) -> mpsc::UnboundedReceiver<(Value, UnixStream)> {
     let listener = UnixListener::bind(socket).unwrap();
     let (joins, asked) = mpsc::unbounded_channel();
@@ -81,7 +82,7 @@ async fn read_body(stream: &mut UnixStream) -> Vec<u8> {
     }
 }
 
-/// The codes of the calls that are for the engine alone.
+/// Returns the status codes of the calls that only the engine may make.
 async fn codes(channel: &ManagerChannel) -> Vec<Code> {
     let mut dispatcher = channel.dispatcher();
     let session = dispatcher.session(SessionRequest::default()).await;
@@ -123,7 +124,7 @@ async fn only_the_engine_of_this_host_is_served() {
         node_id: "node".to_owned(),
         address: [127, 0, 0, 1].into(),
     }));
-    // 1. The engine is told a token, and gets a certificate for it.
+    // 1. The engine receives a token and exchanges it for a certificate.
     let (join, _open) = timeout(SOON, joins.recv()).await.unwrap().unwrap();
     assert_eq!(join["DataPathAddr"], "eth1");
     assert_eq!(gate.status().borrow().authorization_plugins, ["policy"]);
@@ -152,11 +153,11 @@ async fn only_the_engine_of_this_host_is_served() {
     let node_id = issued.unwrap().into_inner().node_id;
     let status = node_ca.node_certificate_status(NodeCertificateStatusRequest { node_id });
     let certificate = status.await.unwrap().into_inner().certificate.unwrap();
-    // 2. The token is used, and without a certificate nothing else is served.
+    // 2. The token is now spent, and nothing else is served without a certificate.
     let refused = node_ca.issue_node_certificate(request(token)).await;
     assert_eq!(refused.unwrap_err().code(), Code::PermissionDenied);
     assert_eq!(codes(&stranger).await, [Code::Unauthenticated; 6]);
-    // 3. The engine is served.
+    // 3. The engine's calls are served.
     let trust = TrustBundle::from_pem(&root, clock.now()).unwrap();
     let credentials = NodeCredentials::new(&certificate.certificate, key, &trust, clock.now());
     let tls = LiveTls::new(Arc::new(trust), Some(credentials.unwrap()), clock);

@@ -1,4 +1,4 @@
-//! Authorization of callers, by their verified certificate and the current node table.
+//! Authorizes callers using their verified certificate and the current node table.
 
 use tonic::{Request, Status};
 use waxseal_ca::{NodeIdentity, PublicKeyDigest, Role};
@@ -11,21 +11,21 @@ use waxseal_wire::{Peer, Retain, unknown_node_status};
 
 use crate::context::Core;
 
-/// The caller, if it is a member in the role of its certificate.
+/// Returns the caller's identity if it is a member with the role in its certificate.
 ///
 /// # Errors
-/// `Unauthenticated` without a certificate; `PermissionDenied` for a node of another cluster, a
-/// removed node, or one whose record has another role.
+/// Returns `Unauthenticated` if there is no certificate, or `PermissionDenied` if the node belongs
+/// to a different cluster, was removed, or has a different role in its record.
 pub(crate) fn member<T>(core: &Core, request: &Request<T>) -> Result<NodeIdentity, Status> {
     let identity = Peer::of(request)?.member()?.clone();
     core.read(|state| check_member(state, &core.cluster_id, core.clock.now(), &identity))?;
     Ok(identity)
 }
 
-/// The caller, if both its certificate and its record say manager.
+/// Returns the caller's identity if both its certificate and its record have the manager role.
 ///
 /// # Errors
-/// See [`member`]; `PermissionDenied` for a worker.
+/// See [`member`]. Also returns `PermissionDenied` for a worker.
 pub(crate) fn manager<T>(core: &Core, request: &Request<T>) -> Result<NodeIdentity, Status> {
     let identity = Peer::of(request)?.member()?.clone();
     let now = core.clock.now();
@@ -33,7 +33,7 @@ pub(crate) fn manager<T>(core: &Core, request: &Request<T>) -> Result<NodeIdenti
     Ok(identity)
 }
 
-/// Checks that a verified identity is a manager now.
+/// Checks that a verified identity is currently a manager.
 pub(crate) fn check_manager(
     state: &State,
     cluster_id: &str,
@@ -43,24 +43,24 @@ pub(crate) fn check_manager(
     check_member(state, cluster_id, now, identity)?;
     match identity.role {
         Role::Manager => Ok(()),
-        Role::Worker => Err(denied("this call is for managers".to_owned())),
+        Role::Worker => Err(denied("only managers may make this call".to_owned())),
     }
 }
 
-/// Checks that another manager is of the same incarnation of the cluster; 0 means that it does not
-/// know yet.
+/// Checks that another manager belongs to the same cluster incarnation. 0 means not yet known.
 pub(crate) fn check_incarnation(state: &State, incarnation: u64) -> Result<(), Status> {
     let own = state.cluster().map_or(0, |cluster| cluster.incarnation);
     if incarnation == 0 || incarnation == own {
         return Ok(());
     }
     Err(Status::failed_precondition(format!(
-        "this manager is of incarnation {own} of the cluster, the caller of {incarnation}: the \
-         cluster was created again from one manager's data; leave it and join again"
+        "this manager belongs to cluster incarnation {own}, but the caller belongs to incarnation \
+         {incarnation}: the cluster was re-created from one manager's data; leave the cluster and \
+         join again"
     )))
 }
 
-/// Checks that a verified identity is a member now, in its role.
+/// Checks that a verified identity is currently a member with the role in its certificate.
 pub(crate) fn check_member(
     state: &State,
     cluster_id: &str,
@@ -68,11 +68,12 @@ pub(crate) fn check_member(
     identity: &NodeIdentity,
 ) -> Result<(), Status> {
     let node = check_identity(state, cluster_id, now, identity)?;
-    // The record decides on the role, so that a change acts at once.
+    // The record determines the role, so role changes take effect immediately.
     let recorded = role_of(node.role());
     if recorded != identity.role {
         return Err(denied(format!(
-            "the certificate says {}, the node's record says {}; renew the certificate",
+            "the certificate has the role {}, but the node's record has the role {}; renew the \
+             certificate",
             identity.role.ou(),
             recorded.ou(),
         )));
@@ -80,8 +81,8 @@ pub(crate) fn check_member(
     Ok(())
 }
 
-/// Decides whether a connection with this identity stays open. The old connection of a manager that
-/// renewed its certificate is drained, as it may still relay calls of nodes.
+/// Decides whether a connection with this identity stays open. When a manager renews its
+/// certificate, its old connection is drained because it may still be relaying calls from nodes.
 pub(crate) fn retain(
     state: &State,
     cluster_id: &str,
@@ -111,7 +112,7 @@ pub(crate) fn retain(
     }
 }
 
-/// The record of a verified identity, if it is a member now, in any role.
+/// Returns the record for a verified identity if it is currently a member, in any role.
 pub(crate) fn check_identity<'a>(
     state: &'a State,
     cluster_id: &str,
@@ -119,13 +120,13 @@ pub(crate) fn check_identity<'a>(
     identity: &NodeIdentity,
 ) -> Result<&'a Node, Status> {
     let node_id = &identity.node_id;
-    // 1. Certificates of another cluster pass verification only if both share a root.
+    // 1. A certificate from another cluster can pass verification if the clusters share a root.
     if identity.cluster_id != cluster_id {
         return Err(denied(format!(
             "remote certificate not part of organization: {cluster_id}"
         )));
     }
-    // 2. Removed nodes are refused although their certificates are still valid.
+    // 2. Reject removed nodes even though their certificates are still valid.
     if state.is_banned(node_id) {
         return Err(denied(format!("node {node_id} was removed from swarm")));
     }
@@ -133,25 +134,24 @@ pub(crate) fn check_identity<'a>(
     // 3. A connection may outlive the certificate that it was opened with.
     if now > identity.not_after {
         return Err(Status::unauthenticated(
-            "the node certificate has expired; the node must renew it or leave and join again",
+            "the node certificate has expired; the node must renew it, or leave and join again",
         ));
     }
     // 4. The node must have a record.
     let node = state.node(node_id);
     let node = node.ok_or_else(|| unknown_node_status(node_id))?;
-    // 5. One from a backup does not say what happened to the node since.
+    // 5. A record restored from a backup doesn't show what has happened to the node since.
     if awaits_approval(node) {
         return Err(Status::unavailable(format!(
-            "the cluster was restored from a backup; this node waits for `waxseal node approve \
-             {node_id}` on a manager"
+            "the cluster was restored from a backup and this node is waiting for approval; run \
+             `waxseal node approve {node_id}` on a manager"
         )));
     }
     Ok(node)
 }
 
-/// Checks that the certificate is still valid: it was not revoked, no newer one of the node
-/// replaced it, and its issuer is not retired. For a certificate without a record only the node
-/// matters, unless a former issuer whose key was compromised may have signed it.
+/// Checks that the certificate hasn't been revoked or superseded and that its issuer isn't retired.
+/// A certificate with no record passes unless a compromised previous issuer may have signed it.
 pub(crate) fn check_certificate(
     state: &State,
     now: time::OffsetDateTime,
@@ -163,8 +163,8 @@ pub(crate) fn check_certificate(
     };
     let over = || {
         Err(denied(format!(
-            "certificate {} of node {node_id} is of a former issuer whose time is over; run \
-             `docker swarm leave --force` on that node, then join it with a token",
+            "certificate {} for node {node_id} was signed by a previous issuer that is no longer \
+             accepted; run `docker swarm leave --force` on that node, then join it with a token",
             identity.serial
         )))
     };
@@ -180,23 +180,24 @@ pub(crate) fn check_certificate(
     }
     match record.standing(now.unix_timestamp()) {
         _ if *record.node_id != **node_id => Err(denied(format!(
-            "the serial of this certificate of node {node_id} is that of another node's"
+            "the certificate for node {node_id} has a serial number that belongs to another node"
         ))),
         Standing::Revoked => Err(denied(format!(
-            "certificate {} of node {node_id} was revoked; run `docker swarm leave --force` on \
-             that node, then join with a token to come back as a new node",
+            "certificate {} for node {node_id} was revoked; run `docker swarm leave --force` on \
+             that node, then use a token to join it as a new node",
             identity.serial
         ))),
         Standing::Superseded => Err(denied(format!(
-            "certificate {} of node {node_id} was superseded by a newer one: this host may be a \
-             copy, or its disk a backup; run `docker swarm leave --force` on it, then join it again",
+            "certificate {} for node {node_id} was superseded by a newer one, so this host may be \
+             a copy or may have been restored from a backup; run `docker swarm leave --force` on \
+             it, then join it again",
             identity.serial
         ))),
         Standing::Requested | Standing::Valid | Standing::Expired => Ok(()),
     }
 }
 
-/// Returns true if the issuer of a certificate is retired.
+/// Returns true if a certificate's issuer is retired.
 fn is_over(state: &State, record: &Record) -> bool {
     let issuer = record.issuer.as_deref().and_then(|key| key.try_into().ok());
     let issuer = issuer.map(PublicKeyDigest::from_bytes);
@@ -277,7 +278,7 @@ mod tests {
         assert_eq!(code(state, &identity("nobody")), Code::NotFound);
         assert_eq!(code(state, &forged), Code::PermissionDenied);
         assert_eq!(code(state, &known), Code::Ok);
-        // Another role is accepted where it is about to change.
+        // `check_identity` accepts any role, for use where the role is about to change.
         assert!(check_identity(state, CLUSTER, now(), &forged).is_ok());
         world.run(Op::RemoveNode(RemoveNode {
             node_id: "w1".into(),
@@ -309,7 +310,7 @@ mod tests {
             })
         };
         world.run(update(&cluster));
-        // Signed by somebody with the issuer's key, for a node that exists.
+        // A certificate for an existing node, forged by someone who has the issuer's key.
         let forged = NodeIdentity {
             serial: Serial::from_random([9; 20]).unwrap(),
             chain_keys: [key].into(),
@@ -324,7 +325,7 @@ mod tests {
         world.run(update(&cluster));
         assert_eq!(code(&world.state, &forged), Code::PermissionDenied);
         assert!(check_identity(&world.state, CLUSTER, now(), &forged).is_err());
-        // Other certificates stay valid, with or without a record.
+        // Other certificates stay valid, whether or not they are recorded.
         assert_eq!(code(&world.state, &identity("w1")), Code::Ok);
     }
 }

@@ -1,4 +1,4 @@
-//! State, proposer and clock, shared by all parts of a manager.
+//! The state, proposer, and clock that all parts of a manager share.
 
 use std::{collections::BTreeSet, sync::Arc, time::Instant};
 
@@ -15,13 +15,13 @@ use crate::{
     unknown_nodes::UnknownNodes,
 };
 
-/// Shared by the manager's services and loops.
+/// Context shared by the manager's services and loops.
 pub(crate) struct Core {
     pub(crate) node_id: String,
     pub(crate) cluster_id: String,
-    /// Address and port for other managers.
+    /// Address and port advertised to other managers.
     pub(crate) advertise_addr: String,
-    /// Newest feature level that this manager supports.
+    /// Highest feature level that this manager supports.
     pub(crate) feature_level: u32,
     pub(crate) state: Arc<RwLock<State>>,
     /// Sends writes to the leader.
@@ -46,8 +46,8 @@ impl Core {
         answer
     }
 
-    /// Makes a command durable and applies it. It is encoded before the future is created:
-    /// operations are large, and each layer above would copy a future that holds one.
+    /// Makes a command durable and applies it. The command is encoded before the future is created,
+    /// because operations are large and every layer above would copy a future that holds one.
     pub(crate) fn propose(
         &self,
         actor: Actor,
@@ -71,8 +71,8 @@ impl Core {
         Ok(encode_command(&Command::new(actor, time, op))?)
     }
 
-    /// Proposes on behalf of a leader's component. The command is valid only while this manager
-    /// leads, so it is not forwarded to another leader.
+    /// Proposes a command on behalf of a component of the leader. The command is only valid while
+    /// this manager is the leader, so it is never forwarded.
     pub(crate) fn propose_as(
         &self,
         component: &'static str,
@@ -89,7 +89,7 @@ impl Core {
     }
 }
 
-/// The actor of commands from a component of the daemon.
+/// Returns the actor for commands issued by a component of the daemon.
 pub fn component(name: &str) -> Actor {
     Actor {
         who: Some(actor::Who::Component(name.to_owned())),

@@ -1,5 +1,5 @@
-//! Reactions of every manager to changes: it disconnects nodes that were removed or got another
-//! role, and loads what the cluster object says about this manager.
+//! Reacts to state changes on every manager: disconnects nodes that were removed or changed roles,
+//! and reloads this manager's settings from the cluster object.
 
 use std::{sync::Arc, time::Duration};
 
@@ -20,11 +20,11 @@ use crate::{authorize, consensus::node::RaftNode, context::Core, election::Leade
 /// Interval at which a starting manager checks whether it has caught up.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Delay after which superseded certificates are disconnected, many at once: their grace period,
-/// plus a little for managers whose clocks differ.
+/// Delay before connections with superseded certificates are closed in one batch. This is their
+/// grace period plus a margin for clock skew between managers.
 const SUPERSEDED_DELAY: Duration = Duration::from_secs(SUPERSEDED_GRACE_SECS.unsigned_abs() + 2);
 
-/// Follows the changes of the state.
+/// Watches state changes and closes connections that are no longer authorized.
 #[derive(Clone)]
 pub(crate) struct Disconnector {
     pub(crate) core: Arc<Core>,
@@ -35,7 +35,7 @@ pub(crate) struct Disconnector {
 }
 
 impl Disconnector {
-    /// Loads the current state.
+    /// Loads the incarnation and the issuer rules from the current state.
     pub(crate) fn load(&self) {
         let incarnation = self
             .core
@@ -51,7 +51,7 @@ impl Disconnector {
 
     /// Runs until the manager stops.
     pub(crate) async fn follow(self, mut changes: broadcast::Receiver<ChangeRecord>) {
-        // This includes certificates superseded before this manager started.
+        // The first check also covers certificates superseded before this manager started.
         let mut recheck_at = Some(Instant::now() + SUPERSEDED_DELAY);
         loop {
             let record = tokio::select! {
@@ -83,8 +83,8 @@ impl Disconnector {
 
     fn changed(&self, change: &Change) {
         match change {
-            // Installing a snapshot is reported this way too, and nodes that it lacks are
-            // disconnected.
+            // Installing a snapshot is also reported as a cluster change. Nodes that aren't in the
+            // snapshot are disconnected.
             Change::Cluster { .. } => self.recheck_all(),
             Change::Node {
                 old: Some(old),
@@ -103,7 +103,7 @@ impl Disconnector {
         }
     }
 
-    /// Handles lost changes, or a whole new state.
+    /// Rechecks every connection after changes were missed or the entire state was replaced.
     fn recheck_all(&self) {
         self.load();
         let now = self.core.clock.now();
@@ -122,9 +122,9 @@ fn is_superseded(change: &Change) -> bool {
     new.superseded_at != 0 && new.revoked.is_none()
 }
 
-/// Publishes changes once this manager has caught up: other managers have published those that its
-/// log replays. Of those, only a change of the cluster object is published, and removed nodes are
-/// disconnected.
+/// Starts publishing changes once this manager has caught up. Other managers already published the
+/// changes replayed from the log, so this only publishes a change to the cluster object and
+/// disconnects removed nodes.
 pub(crate) async fn announce(disconnector: Disconnector, changes: broadcast::Sender<ChangeRecord>) {
     let Disconnector {
         core,

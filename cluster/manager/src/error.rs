@@ -1,4 +1,4 @@
-//! Errors of a manager.
+//! Manager errors.
 
 use std::sync::Arc;
 
@@ -7,37 +7,37 @@ use waxseal_raft_store::StoreError;
 
 use crate::consensus::RaftId;
 
-/// Reason why a command had no effect, or why that is unknown.
+/// The reason why a command had no effect or has an unknown outcome.
 #[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ProposeError {
-    /// The state refused it.
+    /// The state machine rejected the command.
     #[error(transparent)]
     Refused(#[from] Refusal),
     /// The command is too large to be encoded.
     #[error(transparent)]
     Malformed(#[from] CodecError),
-    /// This manager does not lead, or there is no leader.
+    /// This manager isn't the leader, or there is no leader.
     #[error("the swarm does not have a leader")]
     NoLeader,
-    /// The disk is full; nothing was written, and reads still work.
+    /// The disk is full. Nothing was written, and reads still work.
     #[error("{reason}")]
     NoSpace {
-        /// Text that says what is full, with a remedy.
+        /// A message that describes what is full and how to fix it.
         reason: String,
     },
-    /// The leader changed or was lost before it answered.
+    /// The leader changed or was lost before it responded.
     #[error(
-        "the swarm's leader changed before it answered, so that this may or may not have taken \
-         effect; look whether it did, then try again"
+        "the swarm leader changed before it responded, so this change may or may not have taken \
+         effect; check whether it did before you try again"
     )]
     Unknown,
-    /// The leader has the command, but the other managers cannot store it now.
+    /// The leader has the command, but the other managers can't store it right now.
     #[error(
-        "{reason}. This change may still take effect: look whether it did before you try again"
+        "{reason}. This change may still take effect, so check whether it did before you try again"
     )]
     Undecided {
-        /// Text that says what keeps them from it.
+        /// The reason why the other managers can't store the command.
         reason: String,
     },
     /// The manager is stopping or its log failed.
@@ -45,7 +45,7 @@ pub enum ProposeError {
     Stopped,
 }
 
-/// Status for a member whose call had no effect.
+/// Converts a failed proposal into the gRPC status for the calling node.
 pub(crate) fn propose_status(error: &ProposeError) -> tonic::Status {
     match error {
         ProposeError::Refused(refusal) => waxseal_wire::refusal_status(refusal),
@@ -58,83 +58,84 @@ pub(crate) fn propose_status(error: &ProposeError) -> tonic::Status {
     }
 }
 
-/// Reason why a manager could not start.
+/// An error starting a manager.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum StartError {
-    /// No page could be allocated for the key of payloads in memory.
+    /// Allocating a page for the key that encrypts payloads in memory failed.
     #[error(transparent)]
     Vault(#[from] crate::memory_vault::VaultError),
     /// The log or a snapshot could not be read or written.
-    #[error("the Raft log could not be opened")]
+    #[error("failed to open the Raft log")]
     Store(#[from] StoreError),
-    /// The newest snapshot could not be read.
+    /// The latest snapshot could not be read.
     #[error(transparent)]
     Restore(#[from] RestoreError),
-    /// The address cannot be listened on.
+    /// Listening on the address failed.
     #[error(
         "failed to listen on remote API address: listen tcp {address}: bind: {}",
         system_text(source)
     )]
     Listen {
-        /// The address.
+        /// The listen address.
         address: std::net::SocketAddr,
-        /// The cause.
+        /// The underlying error.
         source: std::io::Error,
     },
-    /// The engine stopped while the log was read or applied.
+    /// Raft stopped while the log was being read or applied.
     #[error(transparent)]
     Failed(#[from] Failure),
-    /// The engine refused its configuration or a request.
-    #[error("the Raft engine cannot start: {reason}")]
+    /// openraft rejected its configuration or a request.
+    #[error("failed to start Raft: {reason}")]
     Raft {
-        /// Text of the engine.
+        /// The error message.
         reason: String,
     },
     /// The swarm did not accept this manager.
     #[error("this manager could not join the swarm: {reason}")]
     Join {
-        /// Text of the manager that refused, or why none was reached.
+        /// The message from the manager that rejected the join, or why no manager was reached.
         reason: String,
-        /// True if the swarm may rely on this manager's log although an answer was lost. Its files
-        /// must then be kept, and it must ask again.
+        /// True if a response was lost and the swarm may already rely on this manager's log. In
+        /// that case, the manager must keep its files and retry.
         may_count: bool,
     },
-    /// There is nothing to continue from: this manager never received anything from the others.
+    /// There is no state to recover, because this manager never received any from the others.
     #[error(
-        "this manager holds nothing of the swarm yet; run `docker swarm init --force-new-cluster` \
-         on one that was a member, or `docker swarm leave --force` here"
+        "this manager has no swarm data yet; run `docker swarm init --force-new-cluster` on a \
+         manager that was a member, or run `docker swarm leave --force` here"
     )]
     NothingToForce,
     /// The log was not applied in time.
     #[error(
-        "the manager did not catch up with its log within {} s; check the disk, then start again",
+        "the manager did not finish applying its log within {} s; check the disk, then start it \
+         again",
         within.as_secs()
     )]
     NotCaughtUp {
         /// The timeout.
         within: std::time::Duration,
     },
-    /// The port has no TLS configuration.
-    #[error("the port cannot be served with TLS")]
+    /// The TLS configuration for the port could not be built.
+    #[error("failed to set up TLS for the swarm port")]
     Tls(#[from] waxseal_ca::TlsError),
-    /// The first command was refused.
-    #[error("the cluster could not be created")]
+    /// The first command was rejected.
+    #[error("failed to create the cluster")]
     Bootstrap(#[source] ProposeError),
-    /// The root CA in the state is not usable.
-    #[error("the root CA in the cluster's state cannot be used")]
+    /// The root CA in the state is unusable.
+    #[error("the root CA in the cluster state is unusable")]
     Issuer(#[source] Arc<crate::ca::IssuerError>),
 }
 
-/// Reason why a running manager failed. It writes nothing more; the daemon stops it and shows the
-/// cause.
+/// A fatal error in a running manager. Writes stop, and the daemon shuts the manager down and
+/// reports the cause.
 #[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Failure {
-    /// Its log or a snapshot could not be read or written.
+    /// The log or a snapshot could not be read or written.
     #[error(transparent)]
     Store(Arc<StoreError>),
-    /// An entry of the log cannot be applied.
+    /// A log entry can't be applied.
     #[error(
         "entry {index} of the Raft log cannot be applied; start the version that wrote it, or \
          restore the directory from a backup"
@@ -142,38 +143,37 @@ pub enum Failure {
     Entry {
         /// Index of the entry.
         index: u64,
-        /// The cause.
+        /// The underlying error.
         #[source]
         source: ApplyError,
     },
-    /// The engine ended for a reason of its own.
-    #[error("the Raft engine stopped ({reason}); restart the daemon")]
+    /// openraft stopped because of an internal error.
+    #[error("Raft stopped ({reason}); restart the daemon")]
     Raft {
-        /// Text of the engine.
+        /// The error message from openraft.
         reason: String,
     },
 }
 
-/// Reason why an entry cannot be applied. Skipping it would make this replica differ from the
-/// others.
+/// An error applying an entry. Skipping the entry would make this replica diverge.
 #[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ApplyError {
     /// The entry is not a batch of commands that this binary can read.
     #[error(transparent)]
     Codec(#[from] CodecError),
-    /// This binary does not know the command.
+    /// This binary doesn't support the command.
     #[error(transparent)]
     Refused(#[from] Refusal),
-    /// The cluster's feature level is above this binary's.
+    /// The cluster's feature level is higher than this binary's.
     #[error(transparent)]
     Level(#[from] TooOld),
-    /// A bug in this program.
+    /// The state machine panicked, which is a bug.
     #[error("a command made the state machine panic")]
     Panicked,
 }
 
-/// A snapshot that cannot be restored; the manager does not start.
+/// An error restoring a snapshot, which prevents the manager from starting.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum RestoreError {
@@ -182,42 +182,42 @@ pub enum RestoreError {
     Store(#[from] StoreError),
     /// The content is not a valid state.
     #[error(
-        "the newest snapshot cannot be read; start the binary that wrote it, or restore a backup"
+        "the latest snapshot cannot be read; start the binary that wrote it, or restore a backup"
     )]
     Content(#[from] Refusal),
-    /// The cluster's feature level is too new.
+    /// The cluster's feature level is too high.
     #[error(transparent)]
     Level(#[from] TooOld),
 }
 
-/// The cluster's feature level is above this binary's, which may not understand what follows.
+/// The cluster's feature level is higher than this binary's, so later entries may be unreadable.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error(
-    "the cluster has feature level {cluster} and this binary reads up to {binary}; start the \
-     version that ran on the other managers"
+    "the cluster is at feature level {cluster}, but this binary only supports up to {binary}; \
+     start the version that the other managers were running"
 )]
 pub struct TooOld {
     /// Feature level of the cluster.
     pub cluster: u32,
-    /// Newest feature level that this binary supports.
+    /// Highest feature level that this binary supports.
     pub binary: u32,
 }
 
-/// Reason why the membership of the Raft group, or its leader, did not change.
+/// An error changing the Raft membership or the leader.
 #[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum MembershipError {
-    /// Another manager leads, or there is no leader.
-    #[error("this manager does not lead the swarm; ask the one that does")]
+    /// Another manager is the leader, or there is no leader.
+    #[error("this manager is not the swarm leader; send the request to the leader")]
     NotLeader,
     /// There is no such member.
-    #[error("no member of the Raft group has the id {raft_id:x}")]
+    #[error("no member of the Raft group has the ID {raft_id:x}")]
     Unknown {
-        /// The requested id.
+        /// The requested Raft ID.
         raft_id: RaftId,
     },
-    /// There is no possible successor, or the member did not take over in time.
-    #[error("no other manager could take over within {} s; check that the others are reachable", within.as_secs())]
+    /// There is no possible successor, or the successor didn't take over in time.
+    #[error("no other manager could take over within {} s; check that the other managers are reachable", within.as_secs())]
     NotTaken {
         /// Duration of the attempt.
         within: std::time::Duration,
@@ -225,26 +225,26 @@ pub enum MembershipError {
     /// The joining manager is unreachable.
     #[error(
         "the manager at {addr} could not be reached from {from}: {reason}; pass --advertise-addr \
-         with an address the other managers reach"
+         with an address that the other managers can reach"
     )]
     Unreachable {
-        /// The address that it advertises.
+        /// The address that the joining manager advertises.
         addr: String,
         /// The manager that tried to reach it.
         from: String,
-        /// The cause.
+        /// The connection error.
         reason: String,
     },
-    /// The change would harm the group.
+    /// The change would harm the Raft group.
     #[error("{reason}")]
     Refused {
-        /// The reason, with a remedy.
+        /// The reason and a suggested fix.
         reason: String,
     },
-    /// The members did not agree in time; they may still do so.
+    /// The members didn't agree in time, but they may still do so.
     #[error("the managers did not agree in time ({reason}); try again")]
     NotCommitted {
-        /// Text of the engine.
+        /// Details of the failure.
         reason: String,
     },
     /// The manager is stopping.
@@ -252,26 +252,25 @@ pub enum MembershipError {
     Stopped,
 }
 
-/// Reason why a change of the log's key is incomplete.
+/// The reason why a rotation of the log's key is incomplete.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum RotateError {
-    /// The log or a snapshot could not be written; [`StoreError::is_full`] tells whether the disk
-    /// is full.
+    /// The log or a snapshot could not be written. Check [`StoreError::is_full`] for a full disk.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// The engine stopped meanwhile.
-    #[error("the Raft engine stopped: {reason}")]
+    /// Raft stopped during the rotation.
+    #[error("Raft stopped: {reason}")]
     Raft {
-        /// Text of the engine.
+        /// The error message from openraft.
         reason: String,
     },
-    /// Files under older keys remain; the caller should retry.
-    #[error("files of the log still need a former key; the rotation will be tried again")]
+    /// Some files are still sealed under older keys. The caller should retry.
+    #[error("some Raft log files still need a previous key; the rotation will be retried")]
     InUse,
 }
 
-/// Error text of the system, as Docker Engine shows it: clients look for `address already in use`.
+/// Formats an OS error as Docker Engine does, because clients look for `address already in use`.
 fn system_text(error: &std::io::Error) -> String {
     let text = error.to_string();
     let text = text.split(" (os error ").next().unwrap_or_default();

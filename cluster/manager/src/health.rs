@@ -1,4 +1,4 @@
-//! Monitoring of a manager's log and disk, with warnings for the operator.
+//! Monitors a manager's log and disk and produces warnings for the operator.
 
 pub(crate) mod conditions;
 pub(crate) mod metrics;
@@ -27,15 +27,16 @@ use crate::{
     warning::WarningKind,
 };
 
-/// Interval at which the log writes entries that wait to be batched.
+/// Interval at which the log flushes entries that are waiting to be batched.
 const FLUSH_INTERVAL: Duration = Duration::from_millis(250);
 /// Interval between checks of files and free space.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// Interval at which the end of the log is written to the vote file.
+/// Interval at which the log's end position is written to the vote file.
 const VOTE_FILE_INTERVAL: Duration = Duration::from_secs(60);
 
 impl RaftNode {
-    /// Monitors the log and the disk until `stopped`, and logs problems of any manager.
+    /// Monitors the log and the disk until `stopped` is canceled, and logs every manager's
+    /// problems.
     pub(crate) async fn keep_healthy(self, core: Arc<Core>, stopped: CancellationToken) {
         let mut tick = time::interval(FLUSH_INTERVAL);
         tick.set_missed_tick_behavior(time::MissedTickBehavior::Delay);
@@ -50,7 +51,7 @@ impl RaftNode {
             if note {
                 vote_file_written_at = Instant::now();
             }
-            // A log that failed reports that itself.
+            // A failed log reports its own error.
             let _ = self.log.tend(note);
             if checked_at.is_some_and(|at| at.elapsed() < CHECK_INTERVAL) {
                 continue;
@@ -64,13 +65,14 @@ impl RaftNode {
                 tracing::warn!("{warning}");
             }
             for over in reported.difference(&now) {
-                tracing::info!("no longer the case: {over}");
+                tracing::info!("resolved: {over}");
             }
             reported = now;
         }
     }
 
-    /// Loads from the state which members created a swarm of their own while this one continued.
+    /// Loads from the state the members that split off into their own swarm while this one kept
+    /// running.
     pub(crate) fn load_parted(&self, core: &Core) {
         let members = self.members().into_iter();
         let parted = members.filter(|member| {
@@ -83,8 +85,8 @@ impl RaftNode {
         self.conditions.set_parted(parted);
     }
 
-    /// Records those members, so that these managers also continue after a restart and do not take
-    /// themselves for the former ones.
+    /// Records members that split off, so that after a restart the remaining managers keep running
+    /// instead of concluding that they were left behind.
     async fn record_parted(&self, core: &Core) {
         self.load_parted(core);
         let is_known = core.read(|state| {
@@ -109,7 +111,7 @@ impl RaftNode {
             .collect();
         let op = Op::ObserveNodes(ObserveNodes { nodes });
         if let Ok(Err(error)) = time::timeout(CHECK_INTERVAL, core.propose_as("health", op)).await {
-            tracing::debug!(%error, "it could not be recorded yet that there are two swarms");
+            tracing::debug!(%error, "could not record yet that there are two swarms");
         }
     }
 
@@ -128,17 +130,17 @@ impl RaftNode {
         }
         let leads = matches!(&*self.leader.borrow(), Leader::Me { .. });
         if self.has_lost_files() && leads && !self.is_alone() {
-            // Other managers have a durable log.
+            // Hand over to a manager whose log is durable.
             if let Err(error) = self.transfer_leadership(None).await {
-                tracing::debug!(%error, "no other manager took over");
+                tracing::debug!(%error, "no other manager took over as leader");
             }
         }
     }
 
-    /// Each check of a full disk tries again to create the next file, so that writes resume by
-    /// themselves.
+    /// Checks for a full disk. Each check retries creating the next file, so that writes resume
+    /// automatically.
     fn check_disk_space(&self) {
-        // The next file is being created; the next check shows whether that succeeded.
+        // The next file is still being created. The next check will see the result.
         if self.log.is_preparing() {
             return;
         }
@@ -154,20 +156,20 @@ impl RaftNode {
         }
     }
 
-    /// Returns true if files of the log were removed while this manager ran.
+    /// Returns true if log files were deleted while this manager was running.
     pub(crate) fn has_lost_files(&self) -> bool {
         self.conditions
             .has(|condition| *condition == Condition::LogRemoved)
     }
 
-    /// Returns true if the others continued without committed entries that this manager has.
+    /// Returns true if the other managers went on without committed entries that this manager has.
     pub(crate) fn has_diverged(&self) -> bool {
         self.conditions
             .has(|condition| matches!(condition, Condition::Diverged(_)))
     }
 
-    /// Returns true if no leader can be elected, because a manager that is needed for a quorum does
-    /// not know which entries its disk lacks.
+    /// Returns true if no leader can be elected because a manager that is needed for a quorum
+    /// hasn't determined which entries its disk is missing.
     pub(crate) fn cannot_elect(&self) -> bool {
         let unverified = self.conditions.unverified();
         let now = std::time::Instant::now();
@@ -178,7 +180,8 @@ impl RaftNode {
         !unverified.is_empty() && !self.with_quorum(|quorum| quorum.is_reached(may_vote))
     }
 
-    /// Warnings about the managers' logs and disks, and about nodes that networks do not reach.
+    /// Returns warnings about the managers' logs and disks, and about nodes that networks can't
+    /// reach.
     pub(crate) fn warnings(&self, core: &Core) -> BTreeMap<String, WarningKind> {
         let mut warnings = self.warnings_of_managers(core);
         warnings.extend(ports::warnings(core));
@@ -217,7 +220,7 @@ impl RaftNode {
         all.into_iter()
             .filter_map(|(raft_id, condition)| {
                 let text = match condition {
-                    // The refusal already names the remedy.
+                    // The rejection message already includes the fix.
                     Condition::Unverified
                         if raft_id == self.me.raft_id && self.held_elsewhere().is_some() =>
                     {
@@ -241,14 +244,15 @@ impl RaftNode {
     }
 }
 
-/// Warning on the manager that re-created the swarm.
+/// Returns the warning for the manager that re-created the swarm.
 fn former_leads(name: &str) -> String {
     format!(
         "there are two swarms: `docker swarm init --force-new-cluster` was run here, but the \
-         former swarm still runs, led by {name}; changes to one do not reach the other. To keep \
-         this one, run `docker swarm leave --force` on the former managers, then join them here; \
-         later changes to the former one are lost. To keep the former one, run `docker swarm leave \
-         --force` here, then join this node to it"
+         previous swarm is still running with {name} as its leader; changes to one swarm do not \
+         reach the other. To keep this swarm, run `docker swarm leave --force` on the previous \
+         managers, then join them to this swarm; later changes to the previous swarm will be \
+         lost. To keep the previous swarm, run `docker swarm leave --force` here, then join this \
+         node to it"
     )
 }
 
@@ -256,85 +260,94 @@ fn is_of_disk(condition: &Condition) -> bool {
     matches!(condition, Condition::DiskFull | Condition::DiskFails)
 }
 
-/// Describes a problem of this manager, with a remedy.
+/// Describes one of this manager's problems and how to fix it.
 fn own_text(condition: Condition, is_alone: bool, others: &[String]) -> String {
     match condition {
         Condition::RolledBack(upto) => format!(
-            "this manager's disk was restored from an older copy: its Raft log lacks confirmed \
-             entries, up to {upto}; it gets them from the leader and does not vote until then"
+            "this manager's disk was restored from an older copy, so its Raft log is missing \
+             acknowledged entries up to {upto}; it will not vote until it has received them from \
+             the leader"
         ),
         Condition::Unverified => format!(
-            "this manager's data directory is a copy and may lack confirmed entries of the Raft log; \
-             it does not vote until the other managers have answered{}; if one of them is lost for \
-             good, run `docker swarm init --force-new-cluster` on the manager with the newest data \
-             and join the others to it again",
+            "this manager's data directory is a copy and may be missing acknowledged Raft log \
+             entries; it will not vote until the other managers have responded{}; if one of them \
+             is permanently lost, run `docker swarm init --force-new-cluster` on the manager with \
+             the newest data and join the others to it again",
             match others {
                 [] => String::new(),
-                missing => format!(": start {}", missing.join(", ")),
+                missing => format!(", so start {}", missing.join(", ")),
             }
         ),
         Condition::Diverged(upto) => format!(
-            "the other managers continued from an older copy of a disk and lost acknowledged \
-             entries of the Raft log, up to {upto}; this manager still has them, and follows no \
-             leader. To keep its data, run `docker swarm init --force-new-cluster` here and join \
-             the others again; to discard its data, run `docker swarm leave --force` here and join \
-             it again"
+            "the other managers continued from an older copy of a disk and lost acknowledged Raft \
+             log entries up to {upto}; this manager still has those entries and is not following \
+             any leader. To keep its data, run `docker swarm init --force-new-cluster` here and \
+             join the others again; to discard its data, run `docker swarm leave --force` here \
+             and join it again"
         ),
-        Condition::DiskFull => "the disk of this manager's Raft log is full: nothing can be \
-                                changed until you free some space under the data root"
-            .to_owned(),
-        Condition::DiskFails => "no new file can be created on the disk of this manager's Raft \
-                                 log: nothing can be changed until you repair the disk"
-            .to_owned(),
+        Condition::DiskFull => {
+            "the disk of this manager's Raft log is full: you cannot make changes until you free \
+             up space under the data root"
+                .to_owned()
+        }
+        Condition::DiskFails => {
+            "cannot create files on the disk that holds this manager's Raft log: you cannot make \
+             changes until you repair the disk"
+                .to_owned()
+        }
         Condition::LogRemoved if is_alone => format!(
-            "files of this manager's Raft log were removed or replaced while it was running, so it \
-             acknowledges no changes. {DO_NOT_RESTART}"
+            "this manager's Raft log files were removed or replaced while it was running, so it \
+             cannot acknowledge changes. {DO_NOT_RESTART}"
         ),
         Condition::Recreated(_) => text_of(condition, "another manager"),
-        Condition::LogRemoved => "files of this manager's Raft log were removed or replaced while \
-                                  it was running; the other managers have all data: demote this \
-                                  one, then promote it again, which gives it a new log"
-            .to_owned(),
+        Condition::LogRemoved => {
+            "this manager's Raft log files were removed or replaced while it was running; the \
+             other managers have all the data, so demote this manager and promote it again to \
+             give it a new log"
+                .to_owned()
+        }
     }
 }
 
-/// Added if this is the only manager, whose memory is the only copy.
-const DO_NOT_RESTART: &str = "Do not restart this manager, which has all data in its memory only: \
-                              join another manager first, with the line that `docker swarm \
-                              join-token manager` prints, then demote this one";
+/// Appended for a single manager, whose memory holds the only copy of the data.
+const DO_NOT_RESTART: &str = "Do not restart this manager, because the only copy of the data is in its memory. First join \
+     another manager with the command that `docker swarm join-token manager` prints, then demote \
+     this one";
 
-/// Describes a problem of another manager.
+/// Describes another manager's problem.
 fn text_of(condition: Condition, name: &str) -> String {
     match condition {
         Condition::RolledBack(upto) => format!(
-            "the disk of manager {name} was restored from an older copy: its Raft log lacks \
-             confirmed entries, up to {upto}, and it does not vote until it has them again"
+            "the disk of manager {name} was restored from an older copy: its Raft log is missing \
+             acknowledged entries up to {upto}, and it will not vote until it has them again"
         ),
         Condition::Unverified => format!(
-            "manager {name} runs on a copy of its data directory, which may lack confirmed entries \
-             of the Raft log; it does not vote until the leader, or all other managers, have \
-             answered; start those that are down"
+            "manager {name} is running on a copy of its data directory, which may be missing \
+             acknowledged Raft log entries; it will not vote until the leader or all other \
+             managers have responded; start any managers that are down"
         ),
         Condition::Diverged(upto) => format!(
             "acknowledged changes were lost here: the managers continued from an older copy of a \
-             disk, and only manager {name} has the entries of the Raft log up to {upto}. `waxseal \
-             status` on {name} says how to keep its data, or to discard it"
+             disk, and only manager {name} has the Raft log entries up to {upto}. Run `waxseal \
+             status` on {name} to see how to keep or discard its data"
         ),
-        Condition::DiskFull => format!("the disk of manager {name} is full: free some space there"),
+        Condition::DiskFull => {
+            format!("the disk of manager {name} is full: free up space on that host")
+        }
         Condition::DiskFails => {
-            format!("no new file can be created on the disk of manager {name}: repair the disk")
+            format!("cannot create files on the disk of manager {name}: repair the disk")
         }
         Condition::Recreated(_) => format!(
             "there are two swarms: `docker swarm init --force-new-cluster` was run on manager \
-             {name}, but this swarm still runs; changes to one do not reach the other. To keep this \
-             one, run `docker swarm leave --force` on {name}, then `docker node demote` and `docker \
-             node rm` for it here, and join it again. To keep the one on {name}, run `docker swarm \
-             leave --force` on the managers here, then join them to it; later changes made here are \
-             lost"
+             {name}, but this swarm is still running; changes to one swarm do not reach the \
+             other. To keep this swarm, run `docker swarm leave --force` on {name}, run `docker \
+             node demote` and `docker node rm` for it here, and join it again. To keep the swarm \
+             on {name}, run `docker swarm leave --force` on the managers here, then join them to \
+             it; later changes made here will be lost"
         ),
         Condition::LogRemoved => format!(
-            "files of the Raft log of manager {name} were removed or replaced while it was \
-             running; run `waxseal status` there before you restart it"
+            "Raft log files on manager {name} were removed or replaced while it was running; run \
+             `waxseal status` on that manager before you restart it"
         ),
     }
 }

@@ -1,5 +1,5 @@
-//! Answers `Hello`, a call that stock managers do not have. From the answer a node learns that this
-//! is a Waxseal manager, which features it supports, and what time it has.
+//! Serves `Hello`, a call that stock managers don't implement. A node uses it to detect a Waxseal
+//! manager and to get its supported features and current time.
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use waxseal_wire::{
 
 use crate::context::Core;
 
-/// Serves `Hello`, also to callers without a certificate.
+/// The `Hello` gRPC service, which doesn't require a certificate.
 pub(crate) struct HelloService(pub(crate) Arc<Core>);
 
 #[tonic::async_trait]

@@ -1,5 +1,4 @@
-//! The content of a manager's log, read while no manager runs on it. Lost files of the node are
-//! restored from it.
+//! Reads a manager's log while the manager isn't running. Used to restore a node's lost files.
 
 use std::{path::PathBuf, sync::Arc};
 
@@ -22,24 +21,24 @@ use crate::{
     memory_vault::PageVault,
 };
 
-/// Entries read at once.
+/// Number of entries to read at a time.
 const CHUNK: u64 = 64;
 
-/// The state that results from a log, and the members of the group.
+/// The state and Raft membership that result from replaying a log.
 pub struct LogContent {
     owner: Owner,
     state: Arc<RwLock<State>>,
-    /// Node id and address of each voter.
+    /// Node ID and address of each voter.
     voters: Vec<(String, String)>,
     is_voter: bool,
 }
 
 impl LogContent {
-    /// Reads a directory: the committed entries, or all of them if this manager is the only voter.
-    /// All files are closed when this returns.
+    /// Replays the committed entries in `dir`, or all entries if this manager is the only voter.
+    /// All files are closed before this returns.
     ///
     /// # Errors
-    /// [`StartError`], as when a manager starts.
+    /// Returns [`StartError`] in the same cases as starting a manager.
     pub fn read(
         disk: Arc<dyn Disk>,
         dir: PathBuf,
@@ -91,22 +90,22 @@ impl LogContent {
         self.is_voter
     }
 
-    /// Node id and address of each voter.
+    /// Returns the node ID and address of each voter.
     pub fn voters(&self) -> &[(String, String)] {
         &self.voters
     }
 
-    /// The cluster's incarnation; `None` without a cluster.
+    /// Returns the cluster's incarnation, or `None` if there is no cluster.
     pub fn incarnation(&self) -> Option<u64> {
         self.state(|state| Some(state.cluster()?.incarnation))
     }
 
-    /// The cluster's root certificates in PEM.
+    /// Returns the cluster's root certificates in PEM.
     pub fn root_pem(&self) -> Option<Vec<u8>> {
         self.state(|state| Some(state.cluster()?.root_ca.as_ref()?.ca_cert.clone()))
     }
 
-    /// Latest recorded certificate of this node, with its intermediates, in PEM.
+    /// Returns this node's latest recorded certificate and its intermediates in PEM.
     pub fn chain_pem(&self) -> Option<Vec<u8>> {
         self.state(|state| {
             let node = state.node(&self.owner.node_id)?;
@@ -117,7 +116,7 @@ impl LogContent {
     /// See [`crate::Manager::certify_for_now`].
     ///
     /// # Errors
-    /// See there.
+    /// Fails in the same cases as that method.
     pub fn certify_for_now(
         &self,
         tls: &Arc<LiveTls>,
@@ -131,7 +130,7 @@ impl LogContent {
     }
 }
 
-/// Raft id, node id and address.
+/// Raft ID, node ID, and address.
 type Voter = (RaftId, String, String);
 
 /// Applies the committed entries, or all of them if this manager is the only voter.

@@ -1,4 +1,4 @@
-//! A running manager, as the daemon uses and stops it.
+//! The daemon's handle to a running manager.
 
 mod start;
 
@@ -34,16 +34,16 @@ use crate::{
     warning::WarningKind,
 };
 
-/// Longest time that a stop waits for open calls and for peers to learn of it. Callers that are cut
-/// off retry; a proposed command is either committed or not.
+/// How long shutdown waits for open calls to finish and for peers to be notified. Callers that are
+/// cut off retry, and a proposed command is either committed or not.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Part of the stop's deadline that a transfer of leadership may take: one divided by this.
+/// A leadership transfer may use the shutdown deadline divided by this number.
 const TRANSFER_SHARE: u32 = 3;
 
-/// A running manager. Dropping it stops it at once; see [`Manager::shutdown`].
+/// A running manager. Dropping it stops it immediately. See also [`Manager::shutdown`].
 pub struct Manager {
-    /// Its part in the Raft group.
+    /// The manager's Raft node.
     pub raft: RaftNode,
     core: Arc<Core>,
     tls: Arc<LiveTls>,
@@ -51,15 +51,15 @@ pub struct Manager {
     /// Taken when the manager stops.
     listening: Mutex<Option<Listening>>,
     tasks: TaskTracker,
-    /// Ends streams and loops.
+    /// Cancels streams and loops.
     stopped: CancellationToken,
-    /// Ends the proposer, which accepts commands until open calls have ended.
+    /// Stops the proposer, which keeps accepting commands until open calls have finished.
     ended: CancellationToken,
     _stop: [DropGuard; 2],
 }
 
 impl Manager {
-    /// Address that the manager listens on; `None` once it stops.
+    /// Returns the listen address, or `None` once the manager is stopping.
     pub fn address(&self) -> Option<SocketAddr> {
         self.listening.lock().as_ref().map(Listening::address)
     }
@@ -67,7 +67,7 @@ impl Manager {
     /// Makes a command durable and applies it.
     ///
     /// # Errors
-    /// [`ProposeError`].
+    /// See [`ProposeError`].
     pub fn propose(
         &self,
         actor: Actor,
@@ -76,8 +76,8 @@ impl Manager {
         self.core.propose(actor, op)
     }
 
-    /// A client for the external CA at these addresses, which authenticates with this manager's
-    /// certificate. The CA's servers must have certificates from `root`, a PEM certificate.
+    /// Creates a client for the external CA at `urls` that authenticates with this manager's
+    /// certificate. The CA's servers must have certificates issued by `root`, a PEM certificate.
     ///
     /// # Errors
     /// See [`ExternalConfigError`].
@@ -90,16 +90,16 @@ impl Manager {
         ExternalSigner::new(urls, root, &[root], &self.tls, now)
     }
 
-    /// Reads the state, which includes everything that this manager acknowledged before the call;
-    /// after [`Manager::linearize`], everything that any manager did. `read` must not block.
+    /// Reads the state, which includes everything that this manager has acknowledged. After
+    /// [`Manager::linearize`], it includes what any manager acknowledged. `read` must not block.
     pub fn read<R>(&self, read: impl FnOnce(&State) -> R) -> R {
         self.core.read(read)
     }
 
-    /// Issues a certificate for this manager's own node; `None` if it does not lead.
+    /// Issues a certificate for this manager's own node. Returns `None` if it isn't the leader.
     ///
     /// # Errors
-    /// Those of the same call by other nodes.
+    /// Fails in the same cases as a request from any other node.
     pub fn certify_self<'a>(
         &'a self,
         csr_pem: &'a [u8],
@@ -110,11 +110,11 @@ impl Manager {
         })
     }
 
-    /// Issues a short-lived certificate for this manager's own node without recording it, also
-    /// without a leader; `None` if the root's key is not in the cluster's state.
+    /// Issues a short-lived, unrecorded certificate for this manager's own node. Works without a
+    /// leader. Returns `None` if the root key isn't in the cluster state.
     ///
     /// # Errors
-    /// `PermissionDenied` if the node is not a manager, or its certificate was revoked.
+    /// Returns `PermissionDenied` if the node isn't a manager or its certificate was revoked.
     pub fn certify_for_now(&self, csr_pem: &[u8]) -> Option<Result<OwnCertificate, tonic::Status>> {
         let own = OwnNode {
             cluster_id: &self.core.cluster_id,
@@ -124,19 +124,19 @@ impl Manager {
             .read(|state| certify_for_now(state, own, &self.tls, csr_pem))
     }
 
-    /// Returns once [`Manager::read`] shows everything that any manager acknowledged before the
-    /// call; at once on the leader.
+    /// Waits until [`Manager::read`] reflects everything that any manager acknowledged before the
+    /// call. Returns immediately on the leader.
     ///
     /// # Errors
-    /// [`ReadError`].
+    /// See [`ReadError`].
     pub async fn linearize(&self) -> Result<(), ReadError> {
         self.core.leader_client.linearize().await
     }
 
-    /// Subscribes to the output of tasks.
+    /// Subscribes to task logs.
     ///
     /// # Errors
-    /// [`LogsError`].
+    /// See [`LogsError`].
     pub fn logs(
         &self,
         selector: LogSelector,
@@ -156,7 +156,7 @@ impl Manager {
             };
             let now = waxseal_cluster::timestamp(self.core.clock.now());
             let lines = subscribe(options.clone()).await?;
-            // A single manager has no successor to continue with.
+            // A single manager has no successor that could resume the stream.
             if !options.follow || self.core.leader_client.managers().len() < 2 {
                 return Ok(lines);
             }
@@ -172,18 +172,18 @@ impl Manager {
         })
     }
 
-    /// Problems with the logs and disks of the managers, each with a remedy.
+    /// Returns warnings about the managers' logs and disks, each with a suggested fix.
     pub fn warnings(&self) -> BTreeMap<String, WarningKind> {
         self.raft.warnings(&self.core)
     }
 
-    /// Returns true if a host with a copy of this manager's disk is waiting for its membership,
-    /// which it gets soon after this manager stops.
+    /// Returns true if a host with a copy of this manager's disk is waiting to take over its
+    /// membership, which would happen soon after this manager stops.
     pub fn has_waiting_copy(&self) -> BoxFuture<'_, bool> {
         Box::pin(self.raft.has_waiting_copy(&self.core))
     }
 
-    /// Problem with this manager's clock, if one is known.
+    /// Returns a warning if there is a known problem with this manager's clock.
     pub fn clock_trouble(&self) -> Option<String> {
         match self.raft.has_right_time() {
             Some(false) => Some(CLOCK_WARNING.to_owned()),
@@ -195,18 +195,18 @@ impl Manager {
         }
     }
 
-    /// Measurements of this manager.
+    /// Collects this manager's metrics.
     pub fn measure(&self) -> Measured {
         Measured::of(&self.core, &self.raft, &self.slot)
     }
 
-    /// Address for other nodes, `host:port`.
+    /// Returns the address advertised to other nodes, as `host:port`.
     pub fn advertise_addr(&self) -> &str {
         &self.core.advertise_addr
     }
 
-    /// Completes when the manager stops, with the cause if it failed: its log cannot be written, or
-    /// the engine ended. The future does not keep the manager alive.
+    /// Completes when the manager stops. Returns the cause if the log became unwritable or Raft
+    /// failed. The future doesn't keep the manager alive.
     pub fn failure(&self) -> impl Future<Output = Option<Arc<Failure>>> + Send + use<> {
         let RaftNode {
             raft, log, monitor, ..
@@ -217,7 +217,7 @@ impl Manager {
             let failure = tokio::select! {
                 biased;
                 () = stopped.cancelled() => return None,
-                // The engine ends for the same reason, but reports less.
+                // Check the log first. Raft fails for the same reason but gives less detail.
                 cause = log.failed() => Failure::Store(cause),
                 failure = monitor.raft_failed(metrics) => failure,
             };
@@ -225,38 +225,38 @@ impl Manager {
         }
     }
 
-    /// Ends sessions, stops the services and syncs the log, which is not written to afterwards.
+    /// Closes sessions, stops the services, and syncs the log, which isn't written afterward.
     /// Exceeds `deadline` only if the disk is slow. A second call does nothing.
     pub fn shutdown(&self, deadline: Duration) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             let until = Instant::now() + deadline;
-            // 0. Transfer the leadership, if possible, so that the cluster need not wait for an
-            //    election.
+            // 0. Transfer leadership if possible, so that the cluster doesn't wait for an election.
             if matches!(&*self.raft.leader.borrow(), Leader::Me { .. }) && !self.raft.is_alone() {
                 let transfer = self.raft.transfer_leadership(None);
                 match timeout(deadline / TRANSFER_SHARE, transfer).await {
                     Ok(Ok(())) => {}
-                    other => tracing::debug!(?other, "no other manager took over"),
+                    other => tracing::debug!(?other, "no other manager took over as leader"),
                 }
             }
-            // 1. End what does not end by itself: sessions, log readers, long polls.
+            // 1. Cancel the calls that never finish on their own: sessions, log readers, and long
+            //    polls.
             self.stopped.cancel();
             // 2. Wait for open calls.
             let listening = self.listening.lock().take();
             if let Some(listening) = listening {
                 listening.shutdown(deadline.min(DRAIN_TIMEOUT)).await;
             }
-            // 3. Stop the engine and everything else. Tasks that write to the directory are always
-            //    awaited: the caller may replace its keys or remove it.
+            // 3. Stop Raft and everything else. Always wait for tasks that write to the directory,
+            //    because the caller may replace its keys or delete it.
             let mut stopping = pin!(self.raft.stop());
             if timeout_at(until, &mut stopping).await.is_err() {
-                tracing::warn!("closing the log takes longer than expected");
+                tracing::warn!("closing the log is taking longer than expected");
                 stopping.await;
             }
             self.ended.cancel();
             self.tasks.close();
             if timeout_at(until, self.tasks.wait()).await.is_err() {
-                tracing::warn!("tasks of the manager did not end in time");
+                tracing::warn!("some manager tasks did not stop in time");
             }
         })
     }

@@ -1,4 +1,4 @@
-//! The memory page with the key that seals payloads in memory.
+//! Holds the key that seals in-memory payloads in a protected page.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -8,18 +8,18 @@ use waxseal_autolock::{NONCE_LEN, Sealer, TAG_LEN};
 use waxseal_cluster::Vault;
 use zeroize::{Zeroize, Zeroizing};
 
-/// Bytes of an AES-256 key.
+/// Size of an AES-256 key.
 const KEY_BYTES: usize = 32;
 
-/// Seals payloads under a key of this process.
+/// Seals payloads under a per-process key.
 ///
-/// The key is in a `memfd_secret` page, which neither root's `gcore` nor the swap can read. Without
-/// support in the kernel it is in a private page that is locked and left out of core files, and
-/// [`Vault::weakness`] says so. The cipher is built from the key for each call and wiped
-/// afterwards, so no key schedule remains on the heap.
+/// The key is in a `memfd_secret` page, which is never swapped and which even root's `gcore` can't
+/// read. Without kernel support, the key is in a private page that is locked and excluded from core
+/// files, and [`Vault::weakness`] reports this. The cipher is built from the key for each call and
+/// wiped afterward, so no key schedule remains on the heap.
 ///
-/// A sealed payload is `nonce (12) ‖ ciphertext ‖ tag (16)`. Nonces are a counter: the key lives
-/// only as long as the process, so none is used twice.
+/// A sealed payload is `nonce (12) ‖ ciphertext ‖ tag (16)`. Nonces come from a counter and never
+/// repeat, because the key lives only as long as the process.
 pub struct PageVault {
     key: KeyPage,
     next_nonce: AtomicU64,
@@ -30,31 +30,32 @@ enum KeyPage {
     Locked(LockedPage),
 }
 
-/// Warning for kernels without `memfd_secret`, which came with Linux 5.14 and is off before 6.5
-/// unless enabled by a boot parameter.
-const READABLE_KEY: &str = "root on this host can read the key that seals secrets in this \
-     manager's memory: the kernel offers no memfd_secret; boot Linux 5.14 or newer with the \
-     parameter secretmem.enable=1";
+/// Warning for kernels without `memfd_secret`. It was added in Linux 5.14 and, before 6.5, must be
+/// enabled with a boot parameter.
+const READABLE_KEY: &str = "root on this host can read the key that encrypts secrets in this manager's memory because \
+     the kernel does not provide memfd_secret; boot Linux 5.14 or later with the parameter \
+     secretmem.enable=1";
 
-/// Reason why a vault could not be created.
+/// An error creating a vault.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum VaultError {
-    /// The system provided no random bytes.
-    #[error("the system gave no random bytes for the key of payloads in memory")]
+    /// The system couldn't provide random bytes.
+    #[error("failed to get random bytes for the key that encrypts secrets in memory")]
     Random,
     /// A page could not be locked.
     #[error(
-        "no memory page could be locked for the key of payloads; raise the locked-memory limit (ulimit -l) to at least 64 KiB"
+        "failed to lock a memory page for the key that encrypts secrets in memory; raise the \
+         locked-memory limit (ulimit -l) to at least 64 KiB"
     )]
     Lock(#[source] std::io::Error),
 }
 
 impl PageVault {
-    /// Generates a key and stores it in its page.
+    /// Generates a key and stores it in a protected page.
     ///
     /// # Errors
-    /// [`VaultError::Random`] and [`VaultError::Lock`].
+    /// Returns [`VaultError::Random`] or [`VaultError::Lock`].
     pub fn new() -> Result<PageVault, VaultError> {
         let mut key = Zeroizing::new([0u8; KEY_BYTES]);
         getrandom::fill(key.as_mut_slice()).map_err(|_| VaultError::Random)?;
@@ -98,7 +99,7 @@ impl Vault for PageVault {
     }
 
     fn open(&self, sealed: &[u8]) -> Zeroizing<Vec<u8>> {
-        const OURS: &str = "the state holds only what this vault sealed";
+        const OURS: &str = "the state only holds data that this vault sealed";
         let (nonce, rest) = sealed.split_first_chunk().expect(OURS);
         let (body, tag) = rest.split_last_chunk().expect(OURS);
         let mut plain = Zeroizing::new(body.to_vec());
@@ -115,19 +116,19 @@ impl Vault for PageVault {
     }
 }
 
-/// A page that is not swapped, dumped or inherited.
+/// A page that is never swapped, dumped, or inherited by a child process.
 struct LockedPage {
     base: std::ptr::NonNull<u8>,
 }
 
-/// Smallest size that the kernel maps.
+/// The smallest size that the kernel can map.
 const PAGE_BYTES: usize = 4096;
 
 impl LockedPage {
     fn holding(key: &[u8; KEY_BYTES]) -> Result<LockedPage, VaultError> {
         let lock_error = |error: rustix::io::Errno| VaultError::Lock(error.into());
         #[expect(unsafe_code, reason = "a private anonymous mapping of one page")]
-        // SAFETY: the kernel chooses the address; the length is not zero.
+        // SAFETY: the kernel chooses the address, and the length is not zero.
         let base = unsafe {
             rustix::mm::mmap_anonymous(
                 std::ptr::null_mut(),
@@ -141,8 +142,8 @@ impl LockedPage {
             return Err(VaultError::Lock(std::io::ErrorKind::OutOfMemory.into()));
         };
         let mut page = LockedPage { base: pointer };
-        #[expect(unsafe_code, reason = "advice and lock on the mapping made above")]
-        // SAFETY: base..base+PAGE_BYTES is the mapping made above.
+        #[expect(unsafe_code, reason = "locks and configures the mapping created above")]
+        // SAFETY: `base..base + PAGE_BYTES` is the mapping created above.
         unsafe {
             rustix::mm::mlock_with(base, PAGE_BYTES, MlockFlags::empty()).map_err(lock_error)?;
             rustix::mm::madvise(base, PAGE_BYTES, Advice::LinuxDontDump).map_err(lock_error)?;
@@ -162,7 +163,7 @@ impl LockedPage {
 
     fn as_mut_slice(&mut self) -> &mut [u8] {
         #[expect(unsafe_code, reason = "writes the mapping this value owns")]
-        // SAFETY: the mapping is writable and &mut self is the only way to it.
+        // SAFETY: the mapping is writable, and `&mut self` guarantees exclusive access.
         unsafe {
             std::slice::from_raw_parts_mut(self.base.as_ptr(), KEY_BYTES)
         }
@@ -173,7 +174,7 @@ impl Drop for LockedPage {
     fn drop(&mut self) {
         self.as_mut_slice().zeroize();
         #[expect(unsafe_code, reason = "unmaps what this value owns")]
-        // SAFETY: the mapping was made by this value and nothing points into it any more.
+        // SAFETY: this value created the mapping, and no references to it remain.
         unsafe {
             let _ = rustix::mm::munmap(self.base.as_ptr().cast(), PAGE_BYTES);
         }
@@ -184,7 +185,7 @@ impl Drop for LockedPage {
     unsafe_code,
     reason = "the page is owned, and written only before it is shared"
 )]
-// SAFETY: the mapping belongs to this value alone; & gives reads only.
+// SAFETY: this value is the mapping's only owner, and shared references only allow reads.
 unsafe impl Send for LockedPage {}
 #[expect(
     unsafe_code,

@@ -1,4 +1,4 @@
-//! The gRPC server of a manager: its services, and the connections that it accepts.
+//! A manager's gRPC server, with its services and connection admission.
 
 use std::{net::IpAddr, sync::Arc};
 
@@ -30,7 +30,7 @@ use crate::{
     leader::LeaderTasks,
 };
 
-/// Starts the server with all services, each for the callers that may use it.
+/// Starts the server with all services, each restricted to its authorized callers.
 pub(crate) fn serve(
     config: &ManagerConfig,
     leader_tasks: &LeaderTasks,
@@ -107,8 +107,8 @@ pub(crate) fn serve(
         })
 }
 
-/// Open connections; those of removed nodes are refused although their certificates are still
-/// valid. Addresses of known nodes keep access under load from other callers.
+/// Creates the connection tracker. It rejects removed nodes even though their certificates are
+/// still valid, and it keeps access open for known node addresses under load from other callers.
 pub(crate) fn members_connections(core: &Arc<Core>) -> Connections {
     let known = core.read(|state| {
         let address = |node: &Node| node.status.as_ref()?.addr.parse::<IpAddr>().ok();
@@ -118,8 +118,8 @@ pub(crate) fn members_connections(core: &Arc<Core>) -> Connections {
     let asked = Arc::clone(core);
     let connections = Connections::admitting(Arc::new(move |identity| {
         let node_id = &identity.node_id;
-        // A new node may be recorded on the leader but not yet here. The leader decides on its
-        // requests; a later removal closes its connections.
+        // A new node may be recorded on the leader but not here yet. The leader authorizes its
+        // requests, and a later removal closes its connections.
         let may_be_new = !asked.leader_client.leads();
         let is_known = |state: &State| may_be_new || state.node(node_id).is_some();
         let now = asked.clock.now();

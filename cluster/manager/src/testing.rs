@@ -1,4 +1,4 @@
-//! Test state with tasks, and a core on it that cannot write.
+//! A test state with tasks, and a read-only core on top of it.
 
 use std::sync::Arc;
 
@@ -24,7 +24,7 @@ use crate::{
 pub(crate) const NOW: i64 = 1_800_000_000;
 pub(crate) const CLUSTER: &str = "cluster1";
 
-/// A cluster with the workers `w1` and `w2` and the secret `s1`, its service `svc1`.
+/// A cluster with the workers `w1` and `w2`, the secret `s1`, and the service `svc1` that uses it.
 pub(crate) struct World {
     pub(crate) state: State,
 }
@@ -114,7 +114,7 @@ impl World {
         }));
     }
 
-    /// A task of a service on a node, with the last reported state.
+    /// Returns a task of `service` on `node`, with `observed` as its last reported state.
     pub(crate) fn task(&self, service: &str, id: &str, node: &str, observed: TaskState) -> Task {
         let service = self.state.service(service).unwrap();
         let spec = service.spec.as_ref().unwrap();
@@ -150,7 +150,7 @@ impl World {
         }))
     }
 
-    /// A core on this state that cannot propose.
+    /// Returns a core that uses this state and can't propose commands.
     pub(crate) fn core(self) -> Arc<Core> {
         let now = OffsetDateTime::from_unix_timestamp(NOW).unwrap();
         let state = Arc::new(RwLock::new(self.state));

@@ -1,5 +1,5 @@
 //! Logs nodes that have a certificate from this cluster but no record in it. After a restore, these
-//! are the nodes that joined later than the backup.
+//! are the nodes that joined after the backup was taken.
 
 use std::{
     collections::BTreeMap,
@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 
 /// Interval between log lines for one node, which retries every few seconds.
 const LOG_INTERVAL: Duration = Duration::from_secs(600);
-/// Maximum number of nodes logged per interval. This bounds both the memory and the log.
+/// Maximum number of nodes logged per interval. This limits both memory use and log volume.
 const MAX_NODES: usize = 1024;
 
 /// When each unknown node was last logged.
@@ -23,8 +23,9 @@ impl UnknownNodes {
         if self.is_due(node_id, Instant::now()) {
             tracing::warn!(
                 node = %node_id, %addr,
-                "rejected an unknown node, which may have joined after the backup that this cluster \
-                 was restored from; run `docker swarm leave --force` on it, then join it again"
+                "rejected an unknown node, which may have joined after the backup that this \
+                 cluster was restored from; run `docker swarm leave --force` on it, then join it \
+                 again"
             );
         }
     }

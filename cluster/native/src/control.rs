@@ -1,47 +1,47 @@
-//! The protocol between a daemon and a running shim: lines of JSON over the control socket, with one
-//! reply to each request, in order.
+//! The protocol between the daemon and a running shim. It uses JSON lines over the control socket,
+//! with one reply per request, in order.
 //!
-//! A shim outlives an upgrade of the daemon, so this protocol may be extended but never changed;
-//! each side ignores unknown fields.
+//! A shim outlives daemon upgrades, so this protocol may be extended but never changed. Both sides
+//! ignore unknown fields.
 
 use serde::{Deserialize, Serialize};
 
 use crate::records::ExitRecord;
 
-/// Longest line that either side accepts, in bytes.
+/// Maximum line length that either side accepts, in bytes.
 pub(crate) const MAX_LINE_BYTES: usize = 4096;
 
 /// The socket's name in a task's state directory.
 pub(crate) const SOCKET: &str = "control";
 
-/// A request of a daemon.
+/// A request from the daemon.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "op", rename_all = "lowercase")]
 pub(crate) enum Request {
-    /// Asks for the task's state.
+    /// Queries the task's state.
     Status,
-    /// Sends a signal, the task's own if none is given, and SIGKILL after the grace period.
+    /// Sends a signal (by default, the task's stop signal), then SIGKILL after the grace period.
     Stop {
         signal: Option<i32>,
         grace_ms: Option<u64>,
     },
     /// Kills the task.
     Kill,
-    /// Asks for a reply when the task has ended.
+    /// Requests a reply once the task has exited.
     Wait,
 }
 
-/// A reply of the shim.
+/// A reply from the shim.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "is", rename_all = "lowercase")]
 pub(crate) enum Reply {
     /// The task is running.
     Running,
-    /// The shim has accepted the request to end the task.
+    /// The shim has accepted the request to stop the task.
     Stopping,
-    /// The task has ended, and its record is on disk.
+    /// The task has exited, and its exit record is on disk.
     Ended(ExitRecord),
-    /// The request is unknown.
+    /// The shim doesn't recognize the request.
     Refused,
 }
 
@@ -63,7 +63,7 @@ mod tests {
         }
     }
 
-    /// Shims of earlier daemons use these messages, so none of them may change.
+    /// Shims started by earlier daemons use these messages, so none of them may change.
     #[test]
     fn messages_are_compatible_with_earlier_daemons() {
         let requests = [

@@ -1,22 +1,22 @@
-//! Errors when a task is started.
+//! Task launch errors.
 
 use std::io;
 
-/// A task did not start.
+/// An error starting a task.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum LaunchError {
-    /// The specification needs something that this node does not support; nothing was started. The
-    /// task becomes REJECTED.
+    /// The spec requires something that this node doesn't support, so nothing was started. The task
+    /// becomes REJECTED.
     #[error("{reason}")]
     Rejected {
-        /// What is not supported, and how to resolve it.
+        /// A message that describes the unsupported setting and how to fix it.
         reason: String,
     },
-    /// A task with this id already has records.
-    #[error("task {task_id} was started here before")]
+    /// A task with this ID already has records.
+    #[error("task {task_id} has already been started on this node")]
     Exists {
-        /// The task's id.
+        /// The task ID.
         task_id: String,
     },
     /// The task could not be started, for example because its command does not exist. The task
@@ -26,19 +26,19 @@ pub enum LaunchError {
         /// The error reported by the shim.
         what: String,
     },
-    /// The task's records or the shim's process could not be created. The task becomes FAILED.
+    /// The task's records or the shim process could not be created. The task becomes FAILED.
     #[error("could not {doing}")]
     Io {
         /// The failed step.
         doing: String,
-        /// The system's error.
+        /// The underlying OS error.
         #[source]
         source: io::Error,
     },
 }
 
 impl LaunchError {
-    /// Returns true if the task must be reported REJECTED rather than FAILED.
+    /// Returns true if the task must be reported as REJECTED rather than FAILED.
     pub fn is_rejected(&self) -> bool {
         matches!(self, Self::Rejected { .. })
     }

@@ -1,4 +1,4 @@
-//! Starts shims, finds those of an earlier daemon, and reads their records.
+//! Starts shims, finds the shims of an earlier daemon, and reads their records.
 
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,28 +27,28 @@ use crate::shim::PROBE;
 use crate::shims::{self, SHIM, Shim};
 use crate::types::{HostReport, NativeConfig, OrphanPolicy, TaskLaunch};
 
-/// Time limit for a start, which may mirror directories and copy large files.
+/// Timeout for starting a task, which may involve mirroring directories and copying large files.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Longest answer of a shim, in bytes.
+/// Maximum size of a shim's response, in bytes.
 const MAX_ANSWER_BYTES: u64 = 64 << 10;
 
-/// Time limit for a shim to restore its records.
+/// Timeout for a shim to restore its records.
 const RESTORE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Interval between checks of a shim that is not ready.
+/// Polling interval for a shim that isn't ready.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Concurrent adoptions of tasks of earlier daemons.
+/// Maximum number of tasks from an earlier daemon that are adopted concurrently.
 const CONCURRENT_ADOPTIONS: usize = 64;
 
-/// Exit message of a task of which only the log is left.
-const STATE_LOST: &str = "the task's state is gone, as after a restart of the machine";
+/// Exit message for a task that has only its log left.
+const STATE_LOST: &str = "the task's state was lost, for example because the host rebooted";
 
-/// Log message for a task whose shim has no socket, as shims of the first release after the exec
-/// root was cleaned.
-const NO_SOCKET: &str = "a task runs whose records and socket were deleted; it is kept and stopped \
-     as any other, but how it ends will not be known";
+/// Log message for a task whose shim has no socket. This happens to shims from the first release
+/// after the exec root is cleaned.
+const NO_SOCKET: &str = "the records and socket of a running task were deleted; the task keeps running and can be \
+     stopped as usual, but its exit status will be unknown";
 
 /// Runs native tasks on this host, each with its own shim.
 #[derive(Debug)]
@@ -56,7 +56,7 @@ pub struct NativeExecutor {
     config: NativeConfig,
     delegation: Result<Delegation, String>,
     root: bool,
-    /// The running tasks, in case their records are deleted.
+    /// In-memory records of the running tasks, in case the records on disk are deleted.
     running: Arc<RunningTasks>,
 }
 
@@ -71,11 +71,11 @@ impl RunningTasks {
 }
 
 impl NativeExecutor {
-    /// Creates an executor, and its directories (0700) if they are missing. If a cgroup was
-    /// delegated to this process, the process moves to a leaf of it.
+    /// Creates an executor and any missing directories (mode 0700). If a cgroup was delegated to
+    /// this process, the process moves to a leaf of that cgroup.
     ///
     /// # Errors
-    /// When a directory cannot be created.
+    /// Fails if a directory can't be created.
     pub fn new(config: NativeConfig) -> io::Result<Self> {
         records::create_private(&records::state_root(&config))?;
         records::create_private(&records::log_root(&config))?;
@@ -88,21 +88,21 @@ impl NativeExecutor {
         })
     }
 
-    /// Returns true if CPU, memory and pid limits can be enforced here. If not, a launch with
-    /// limits is refused.
+    /// Returns true if CPU, memory, and PID limits can be enforced on this host. If not, tasks with
+    /// limits are rejected.
     pub fn limits_enforceable(&self) -> bool {
         self.delegation.is_ok()
     }
 
-    /// Returns true if tasks are stopped when no daemon manages them.
+    /// Returns true if tasks are stopped when no daemon is managing them.
     pub fn stops_orphans(&self) -> bool {
         self.config.orphans == OrphanPolicy::Stop
     }
 
-    /// Starts a shim that tests the host's features, and returns its report.
+    /// Starts a shim that tests the host's features and returns its report.
     ///
     /// # Errors
-    /// When the shim cannot be started or does not answer.
+    /// Fails if the shim can't be started or doesn't respond.
     pub async fn probe(&self) -> io::Result<HostReport> {
         let mut command = Command::new(&self.config.shim_exe);
         command
@@ -125,11 +125,11 @@ impl NativeExecutor {
         Ok(report)
     }
 
-    /// Checks whether the task could start here, as [`launch`](Self::launch) does before it starts
-    /// anything.
+    /// Checks whether the task could start on this host. [`launch`](Self::launch) runs the same
+    /// check before it starts anything.
     ///
     /// # Errors
-    /// [`LaunchError::Rejected`], which names what is not supported.
+    /// Returns [`LaunchError::Rejected`] with a description of what isn't supported.
     pub fn check(&self, task: &TaskLaunch) -> Result<(), LaunchError> {
         self.plan(task).map(|_| ())
     }
@@ -137,7 +137,7 @@ impl NativeExecutor {
     fn plan(&self, task: &TaskLaunch) -> Result<(Launch, cgroup::Limits), LaunchError> {
         if !is_task_id(&task.task_id) {
             return Err(LaunchError::rejected(
-                "a task's id has letters and digits only",
+                "a task ID must contain only letters and digits",
             ));
         }
         let uname = rustix::system::uname();
@@ -152,12 +152,12 @@ impl NativeExecutor {
         check::plan(task, &host)
     }
 
-    /// Starts a task; its program is running when this returns. If the call is cancelled, the task
-    /// may stay behind; [`adopt_all`](Self::adopt_all) finds it and [`remove`](Self::remove) ends
-    /// it.
+    /// Starts a task and returns once its program is running. If the call is canceled, the task may
+    /// be left behind. Use [`adopt_all`](Self::adopt_all) to find it and [`remove`](Self::remove)
+    /// to stop it.
     ///
     /// # Errors
-    /// See [`LaunchError`]; the task's records are deleted then.
+    /// See [`LaunchError`]. The task's records are deleted on failure.
     pub async fn launch(&self, task: TaskLaunch) -> Result<RunningTask, LaunchError> {
         let (mut launch, limits) = self.plan(&task)?;
         let dirs = TaskDirs::new(&self.config, &task.task_id);
@@ -165,11 +165,11 @@ impl NativeExecutor {
             ErrorKind::AlreadyExists => LaunchError::Exists {
                 task_id: task.task_id.clone(),
             },
-            _ => LaunchError::io("make the task's directories", error),
+            _ => LaunchError::io("create the task's directories", error),
         })?;
         let started = match self.complete(&mut launch, &dirs) {
             Ok(()) => self.start(launch, limits, &task.files, &dirs).await,
-            Err(error) => Err(LaunchError::io("find the task's directories", error)),
+            Err(error) => Err(LaunchError::io("resolve the task's directories", error)),
         };
         if started.is_err() {
             self.forget(&task.task_id, &dirs);
@@ -177,9 +177,9 @@ impl NativeExecutor {
         started
     }
 
-    /// Adds the directories and the orphan policy.
+    /// Fills in the directories and the orphan policy.
     fn complete(&self, launch: &mut Launch, dirs: &TaskDirs) -> io::Result<()> {
-        // Absolute, since the shim's working directory is the state directory.
+        // The paths must be absolute, because the shim runs in the state directory.
         launch.log_dir = std::path::absolute(&dirs.logs)?;
         launch.state_dir = std::path::absolute(&dirs.state)?;
         let hidden = self.config.hidden.iter().map(std::path::absolute);
@@ -191,7 +191,7 @@ impl NativeExecutor {
         Ok(())
     }
 
-    /// Creates the cgroups of a task whose shim waits for its launch.
+    /// Creates the cgroups for a task whose shim is waiting for the launch frame.
     async fn create_cgroups(
         &self,
         launch: &mut Launch,
@@ -209,11 +209,10 @@ impl NativeExecutor {
         Ok(())
     }
 
-    /// Writes the limits of an adopted task again, since another manager of control groups may have
-    /// removed them.
+    /// Reapplies an adopted task's limits, because another cgroup manager may have removed them.
     ///
     /// # Errors
-    /// When they cannot be written.
+    /// Fails if the limits can't be written.
     pub async fn restore_limits(&self, task: &Task) -> io::Result<()> {
         let (Ok(delegation), Some(spec)) = (self.delegation.clone(), &task.spec) else {
             return Ok(());
@@ -232,7 +231,7 @@ impl NativeExecutor {
         tokio::task::spawn_blocking(adopting).await?
     }
 
-    /// The main process of a task that this daemon has started or adopted, if it still runs.
+    /// Returns the main process of a task that this daemon started or adopted, if it's running.
     pub fn process(&self, task_id: &str) -> Option<RunningProcess> {
         let meta = self.running.0.lock().get(task_id).cloned()?;
         RunningProcess::open_started(meta.pid, meta.pid_start).ok()
@@ -246,12 +245,12 @@ impl NativeExecutor {
         dirs: &TaskDirs,
     ) -> Result<RunningTask, LaunchError> {
         let data_root = std::path::absolute(&self.config.data_root)
-            .map_err(|error| LaunchError::io("find the data root", error))?;
+            .map_err(|error| LaunchError::io("resolve the data root", error))?;
         let mut command = Command::new(&self.config.shim_exe);
         command
             .arg0("waxseal")
             .args([SHIM, &launch.task_id])
-            // A later daemon recognizes its shims by it.
+            // A later daemon uses this argument to recognize its shims.
             .arg(data_root)
             .env_clear();
         command.current_dir(&dirs.state);
@@ -264,7 +263,7 @@ impl NativeExecutor {
             .map_err(|error| LaunchError::io("start the shim", error))?;
         if let Err(error) = self.create_cgroups(&mut launch, limits, &shim).await {
             let _ = shim.kill().await;
-            return Err(LaunchError::io("make the task's cgroup", error));
+            return Err(LaunchError::io("create the task's cgroup", error));
         }
         let answer = match timeout(START_TIMEOUT, send_launch(&mut shim, &launch, files)).await {
             Ok(answer) => answer,
@@ -273,7 +272,7 @@ impl NativeExecutor {
         let fault = match answer {
             Ok(Answer::Started) => match self.connect_started(&launch.task_id, dirs).await {
                 Ok(task) => {
-                    // Reaps the shim when it ends, if this daemon is still running.
+                    // Reap the shim when it exits, if this daemon is still running.
                     tokio::spawn(async move { shim.wait().await });
                     return Ok(task);
                 }
@@ -281,7 +280,7 @@ impl NativeExecutor {
             },
             Ok(Answer::Rejected { reason }) => LaunchError::Rejected { reason },
             Ok(Answer::Failed { what }) => LaunchError::Failed { what },
-            Err(error) => LaunchError::io("get the shim's answer", error),
+            Err(error) => LaunchError::io("read the shim's response", error),
         };
         let _ = shim.kill().await;
         Err(fault)
@@ -305,7 +304,7 @@ impl NativeExecutor {
         self.running.0.lock().insert(meta.task_id.clone(), meta);
     }
 
-    /// Finds the task by its record, or in memory if the record is lost or cannot be read.
+    /// Looks up a task's record, falling back to memory if the file is missing or unreadable.
     fn find_task(&self, task_id: &str, dirs: &TaskDirs) -> io::Result<Option<ShimTask>> {
         let meta = match dirs.meta() {
             Ok(Some(meta)) => Some(meta),
@@ -326,13 +325,14 @@ impl NativeExecutor {
         }
     }
 
-    /// Returns the tasks of earlier daemons that are running, or have ended and were not removed.
-    /// An interrupted launch is cleaned up. A task with only a log, as after a reboot, has ended. A
-    /// task whose shim is alive is running, whatever its records say.
+    /// Returns the tasks of earlier daemons that are still running or that exited but weren't
+    /// removed. Cleans up interrupted launches. A task with only a log, as after a reboot, is
+    /// treated as exited. A task whose shim is alive is treated as running, regardless of its
+    /// records.
     ///
     /// # Errors
-    /// When the records or the processes cannot be listed. A task that is not running and whose
-    /// records cannot be read is returned as ended, with the reason as its message.
+    /// Fails if the records or processes can't be listed. A task that isn't running and has
+    /// unreadable records is returned as exited, with the reason as its message.
     pub async fn adopt_all(&self) -> io::Result<Vec<Adopted>> {
         let shims = shims::find(&self.config)?;
         let mut ids: BTreeSet<String> = shims.keys().cloned().collect();
@@ -397,14 +397,14 @@ impl NativeExecutor {
                     self.remember(&running);
                     Some(Adopted::Running(running))
                 }
-                // Its shim has ended, or is about to.
+                // The shim has exited or is about to.
                 Err(_) => ended(task.wait().await),
             },
         }
     }
 
-    /// Connects to a running shim, which restores its records if they are lost. A shim that has no
-    /// socket and cannot create one is controlled by signals. `None` once the shim has ended.
+    /// Connects to a running shim, which restores its records if they were lost. A shim that can't
+    /// create a socket is controlled with signals. Returns `None` if the shim has exited.
     async fn adopt_running(
         &self,
         task_id: &str,
@@ -413,7 +413,7 @@ impl NativeExecutor {
     ) -> Option<RunningTask> {
         let started_at = Instant::now();
         let mut was_asked = false;
-        // Identified by its record, else by `/proc`.
+        // Identify the task by its record, falling back to `/proc`.
         let task = || {
             let recorded = self.find_task(task_id, dirs).ok().flatten();
             recorded.or_else(|| Some(self.task(shim.meta(task_id)?, dirs)))
@@ -425,14 +425,14 @@ impl NativeExecutor {
                         return Some(RunningTask::new(task, Some(stream)));
                     }
                 }
-                // It is about to start its task, so the task counts as running.
+                // The shim is about to start its task, so keep waiting for it.
                 ShimState::Starting if started_at.elapsed() < START_TIMEOUT => {}
                 _ if started_at.elapsed() >= RESTORE_TIMEOUT => match task() {
                     Some(task) => {
                         tracing::warn!(task_id, shim = shim.pid, "{NO_SOCKET}");
                         return Some(RunningTask::new(task, None));
                     }
-                    // It has no task and does not start one.
+                    // The shim has no task and isn't starting one.
                     None if started_at.elapsed() >= START_TIMEOUT => shim.kill(),
                     None => {}
                 },
@@ -447,14 +447,14 @@ impl NativeExecutor {
         None
     }
 
-    /// Deletes a task's records and logs, and ends the task first if it is still running. Unknown
-    /// ids are ignored.
+    /// Deletes a task's records and logs, killing the task first if it is still running. Unknown
+    /// IDs are ignored.
     ///
     /// # Errors
-    /// When something cannot be deleted, or a process survives SIGKILL.
+    /// Fails if a file can't be deleted or a process survives SIGKILL.
     pub async fn remove(&self, task_id: &str) -> io::Result<()> {
         if !is_task_id(task_id) {
-            return Err(io::Error::new(ErrorKind::InvalidInput, "not a task's id"));
+            return Err(io::Error::new(ErrorKind::InvalidInput, "invalid task ID"));
         }
         let dirs = TaskDirs::new(&self.config, task_id);
         if let Ok(Some(task)) = self.find_task(task_id, &dirs) {
@@ -473,16 +473,16 @@ impl NativeExecutor {
             let _ = cgroup::remove(&delegation.path(task_id));
         }
         if let Err(error) = dirs.delete() {
-            tracing::warn!(task_id, %error, "the directories of a task could not be deleted");
+            tracing::warn!(task_id, %error, "failed to delete a task's directories");
         }
     }
 
-    /// Reads a task's log records, oldest first, through a bounded channel. The channel ends with
-    /// the last record or, when following, once the task has ended or the receiver is dropped. Must
-    /// be called in a tokio runtime. An error in the channel marks a gap in the log.
+    /// Reads a task's log records, oldest first, through a bounded channel. The channel closes
+    /// after the last record or, when following, once the task exits or the receiver is dropped. An
+    /// error in the channel marks a gap in the log. Must be called within a Tokio runtime.
     ///
     /// # Errors
-    /// `NotFound` when the task has no log.
+    /// Returns `NotFound` if the task has no log.
     pub fn logs(
         &self,
         task_id: &str,
@@ -503,8 +503,8 @@ impl NativeExecutor {
     }
 }
 
-/// Sends the launch and receives the answer. A shim that refuses early closes its input, and its
-/// answer has the reason.
+/// Sends the launch frame and reads the response. A shim that rejects the launch early closes its
+/// input, so its response takes precedence over a write error.
 async fn send_launch(shim: &mut Child, launch: &Launch, files: &[TaskFile]) -> io::Result<Answer> {
     let (Some(mut input), Some(output)) = (shim.stdin.take(), shim.stdout.take()) else {
         return Err(ErrorKind::BrokenPipe.into());

@@ -1,7 +1,7 @@
-//! The reserved image name of native tasks.
+//! The reserved image name for native tasks.
 
-/// Returns true if an image reference means "run on the host": `host`, with any tag or digest, also
-/// under `docker.io/library/` as the docker CLI rewrites it.
+/// Returns true if an image reference means "run on the host". That is `host` with any tag or
+/// digest, optionally prefixed with `docker.io/library/` as the Docker CLI rewrites it.
 pub fn is_native_image(image: &str) -> bool {
     let name = [
         "docker.io/library/",

@@ -1,12 +1,12 @@
-//! The launch frame, which the executor sends to a new shim over its standard input, and the shim's
-//! answer.
+//! The launch frame that the executor sends to a new shim's standard input, and the shim's
+//! response.
 //!
 //! | Bytes | Meaning |
 //! |---|---|
 //! | 4 | `WXSH` |
 //! | 4 | length of the header, little endian |
 //! | … | the header: [`Launch`] as JSON |
-//! | … | the files' contents, one after the other, with the lengths in the header |
+//! | … | the concatenated file contents, whose lengths are in the header |
 //!
 //! Both sides are the same binary, so the format has no version.
 
@@ -23,34 +23,34 @@ use crate::ulimit::Ulimit;
 
 const MAGIC: [u8; 4] = *b"WXSH";
 
-/// Largest header, in bytes: the 1.5 MiB of a command, with JSON's escapes.
+/// Maximum header size in bytes, enough for a 1.5 MiB command after JSON escaping.
 const MAX_HEADER_BYTES: usize = 8 << 20;
 
-/// A task, without the contents of its files. It has no `Debug`, since env may contain secrets.
+/// A task without the contents of its files. Not `Debug`, because `env` may contain secrets.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Launch {
     pub(crate) task_id: String,
-    /// Program and arguments; never empty.
+    /// The program and its arguments. Never empty.
     pub(crate) argv: Vec<String>,
-    /// `NAME=value`.
+    /// Environment variables as name-value pairs.
     pub(crate) env: Vec<(String, String)>,
-    /// The working directory, absolute.
+    /// Absolute path of the working directory.
     pub(crate) dir: PathBuf,
     pub(crate) identity: Identity,
     pub(crate) hostname: Option<String>,
     pub(crate) stop_signal: i32,
     pub(crate) grace_ms: u64,
     pub(crate) read_only: bool,
-    /// Pid 1 is an init that reaps processes; else it is the task.
+    /// Whether PID 1 is an init that reaps processes, rather than the task itself.
     pub(crate) init: bool,
-    /// Separate network namespace with loopback only.
+    /// Whether the task gets its own network namespace with only a loopback interface.
     pub(crate) own_network: bool,
     pub(crate) binds: Vec<BindMount>,
     pub(crate) tmpfs: Vec<TmpfsMount>,
-    /// Paths that are hidden from the task; absolute.
+    /// Absolute paths that are hidden from the task.
     pub(crate) hidden: Vec<PathBuf>,
     pub(crate) files: Vec<FileHeader>,
-    /// Bit n stands for capability n.
+    /// Capability mask, in which bit n represents capability n.
     pub(crate) capabilities: u64,
     pub(crate) ulimits: Vec<Ulimit>,
     pub(crate) oom_score_adj: i64,
@@ -61,7 +61,7 @@ pub(crate) struct Launch {
     pub(crate) log_dir: PathBuf,
     /// The shim's working directory, which it restores if it is deleted.
     pub(crate) state_dir: PathBuf,
-    /// Stops the task after this time without a daemon.
+    /// How long the task may run without a daemon before the shim stops it.
     pub(crate) orphan_stop_ms: Option<u64>,
 }
 
@@ -74,14 +74,14 @@ pub(crate) struct FileHeader {
     pub(crate) bytes: u64,
 }
 
-/// The shim's answer, one line of JSON on its standard output.
+/// The shim's response, written to its standard output as one line of JSON.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Answer {
-    /// The task's program runs.
+    /// The task's program is running.
     Started,
-    /// This node does not support the specification.
+    /// This node doesn't support the spec.
     Rejected { reason: String },
-    /// Something failed.
+    /// The task failed to start.
     Failed { what: String },
 }
 
@@ -97,7 +97,7 @@ impl From<&TaskFile> for FileHeader {
     }
 }
 
-/// Encodes the frame up to the files' contents.
+/// Encodes the part of the frame that precedes the file contents.
 pub(crate) fn head(launch: &Launch) -> io::Result<Vec<u8>> {
     let header = serde_json::to_vec(launch)?;
     if header.len() > MAX_HEADER_BYTES {
@@ -110,12 +110,12 @@ pub(crate) fn head(launch: &Launch) -> io::Result<Vec<u8>> {
     Ok([&MAGIC[..], &length.to_le_bytes(), &header].concat())
 }
 
-/// Reads a whole frame. Contents are read into memory that is locked, as far as the limits allow,
-/// and wiped on drop.
+/// Reads a complete frame. File contents go into memory that is wiped on drop and, if resource
+/// limits allow, locked.
 ///
 /// # Errors
-/// `InvalidData` for an invalid frame or one that exceeds a limit, `UnexpectedEof` for an
-/// incomplete one.
+/// Returns `InvalidData` if the frame is invalid or exceeds a limit, or `UnexpectedEof` if it is
+/// incomplete.
 pub(crate) fn read(mut from: impl Read) -> io::Result<(Launch, Vec<TaskFile>)> {
     let invalid = |what: &'static str| io::Error::new(io::ErrorKind::InvalidData, what);
     let mut start = [0; 8];
@@ -124,7 +124,7 @@ pub(crate) fn read(mut from: impl Read) -> io::Result<(Launch, Vec<TaskFile>)> {
     let [_, _, _, _, length @ ..] = start;
     let length = u32::from_le_bytes(length) as usize;
     if magic != MAGIC || length > MAX_HEADER_BYTES {
-        return Err(invalid("no launch frame"));
+        return Err(invalid("invalid launch frame"));
     }
     let mut header = vec![0; length];
     from.read_exact(&mut header)?;
@@ -134,7 +134,9 @@ pub(crate) fn read(mut from: impl Read) -> io::Result<(Launch, Vec<TaskFile>)> {
         .iter()
         .try_fold(0u64, |sum, file| sum.checked_add(file.bytes));
     if launch.files.len() > MAX_FILES || total.is_none_or(|total| total > MAX_TASK_BYTES) {
-        return Err(invalid("too many files, or too large"));
+        return Err(invalid(
+            "the task has too many files, or its files are too large",
+        ));
     }
     let mut files = Vec::with_capacity(launch.files.len());
     for file in &launch.files {

@@ -1,17 +1,18 @@
-//! The native executor: tasks with the image name `host` run as plain processes of this machine.
+//! The native executor, which runs tasks with the image name `host` as plain processes on this
+//! host.
 //!
-//! Every task has its own shim, another process of this binary that outlives the daemon: it owns
-//! the task's namespaces, records its exit code and writes its logs, so that the task keeps running
-//! while the daemon restarts. This crate has both sides: [`NativeExecutor`] in the daemon (tokio)
-//! and [`shim_main`] in the shim (one thread, no runtime). The agent decides which tasks run and
-//! when.
+//! Every task has its own shim, a separate process of this binary that outlives the daemon. The
+//! shim owns the task's namespaces, records its exit code, and writes its logs, so the task keeps
+//! running while the daemon restarts. This crate contains both sides: [`NativeExecutor`] in the
+//! daemon (Tokio) and [`shim_main`] in the shim (one thread, no runtime). The agent decides which
+//! tasks run and when.
 //!
 //! | Path | Content |
 //! |---|---|
-//! | `<exec-root>/tasks/ID/control` | the shim's socket, for callers with the shim's own uid |
-//! | `<exec-root>/tasks/ID/meta.json` | pids and start times, written when the task has started |
+//! | `<exec-root>/tasks/ID/control` | the shim's socket, for callers with the shim's own UID |
+//! | `<exec-root>/tasks/ID/meta.json` | PIDs and start times, written once the task has started |
 //! | `<exec-root>/tasks/ID/exit.json` | exit status, written once |
-//! | `<data-root>/tasks/ID/log`, `log.1` | its output, two files of at most 8 MiB |
+//! | `<data-root>/tasks/ID/log`, `log.1` | the task's output, in two files of at most 8 MiB |
 
 mod cgroup;
 mod check;

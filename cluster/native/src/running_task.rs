@@ -1,4 +1,4 @@
-//! The daemon's handle on a running task and its shim.
+//! The daemon's handle to a running task and its shim.
 
 use std::io::{self, ErrorKind};
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -19,39 +19,39 @@ use crate::records::{self, ExitRecord, Meta, TaskDirs};
 use crate::shims::Shim;
 use crate::types::Exit;
 
-/// Time limit for an answer of a running shim.
+/// Timeout for a response from a running shim.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Time limit for a killed process to end.
+/// Timeout for a killed process to exit.
 const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Time limit for the status of a shim; only one that is still starting exceeds it.
+/// Timeout for a status request. Only a shim that is still starting takes longer.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Interval between checks of a state that is about to change. It doubles where the change may take
-/// long.
+/// Polling interval for a state that is about to change. It doubles if the wait may be long.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 const MAX_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Time limit for a shim to restore its socket.
+/// Timeout for a shim to restore its socket.
 const RESTORE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Exit message of a task whose shim left no exit record.
-const SHIM_KILLED: &str = "the task's shim was killed, and the task with it";
+/// Exit message for a task whose shim left no exit record.
+const SHIM_KILLED: &str = "the task was killed because its shim was killed";
 
-/// Exit message if the directory for the record was deleted.
-const UNKNOWN_END: &str = "how the task ended is not known: its records were deleted while it ran";
+/// Exit message for a task whose state directory was deleted.
+const UNKNOWN_END: &str =
+    "the task's exit status is unknown because its records were deleted while it was running";
 
 /// A task started by an earlier daemon process.
 #[derive(Debug)]
 pub enum Adopted {
-    /// It is still running.
+    /// The task is still running.
     Running(RunningTask),
-    /// It ended while no daemon was running, or an earlier daemon did not call `remove`.
+    /// The task exited while no daemon was running, or an earlier daemon didn't call `remove`.
     Ended {
-        /// The task's id.
+        /// Returns the task ID.
         task_id: String,
-        /// Its exit status, returned by every adoption until `remove`.
+        /// The exit status, which every adoption returns until `remove` is called.
         exit: Exit,
     },
 }
@@ -65,7 +65,7 @@ pub struct RunningTask {
 #[derive(Debug)]
 struct ShimConnection {
     task: ShimTask,
-    /// While it is open, the shim knows that a daemon manages it.
+    /// An open connection that signals to the shim that a daemon is managing it.
     _presence: Option<UnixStream>,
 }
 
@@ -88,7 +88,7 @@ impl RunningTask {
         Ok(Self::new(task, Some(presence)))
     }
 
-    /// A task whose shim is running, or has just ended.
+    /// Creates a handle for a task whose shim is running or has just exited.
     pub(crate) fn new(task: ShimTask, presence: Option<UnixStream>) -> Self {
         Self {
             connection: Arc::new(ShimConnection {
@@ -102,32 +102,32 @@ impl RunningTask {
         &self.connection.task.meta
     }
 
-    /// The task's id.
+    /// Returns the task ID.
     pub fn task_id(&self) -> &str {
         &self.connection.task.meta.task_id
     }
 
-    /// Pid of the main process in the host's pid namespace.
+    /// Returns the PID of the main process in the host's PID namespace.
     pub fn pid(&self) -> u32 {
         self.connection.task.meta.pid
     }
 
-    /// Missing protections of this task, one sentence each.
+    /// Returns one sentence for each protection that this task lacks.
     pub fn notes(&self) -> &[String] {
         &self.connection.task.meta.notes
     }
 
-    /// Waits until the task ends. May be called any number of times, also afterwards. Cancel-safe.
+    /// Waits until the task exits. May be called repeatedly, even after the exit. Cancel-safe.
     pub async fn wait(&self) -> Exit {
         self.connection.task.wait().await.into()
     }
 
-    /// Sends `signal` (a name or number; `None`: the task's own, else SIGTERM), and SIGKILL after
-    /// `grace` (`None`: the task's own, else 10 s). Returns once the shim has accepted the request,
-    /// not when the task ends.
+    /// Sends `signal` (a name or number), then SIGKILL after `grace`. Both default to the task's
+    /// settings, or else to SIGTERM and 10 s. Returns once the shim has accepted the request,
+    /// without waiting for the task to exit.
     ///
     /// # Errors
-    /// `InvalidInput` for an invalid signal; else when a running shim does not answer.
+    /// Returns `InvalidInput` for an invalid signal. Also fails if a running shim doesn't respond.
     pub async fn stop(&self, signal: Option<&str>, grace: Option<Duration>) -> io::Result<()> {
         let signal = signal.map(parse_stop_signal).transpose();
         let signal = signal.map_err(|text| io::Error::new(ErrorKind::InvalidInput, text))?;
@@ -140,10 +140,11 @@ impl RunningTask {
             .await
     }
 
-    /// Kills the task. Returns once the shim has accepted the request, not when the task ends.
+    /// Kills the task. Returns once the shim has accepted the request, without waiting for the
+    /// exit.
     ///
     /// # Errors
-    /// When a living shim does not answer.
+    /// Fails if a running shim doesn't respond.
     pub async fn kill(&self) -> io::Result<()> {
         self.connection.task.send(Request::Kill).await
     }
@@ -154,13 +155,13 @@ impl ShimTask {
         self.is_of_this_boot() && is_alive(self.meta.shim_pid, self.meta.shim_start)
     }
 
-    /// After a reboot the same pids and start times belong to other processes.
+    /// After a reboot, the same PIDs and start times belong to other processes.
     fn is_of_this_boot(&self) -> bool {
         records::boot_id().is_ok_and(|boot| boot == self.meta.boot_id)
     }
 
-    /// Connects to a shim that has just reported its task as running. A short task may have ended
-    /// by now; then its record has the exit status.
+    /// Connects to a shim that has just reported its task as running. A short-lived task may have
+    /// already exited, in which case its record has the exit status.
     pub(crate) async fn connect_unless_ended(self) -> io::Result<RunningTask> {
         let deadline = Instant::now() + REPLY_TIMEOUT;
         loop {
@@ -178,7 +179,7 @@ impl ShimTask {
         }
     }
 
-    /// Sends a request. It succeeds if the task has already ended.
+    /// Sends a request. Also succeeds if the task has already exited.
     async fn send(&self, what: Request) -> io::Result<()> {
         let answered = async {
             let mut stream = self.connect_or_restore().await?;
@@ -187,7 +188,7 @@ impl ShimTask {
         match answered.await {
             Ok(Reply::Stopping | Reply::Ended(_)) => Ok(()),
             Ok(_) => Err(ErrorKind::InvalidData.into()),
-            // The task has ended, or is ending and its shim no longer answers.
+            // The task has exited, or is exiting and its shim no longer responds.
             Err(_) if self.recorded().is_some() || !self.is_shim_alive() => Ok(()),
             Err(error) if is_unreachable(&error) => self.signal(&what),
             Err(error) => Err(error),
@@ -201,7 +202,7 @@ impl ShimTask {
         }
     }
 
-    /// Connects to the shim, which restores its socket if that was deleted.
+    /// Connects to the shim, asking it to restore its socket if the socket was deleted.
     async fn connect_or_restore(&self) -> io::Result<UnixStream> {
         let deadline = Instant::now() + RESTORE_TIMEOUT;
         let mut was_asked = false;
@@ -222,8 +223,8 @@ impl ShimTask {
         }
     }
 
-    /// Controls a shim without a socket by signals: SIGTERM stops its task as usual, and killing
-    /// the main process ends the task at once.
+    /// Uses signals to control a shim that has no socket. SIGTERM stops its task gracefully, and
+    /// killing the main process ends the task immediately.
     fn signal(&self, what: &Request) -> io::Result<()> {
         let Meta { pid, pid_start, .. } = self.meta;
         match what {
@@ -239,7 +240,7 @@ impl ShimTask {
         }
     }
 
-    /// Waits until the task ends, and returns its exit record.
+    /// Waits until the task exits and returns its exit record.
     pub(crate) async fn wait(&self) -> ExitRecord {
         let mut pause = POLL_INTERVAL;
         loop {
@@ -268,15 +269,15 @@ impl ShimTask {
     fn recorded(&self) -> Option<ExitRecord> {
         match self.dirs.exit() {
             Ok(record) => record,
-            // The record may be incomplete or from another release, so the process decides.
+            // The record may be incomplete or from another release, so trust the live process.
             Err(_) if self.is_shim_alive() => None,
             Err(error) => Some(ExitRecord::lost(&format!(
-                "the task ended, and its exit record cannot be read: {error}"
+                "the task exited, but its exit record cannot be read: {error}"
             ))),
         }
     }
 
-    /// Kills the rest of a task whose shim is gone, and records its end.
+    /// Kills the remaining processes of a task whose shim is gone, and writes an exit record.
     async fn clean_up_lost(&self) -> ExitRecord {
         if let Some(group) = &self.cgroup {
             let _ = cgroup::kill(group);
@@ -300,14 +301,14 @@ impl ShimTask {
         }
     }
 
-    /// Ends the task and its shim by all means.
+    /// Forcibly terminates the task and its shim.
     ///
     /// # Errors
-    /// `TimedOut` when the shim survives SIGKILL, as a process stuck in the kernel does.
+    /// Returns `TimedOut` if the shim survives SIGKILL, as a process stuck in the kernel does.
     pub(crate) async fn end(&self) -> io::Result<()> {
         let deadline = Instant::now() + KILL_TIMEOUT;
         while self.is_shim_alive() && Instant::now() < deadline {
-            // Once its record is on disk, the shim ends by itself.
+            // The shim exits on its own once its record is on disk.
             if self.recorded().is_none() {
                 let _retried_on_failure = self.send(Request::Kill).await;
             }
@@ -317,7 +318,7 @@ impl ShimTask {
         while self.is_shim_alive() {
             if Instant::now() >= deadline {
                 let text = format!(
-                    "the task's shim, process {}, still runs after SIGKILL",
+                    "the task's shim (process {}) is still running after SIGKILL",
                     self.meta.shim_pid
                 );
                 return Err(io::Error::new(ErrorKind::TimedOut, text));
@@ -332,7 +333,7 @@ impl ShimTask {
     }
 }
 
-/// Returns true if no process listens or the socket does not exist.
+/// Returns true if no process is listening or the socket doesn't exist.
 fn is_unreachable(error: &io::Error) -> bool {
     matches!(
         error.kind(),
@@ -342,15 +343,13 @@ fn is_unreachable(error: &io::Error) -> bool {
 
 /// State of a shim, as seen through its socket.
 pub(crate) enum ShimState {
-    /// Its task is running. While the stream is open, the shim knows that a daemon manages it.
+    /// The task is running. The open stream signals to the shim that a daemon is managing it.
     Running(UnixStream),
-    /// It does not answer yet, because its task is still starting.
+    /// The shim isn't responding yet because its task is still starting.
     Starting,
-    /// It cannot be reached.
     Unreachable,
 }
 
-/// Connects to a shim and asks for its status.
 pub(crate) async fn query_shim(state: &Path) -> ShimState {
     let Ok(mut stream) = connect(state).await else {
         return ShimState::Unreachable;

@@ -1,8 +1,8 @@
-//! Finds the shims of this daemon's tasks by their processes.
+//! Finds the shims of this daemon's tasks by scanning processes.
 //!
-//! Records can be lost while a task is running: somebody cleans `/run`, the directory is mounted
-//! again, or another release wrote them. Such a task must not be considered ended, or a second one
-//! would be started in parallel.
+//! Records can be lost while a task is running, for example when `/run` is cleaned, the directory
+//! is remounted, or another release wrote them. Such a task must not be treated as exited, or a
+//! second instance would be started alongside it.
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -17,7 +17,7 @@ use waxseal_mount::{children_of, is_alive, parent_of, processes, signals, start_
 use crate::records::{self, Meta, RECORD_FORMAT, is_task_id};
 use crate::types::NativeConfig;
 
-/// The first argument of a shim; the second is its task's id, the third the daemon's data root.
+/// A shim's first argument. The second is its task ID, and the third is the daemon's data root.
 pub(crate) const SHIM: &str = "shim";
 
 /// Suffix that the kernel adds to the path of a deleted directory.
@@ -34,20 +34,17 @@ pub(crate) struct Shim {
 struct Candidate {
     shim: Shim,
     task_id: String,
-    /// Absent in the command line of the first release's shims.
+    /// Shims from the first release don't have this on their command line.
     data_root: Option<PathBuf>,
 }
 
-/// Returns the running shims of this daemon's tasks, by task id.
-///
-/// # Errors
-/// When `/proc` cannot be listed.
+/// Returns the running shims of this daemon's tasks by task ID. Fails if `/proc` can't be listed.
 pub(crate) fn find(config: &NativeConfig) -> io::Result<BTreeMap<String, Shim>> {
     let found: BTreeMap<u32, Candidate> = processes()?
         .into_iter()
         .filter_map(|pid| Some((pid, candidate(pid)?)))
         .collect();
-    // A shim's child has the shim's command line until its program runs; an init keeps it.
+    // A shim's child has the shim's command line until it runs its program. An init keeps it.
     let is_child = |candidate: &Candidate| {
         parent_of(candidate.shim.pid)
             .and_then(|parent| found.get(&parent))
@@ -78,8 +75,8 @@ fn candidate(pid: u32) -> Option<Candidate> {
     })
 }
 
-/// Compares the real user id. The directory in `/proc` belongs to root, since a shim is not
-/// dumpable.
+/// Compares the real user ID. The owner of the `/proc` directory can't be used, because it is
+/// always root for a shim, which isn't dumpable.
 fn is_own_user(pid: u32) -> bool {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
     let uid = status.lines().find_map(|line| line.strip_prefix("Uid:"));
@@ -87,13 +84,13 @@ fn is_own_user(pid: u32) -> bool {
     uid == Some(rustix::process::getuid().as_raw())
 }
 
-/// Distinguishes this daemon's shims from those of others on the same machine, in other directories
-/// or in containers where the same path is another directory.
+/// Returns false for the shims of other daemons on this host, which use other directories or run in
+/// containers where the same path is a different directory.
 fn is_ours(candidate: &Candidate, config: &NativeConfig) -> bool {
     let pid = candidate.shim.pid;
     match &candidate.data_root {
         Some(root) => is_same_for(pid, root, &config.data_root)
-            // Without root, other users' directories cannot be read.
+            // Without root, we can't read other users' directories.
             .unwrap_or_else(|| {
                 std::path::absolute(&config.data_root).is_ok_and(|own| own == *root)
             }),
@@ -110,8 +107,8 @@ fn is_ours(candidate: &Candidate, config: &NativeConfig) -> bool {
     }
 }
 
-/// Returns true if `path` in that process's view is the same directory as `own` in ours; `None` if
-/// that cannot be read.
+/// Returns whether `path`, as that process sees it, is the same directory as our `own`, or `None`
+/// if that can't be determined.
 fn is_same_for(pid: u32, path: &Path, own: &Path) -> Option<bool> {
     let inner = path.strip_prefix("/").ok()?;
     let theirs = Path::new("/proc").join(pid.to_string()).join("root");
@@ -148,22 +145,21 @@ impl Shim {
         is_alive(self.pid, self.start)
     }
 
-    /// Asks the shim to restore its records and socket. Shims that do not support it ignore the
-    /// signal.
+    /// Asks the shim to restore its records and socket. Shims that can't do so ignore the signal.
     pub(crate) fn request_records(self) {
         if self.is_alive() {
             let _ = signals::send(self.pid.cast_signed(), libc::SIGHUP);
         }
     }
 
-    /// Kills the shim; the kernel kills its task with it.
+    /// Kills the shim, which makes the kernel kill its task.
     pub(crate) fn kill(self) {
         if self.is_alive() {
             let _ = signals::send(self.pid.cast_signed(), libc::SIGKILL);
         }
     }
 
-    /// Reconstructs its record from `/proc`; `None` before its program runs.
+    /// Reconstructs the shim's record from `/proc`. Returns `None` until its program is running.
     pub(crate) fn meta(self, task_id: &str) -> Option<Meta> {
         let mut pid = *children_of(self.pid).ok()?.first()?;
         // An init has the shim's command line, and the main process is its child.

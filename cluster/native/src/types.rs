@@ -1,4 +1,4 @@
-//! Public types of the executor: its settings, a task to launch, and its exit status.
+//! The executor's public types: its settings, a task to launch, and a task's exit status.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -16,29 +16,29 @@ pub struct NativeConfig {
     pub exec_root: PathBuf,
     /// `--data-root`: holds logs under `tasks/ID`.
     pub data_root: PathBuf,
-    /// The program started as the shim, with the first argument `shim`: `/proc/self/exe`.
+    /// The program to start as the shim, with `shim` as its first argument (`/proc/self/exe`).
     pub shim_exe: PathBuf,
-    /// `--native-tasks`: the users that tasks may have on this node.
+    /// `--native-tasks`: the users that tasks may run as on this node.
     pub users: UserPolicy,
-    /// `--orphan-tasks`: the shim's action after `orphan_after` without a daemon.
+    /// `--orphan-tasks`: what the shim does after `orphan_after` without a daemon.
     pub orphans: OrphanPolicy,
-    /// Time without a daemon after which a shim applies `orphans`.
+    /// How long a shim runs without a daemon before it applies `orphans`.
     pub orphan_after: Duration,
-    /// A cgroup v2 directory in which this process may create children, with the `cpu`, `memory`
-    /// and `pids` controllers. `None` searches for one from the process's own cgroup.
+    /// A cgroup v2 directory in which this process may create children, with the `cpu`, `memory`,
+    /// and `pids` controllers. If `None`, one is detected, starting from the process's own cgroup.
     pub cgroup: Option<PathBuf>,
-    /// Directories and sockets of the daemon, which are hidden from tasks: empty read-only mounts
-    /// cover them, and bind mounts of them are refused.
+    /// The daemon's directories and sockets, which are hidden from tasks. They are covered by empty
+    /// read-only mounts, and bind mounts of them are rejected.
     pub hidden: Vec<PathBuf>,
 }
 
 impl NativeConfig {
-    /// Time without a daemon after which a shim applies the orphan policy: 24 hours, after which
-    /// the cluster considers the tasks of a silent node lost.
+    /// How long a shim runs without a daemon before it applies the orphan policy. After 24 hours,
+    /// the cluster also considers the tasks of a silent node lost.
     pub const ORPHAN_AFTER: Duration = Duration::from_secs(24 * 60 * 60);
 
-    /// Defaults with these directories: this program as the shim, any user, orphans kept, the
-    /// cgroup searched, both directories hidden from tasks.
+    /// Creates the default settings: this program is the shim, any user is allowed, orphans are
+    /// kept, the cgroup is detected, and both directories are hidden from tasks.
     pub fn new(exec_root: impl Into<PathBuf>, data_root: impl Into<PathBuf>) -> Self {
         let (exec_root, data_root) = (exec_root.into(), data_root.into());
         Self {
@@ -54,21 +54,20 @@ impl NativeConfig {
     }
 }
 
-/// The users that native tasks may have on this node (`--native-tasks`).
+/// The users that native tasks may run as on this node (`--native-tasks`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum UserPolicy {
-    /// No native tasks.
+    /// Native tasks are disabled.
     Off,
-    /// Any user except root, and any group except root's, whose files include the host's own. If
-    /// the daemon is not root, tasks get its own identity, so `root` inside such a task's user
-    /// namespace is allowed.
+    /// Any user and group except root, which owns the host's files. If the daemon isn't root, tasks
+    /// run with the daemon's identity, so `root` inside their user namespace is allowed.
     NonRoot,
-    /// Any user; root by default, as in a container.
+    /// Any user. The default is root, as in a container.
     #[default]
     Any,
 }
 
-/// The shim's action when no daemon has connected for 24 hours (`--orphan-tasks`).
+/// What the shim does when no daemon has connected for 24 hours (`--orphan-tasks`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum OrphanPolicy {
     /// The task keeps running, as on a Docker Engine.
@@ -78,7 +77,7 @@ pub enum OrphanPolicy {
     Stop,
 }
 
-/// An unknown value of an option.
+/// An unrecognized value for an option.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("`{given}` is not one of {expected}")]
 pub struct UnknownPolicy {
@@ -144,23 +143,22 @@ pub enum Network {
     /// The host's network.
     #[default]
     Host,
-    /// A separate network namespace with loopback only.
+    /// A separate network namespace with only a loopback interface.
     None,
 }
 
-/// A task, with everything needed to run it.
+/// A task and everything needed to run it.
 #[derive(Default)]
 pub struct TaskLaunch {
-    /// The task's id. It names the record directories, so it has letters and digits only.
+    /// The task ID. It is used as a directory name, so it may only contain letters and digits.
     pub task_id: String,
-    /// The service it belongs to.
+    /// ID of the service that the task belongs to.
     pub service_id: String,
-    /// This node's id.
+    /// This node's ID.
     pub node_id: String,
-    /// The specification, with templates expanded. `files` replaces its references to secrets and
-    /// configs.
+    /// The spec with templates expanded. `files` replaces its secret and config references.
     pub spec: objects::ContainerSpec,
-    /// Limits; reservations only matter to the scheduler.
+    /// Resource limits. Reservations only matter to the scheduler.
     pub resources: Option<objects::ResourceRequirements>,
     /// The resolved secrets and configs, one per reference.
     pub files: Vec<TaskFile>,
@@ -169,7 +167,7 @@ pub struct TaskLaunch {
 }
 
 impl fmt::Debug for TaskLaunch {
-    /// Omits the specification, since its env may contain secrets.
+    /// Omits the spec, because its environment may contain secrets.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("TaskLaunch")
             .field("task_id", &self.task_id)
@@ -183,26 +181,26 @@ impl fmt::Debug for TaskLaunch {
 /// Exit status of a task.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Exit {
-    /// The exit code; 128 + signal if a signal ended the task.
+    /// The exit code, or 128 plus the signal number if a signal terminated the task.
     pub code: i32,
-    /// The signal that ended it.
+    /// The signal that terminated the task.
     pub signal: Option<i32>,
-    /// The kernel killed it because memory ran out. Known only if the task has a cgroup v2.
+    /// True if the OOM killer killed the task. Only known if the task has a v2 cgroup.
     pub oom: bool,
-    /// More details, for example that the shim was killed.
+    /// Additional details, such as that the shim was killed.
     pub message: Option<String>,
 }
 
-/// Features of this host for native tasks, shown by `waxseal node inspect`.
+/// The native task features that this host supports, as shown by `waxseal node inspect`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HostReport {
-    /// Tasks have a pid namespace with its own `/proc`.
+    /// Tasks get a PID namespace with its own `/proc`.
     pub pid_namespace: bool,
-    /// Tasks run in a user namespace with a single uid, since the daemon is not root.
+    /// Tasks run in a user namespace with a single UID, because the daemon isn't root.
     pub user_namespace: bool,
-    /// The kernel guarantees that the tmpfs of a task's files is never swapped out.
+    /// The kernel guarantees that the tmpfs with a task's files is never swapped out.
     pub noswap: bool,
-    /// CPU, memory and pid limits are enforced.
+    /// CPU, memory, and PID limits are enforced.
     pub limits: bool,
     /// Reasons for missing features, one sentence each.
     pub notes: Vec<String>,

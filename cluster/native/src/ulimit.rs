@@ -1,15 +1,15 @@
-//! Resource limits of a task's processes, by the engine's names.
+//! Resource limits for a task's processes, using Docker Engine's names.
 
 use std::sync::OnceLock;
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde::{Deserialize, Serialize};
 
-/// The limit of open files before this process raised it.
+/// The open file limit before this process raised it.
 static OPEN_FILES_BEFORE: OnceLock<Rlimit> = OnceLock::new();
 
-/// Raises this process's limit of open files to its hard limit, since a manager has a connection
-/// for each node. Tasks keep the earlier limit. Returns the new limit; `None` is unlimited.
+/// Raises this process's open file limit to its hard limit, since a manager has a connection for
+/// each node. Tasks keep the original limit. Returns the new limit, or `None` if unlimited.
 pub fn raise_open_files() -> Option<u64> {
     let before = getrlimit(Resource::Nofile);
     let raised = Rlimit {
@@ -22,7 +22,7 @@ pub fn raise_open_files() -> Option<u64> {
     getrlimit(Resource::Nofile).current
 }
 
-/// A resource limit; -1 is unlimited.
+/// A resource limit, where -1 means unlimited.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Ulimit {
     pub(crate) name: String,
@@ -31,13 +31,13 @@ pub(crate) struct Ulimit {
 }
 
 impl Ulimit {
-    /// Returns true for the engine's names, except `core`: a core file would contain the task's
-    /// secrets.
+    /// Returns true for the names that Docker Engine supports, except `core`, because a core file
+    /// would contain the task's secrets.
     pub(crate) fn is_known(&self) -> bool {
         resource(&self.name).is_some()
     }
 
-    /// The limit of open files for a task that sets none, if this process has raised its own.
+    /// Returns the default open file limit for tasks if this process has raised its own limit.
     pub(crate) fn open_files_before() -> Option<Ulimit> {
         let value_of =
             |value: Option<u64>| value.map_or(-1, |value| i64::try_from(value).unwrap_or(-1));
@@ -48,7 +48,7 @@ impl Ulimit {
         })
     }
 
-    /// Sets it for this process.
+    /// Applies the limit to this process.
     pub(crate) fn apply(&self) -> std::io::Result<()> {
         let resource = resource(&self.name).ok_or(std::io::ErrorKind::InvalidInput)?;
         let value_of = |value: i64| u64::try_from(value).ok();

@@ -22,14 +22,14 @@ use crate::{
     },
 };
 
-/// Limits for what an engine sends about a container, because every manager stores it.
+/// Size limits for the container data that an engine sends, because every manager stores it.
 const MAX_CONTAINER_ID_BYTES: usize = 128;
 const MAX_ATTACHMENT_BYTES: usize = 4096;
 
 impl State {
     /// An engine that restarts, or restarts a container, requests the new attachment first and
-    /// releases the old one only after the response. The new attachment therefore replaces the old
-    /// one, and takes over its address.
+    /// releases the old one only after the response. So the new attachment replaces the old one and
+    /// takes over its address.
     pub(super) fn attach_container(
         &mut self,
         op: AttachContainer,
@@ -114,7 +114,7 @@ impl State {
         Ok(self.delete_task(&task).into())
     }
 
-    /// Returns true if another standalone container on the same node has the fixed address that
+    /// Returns true if another standalone container on the same node holds the fixed address that
     /// `op` requests.
     pub fn is_address_held_on_node(&self, op: &AttachContainer) -> bool {
         let wanted = op.network.as_ref().and_then(|asked| {
@@ -146,7 +146,7 @@ impl State {
             ));
         }
         if op.task_id.is_empty() || self.tasks.contains_key(&op.task_id) {
-            return Err(Refusal::missing("task id"));
+            return Err(Refusal::missing("task ID"));
         }
         if !network.spec.as_ref().is_some_and(|spec| spec.attachable) {
             return Err(Refusal::precondition(format!(
@@ -168,7 +168,7 @@ impl State {
         }
     }
 
-    /// The address that the user requested, if any. `held` is the container's current address.
+    /// Returns the address that the user requested, if any. `held` is the container's current one.
     fn fixed_address(
         &self,
         network: &Network,
@@ -200,7 +200,7 @@ impl State {
         Ok(Some(address))
     }
 
-    /// The fixed address or the next free one, provided that the node can get an address too.
+    /// Returns the fixed or the next free address, provided that the node can get an address too.
     fn container_address(
         &self,
         network: &Network,

@@ -1,4 +1,4 @@
-//! The time of the last backup.
+//! Tracks the time of the last backup.
 
 use prost_types::Timestamp;
 
@@ -10,8 +10,8 @@ use crate::{
 };
 
 impl State {
-    /// When the last complete backup was stored. Until a restored cluster is backed up, this is the
-    /// time of the backup that it was restored from.
+    /// Returns when the last complete backup was stored. Until a restored cluster is backed up,
+    /// this is the time of the backup that it was restored from.
     pub fn last_backup_at(&self) -> Option<Timestamp> {
         let cluster = self.cluster.as_deref()?;
         cluster

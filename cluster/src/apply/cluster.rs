@@ -1,4 +1,4 @@
-//! The cluster object: its first command, and changes of settings, keys and tokens.
+//! Creates the cluster object and applies changes to its settings, keys, and tokens.
 
 use super::effect::Effect;
 use crate::{
@@ -13,10 +13,10 @@ use crate::{
 };
 
 impl State {
-    /// The first command of a cluster, which creates it together with its first manager.
+    /// Applies a cluster's first command, which creates the cluster and its first manager.
     pub(super) fn bootstrap(&mut self, op: Bootstrap, stamp: &Stamp) -> Result<Effect, Refusal> {
         if self.cluster.is_some() {
-            return Err(Refusal::precondition("the cluster exists already"));
+            return Err(Refusal::precondition("the cluster already exists"));
         }
         let mut cluster = op.cluster.ok_or(Refusal::missing("cluster"))?;
         check_required_parts(&cluster)?;
@@ -48,13 +48,13 @@ impl State {
         check_required_parts(&new)?;
         check_version_if_given(op.expected_version, old.meta.as_ref())?;
         check_counters(old, &new)?;
-        // Who changes settings read the cluster before, and keys rotate meanwhile.
+        // Keep these fields, which may have changed since the caller read the cluster object.
         new.network_keys.clone_from(&old.network_keys);
         new.network_mtu = old.network_mtu;
         new.restoration = old.restoration;
         new.last_backup_at = old.last_backup_at;
         new.history_gap = old.history_gap;
-        // With other managers, the one that forces a new cluster may have been behind.
+        // If there are other managers, the manager that forces a new cluster may have been behind.
         let managers = self
             .nodes()
             .filter(|node| node.role() == NodeRole::Manager)
@@ -90,7 +90,7 @@ impl State {
 /// Checks that the cluster has the parts that readers of the state rely on.
 fn check_required_parts(cluster: &Cluster) -> Result<(), Refusal> {
     if cluster.id.is_empty() {
-        return Err(Refusal::missing("cluster id"));
+        return Err(Refusal::missing("cluster ID"));
     }
     if cluster.spec.is_none() {
         return Err(Refusal::missing("cluster spec"));
@@ -99,13 +99,13 @@ fn check_required_parts(cluster: &Cluster) -> Result<(), Refusal> {
         return Err(Refusal::missing("root CA"));
     }
     if cluster.past_roots.len() > MAX_PAST_ROOTS {
-        return Err(Refusal::invalid("the record holds 16 past roots at most"));
+        return Err(Refusal::invalid("a cluster can have at most 16 past roots"));
     }
     Ok(())
 }
 
-/// Checks the counters that must never sink, as a lower one could bring back a retired key or
-/// binary.
+/// Checks the counters that must never decrease, because a lower value could bring back a retired
+/// key or binary.
 fn check_counters(old: &Cluster, new: &Cluster) -> Result<(), Refusal> {
     let key = |cluster: &Cluster| cluster.unlock_key.clone().unwrap_or_default();
     let (old_key, new_key) = (key(old), key(new));
@@ -113,14 +113,18 @@ fn check_counters(old: &Cluster, new: &Cluster) -> Result<(), Refusal> {
         || (new_key.epoch == old_key.epoch && new_key.key != old_key.key)
     {
         return Err(Refusal::invalid(
-            "the unlock key changes without a higher epoch",
+            "the unlock key cannot change without a higher epoch",
         ));
     }
     if new.feature_level < old.feature_level {
-        return Err(Refusal::invalid("the cluster's feature level only rises"));
+        return Err(Refusal::invalid(
+            "the cluster's feature level cannot decrease",
+        ));
     }
     if new.incarnation < old.incarnation {
-        return Err(Refusal::invalid("the cluster's incarnation only rises"));
+        return Err(Refusal::invalid(
+            "the cluster's incarnation cannot decrease",
+        ));
     }
     Ok(())
 }

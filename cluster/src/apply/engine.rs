@@ -1,4 +1,4 @@
-//! Moves a Docker Engine that is a node of its own behind the daemon of its host, with its tasks.
+//! Moves a Docker Engine that is a separate node, with its tasks, behind the daemon on its host.
 
 use std::sync::Arc;
 
@@ -17,15 +17,15 @@ use crate::{
 };
 
 impl State {
-    /// The node whose daemon is on the host of this Docker Engine.
+    /// Returns the Waxseal node that runs on the same host as this Docker Engine.
     ///
     /// # Errors
-    /// If there is none, or the node is no Docker Engine.
+    /// Fails if there is no such node, or if `engine` isn't a Docker Engine.
     pub fn host_of_engine(&self, engine: &Node) -> Result<Arc<Node>, Refusal> {
         let name = node_name(engine);
         if engine.description.is_none() || is_ours(engine) {
             return Err(Refusal::precondition(format!(
-                "{name} is no Docker Engine that is a node of its own"
+                "{name} is not a Docker Engine that joined as a separate node"
             )));
         }
         let address = |node: &Node| {
@@ -34,7 +34,7 @@ impl State {
         };
         let here = address(engine);
         let is_host = |node: &&Arc<Node>| is_ours(node) && address(node) == here;
-        // A host that left and joined again has a former node there too, which is down.
+        // A host that left and joined again also has an old node at this address, which is down.
         let found = match here.is_empty() {
             true => None,
             false => self.nodes.values().filter(is_host).max_by_key(|node| {
@@ -46,14 +46,17 @@ impl State {
         };
         found.map(Arc::clone).ok_or_else(|| {
             Refusal::precondition(format!(
-                "no node of this cluster has the address of {name}: start `waxseal daemon --engine auto` \
-                 on its host and let that join first"
+                "no Waxseal node in this cluster has the same address as {name}: start `waxseal \
+                 daemon --engine auto` on that host and join it to the cluster first"
             ))
         })
     }
 
     pub(super) fn move_engine(&mut self, op: MoveEngine) -> Result<Effect, Refusal> {
-        self.require_level(ENGINES_LEVEL, "a Docker Engine behind its host's daemon")?;
+        self.require_level(
+            ENGINES_LEVEL,
+            "moving a Docker Engine behind its host's daemon",
+        )?;
         let engine = self.existing_node(&op.node_id)?;
         let host = self.host_of_engine(&engine)?;
         if host.id != op.host_node_id || engine.role() != NodeRole::Worker {
@@ -115,22 +118,22 @@ impl State {
         Ok(changes.into())
     }
 
-    /// An engine that an operator has given to this node.
+    /// Returns the engine's node if an operator has assigned it to `host`.
     fn moving_engine(&self, engine: &str, host: &str) -> Result<Arc<Node>, Refusal> {
         let engine = self.existing_node(engine)?;
         let planned = engine.engine_move.as_ref();
         match planned.is_some_and(|planned| planned.host_node_id == host) {
             true => Ok(engine),
             false => Err(Refusal::precondition(format!(
-                "node {} does not move to node {host}",
+                "node {} is not being moved to node {host}",
                 engine.id
             ))),
         }
     }
 }
 
-/// The host's node with what its engine had: addresses in networks, keys, labels, and the plugins, as
-/// its tasks would be stopped without them.
+/// Returns the host's node merged with the engine's network addresses, keys, labels, and plugins.
+/// Without the plugins, the engine's tasks would be stopped.
 fn with_engine(host: &Node, engine: &Node) -> Node {
     let mut new = host.clone();
     new.takes_engine.clear();
@@ -264,7 +267,7 @@ mod tests {
             observe(&mut state, former, "10.0.0.1", &[("Waxseal", "host")]);
             set_state(&mut state, "host", NodeState::Down);
             start_move(&mut state, "engine", former).unwrap();
-            // The former one is gone, and the operator asks again.
+            // The previous node is gone, and the operator requests the move again.
             set_state(&mut state, former, NodeState::Down);
             set_state(&mut state, "host", NodeState::Ready);
             assert!(start_move(&mut state, "engine", former).is_err());

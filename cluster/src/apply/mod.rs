@@ -1,9 +1,9 @@
-//! Applies commands. Every replica runs this on the same commands in the same order and gets the
-//! same state.
+//! Applies commands. Every replica runs this code on the same commands in the same order and
+//! reaches the same state.
 //!
-//! A handler first checks and then changes, so that a refused command leaves the state unchanged.
-//! Commands with many independent parts (task changes, task reports, node observations) are never
-//! refused for one of them: an outdated part is skipped and counted.
+//! A handler validates before it changes anything, so a rejected command leaves the state
+//! unchanged. Commands with many independent parts (task changes, task reports, and node
+//! observations) are never rejected because of one part. An outdated part is skipped and counted.
 
 mod attachment;
 mod backup;
@@ -35,18 +35,18 @@ use crate::{
 };
 
 impl State {
-    /// Applies a command completely or not at all.
+    /// Applies a command atomically.
     ///
-    /// Raises the version by one and gives that version to all objects that the command changed.
-    /// Then it drops bans that have ended by the command's time.
+    /// Increments the state's version and assigns it to every object that the command changed. Then
+    /// drops any bans that have expired as of the command's time.
     ///
     /// # Errors
-    /// [`Refusal`]; the state is then exactly as before. A replica that gets [`Refusal::TooNew`]
-    /// must stop, as it cannot apply what others apply.
+    /// Returns [`Refusal`] and leaves the state unchanged. A replica that gets [`Refusal::TooNew`]
+    /// must stop, because it can't apply a command that the others apply.
     pub fn apply(&mut self, command: Command) -> Result<Applied, Refusal> {
         let stamp = self.check_head(&command)?;
         let Some(op) = command.op else {
-            // An unknown operation is decoded to `None`.
+            // An unknown operation decodes to `None`.
             return Err(Refusal::TooNew {
                 found: command.format.max(COMMAND_FORMAT + 1),
                 supported: COMMAND_FORMAT,
@@ -259,7 +259,7 @@ mod tests {
             (Some(at(77)), Some(at(77)))
         );
         assert_eq!(state.last_time(), Some(&at(77)));
-        // A refused command does not raise the version.
+        // A rejected command doesn't increment the version.
         let missing = Op::RemoveSecret(RemoveSecret {
             secret_id: "none".into(),
         });

@@ -19,12 +19,12 @@ use crate::{
     validate::validate_network_spec,
 };
 
-/// MTUs between hosts: the least of IPv4 (RFC 791) to what a packet can hold.
+/// Valid MTUs between hosts, from the IPv4 minimum (RFC 791) to the maximum packet size.
 const MTUS: RangeInclusive<u32> = 576..=65_535;
 
 impl State {
-    /// Without a free subnet the cluster starts without an ingress network; the operator can create
-    /// one with a subnet of their own.
+    /// If no subnet is free, the cluster starts without an ingress network. The operator can create
+    /// one with an explicit subnet.
     pub(super) fn start_networks(
         &mut self,
         op: StartNetworks,
@@ -61,7 +61,7 @@ impl State {
     fn add_network(&mut self, mut network: Network, stamp: &Stamp) -> Result<Vec<Change>, Refusal> {
         self.check_network(&network)?;
         if network.id.is_empty() || self.networks.contains_key(&network.id) {
-            return Err(Refusal::missing("network id"));
+            return Err(Refusal::missing("network ID"));
         }
         self.address_book.cursors = self.allocate_network(&mut network)?;
         network.meta = stamp.created();
@@ -76,10 +76,10 @@ impl State {
         Ok(changes)
     }
 
-    /// Checks whether a network could be created now. The same check decides when it is.
+    /// Checks whether a network could be created now. Creating it runs the same check.
     ///
     /// # Errors
-    /// [`Refusal`] with the reason for the user.
+    /// Returns a [`Refusal`] with a message for the user.
     pub fn check_network(&self, network: &Network) -> Result<(), Refusal> {
         self.require_level(NETWORKS_LEVEL, "an overlay network")?;
         let spec = network
@@ -103,8 +103,8 @@ impl State {
         self.network_names.id_of(name).is_some()
     }
 
-    /// A removed network stays on record, without its name, until the last tasks in it have
-    /// stopped: their engines still use its addresses.
+    /// A removed network's record is kept, without its name, until its last tasks have stopped,
+    /// because their engines still use its addresses.
     pub(super) fn remove_network(&mut self, op: &RemoveNetwork) -> Result<Effect, Refusal> {
         let id = op.network_id.as_str();
         let network = self.check_network_removal(id)?;
@@ -118,10 +118,10 @@ impl State {
         Ok(changes.into())
     }
 
-    /// The network, if nobody uses it, so that it can be removed.
+    /// Returns the network if it is unused and can be removed.
     ///
     /// # Errors
-    /// [`Refusal`] that names the user of the network.
+    /// Returns a [`Refusal`] that names the service or task that uses the network.
     pub fn check_network_removal(&self, id: &str) -> Result<Arc<Network>, Refusal> {
         let network = self.network(id);
         let network = network.ok_or_else(|| Refusal::not_found("network", id))?;
@@ -152,7 +152,7 @@ impl State {
         )))
     }
 
-    /// Forgets removed networks that nobody uses any more.
+    /// Drops removed networks that are no longer in use.
     pub(super) fn forget_removed_networks(&mut self) {
         let is_unused = |id: &&String| self.address_book.is_unused(id);
         let unused: Vec<String> = self
@@ -199,7 +199,8 @@ impl State {
     ) -> Result<Effect, Refusal> {
         if op.mtu != 0 && !MTUS.contains(&op.mtu) {
             return Err(Refusal::invalid(format!(
-                "an MTU of {} is not possible; give one from {} to {}, or 0 for the engines' own",
+                "an MTU of {} is invalid; specify a value from {} to {}, or 0 for the engines' \
+                 default",
                 op.mtu,
                 MTUS.start(),
                 MTUS.end()

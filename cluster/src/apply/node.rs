@@ -1,4 +1,4 @@
-//! Nodes: their records, observations and removal.
+//! Creates, updates, and removes node records, and applies observations about nodes.
 
 use std::sync::Arc;
 
@@ -20,7 +20,7 @@ use crate::{
     },
 };
 
-/// Status message of tasks whose node was removed.
+/// Status message for tasks whose node was removed.
 const ORPHANED_MESSAGE: &str = "the task's node was removed from the cluster";
 
 impl State {
@@ -40,10 +40,10 @@ impl State {
         Ok(changes.into())
     }
 
-    /// Checks and stamps a new node's record.
+    /// Validates and stamps a new node's record.
     pub(super) fn prepare_node(&self, mut node: Node, stamp: &Stamp) -> Result<Node, Refusal> {
         if node.id.is_empty() {
-            return Err(Refusal::missing("node id"));
+            return Err(Refusal::missing("node ID"));
         }
         if node.spec.is_none() {
             return Err(Refusal::missing("node spec"));
@@ -56,8 +56,8 @@ impl State {
         }
         if self.bans.holds(&node.id, &stamp.time) {
             return Err(Refusal::precondition(format!(
-                "node {} was removed from the cluster and cannot return under this id; \
-                 it must leave and join again",
+                "node {} was removed from the cluster and cannot rejoin with this ID; it must \
+                 leave and join again",
                 node.id
             )));
         }
@@ -103,29 +103,29 @@ impl State {
         let id = &node.id;
         if node.description.is_none() {
             return Err(Refusal::precondition(format!(
-                "node {id} has not said yet what it can do; promote it once `docker node ls` \
-                 shows it as Ready"
+                "node {id} has not reported its capabilities yet; promote it once `docker node \
+                 ls` shows it as Ready"
             )));
         }
         if !is_ours(node) {
             return Err(Refusal::precondition(format!(
-                "node {id} is a Docker Engine, which can only be a worker of this cluster; it \
-                 stays a worker"
+                "node {id} is a stock Docker Engine, which can only be a worker in this cluster; \
+                 it will remain a worker"
             )));
         }
         let level = described_level(node).unwrap_or_default();
         let needed = self.feature_level();
         if level < needed {
             return Err(Refusal::precondition(format!(
-                "node {id} has feature level {level} and the managers of this cluster have \
-                 {needed}; update waxseal on that node, then promote it"
+                "node {id} supports feature level {level}, but this cluster's managers require \
+                 {needed}; upgrade Waxseal on that node, then promote it"
             )));
         }
         Ok(())
     }
 
-    /// Checks that the other managers keep a quorum without this one, by the recorded reachability.
-    /// The loop that changes roles checks again before it removes the node from the group.
+    /// Checks that the other managers keep a quorum without this one, based on their recorded
+    /// reachability. The role loop checks again before it removes the node from the Raft group.
     fn check_demotion(&self, node: &Node) -> Result<(), Refusal> {
         let others = || {
             let nodes = self.nodes.values();
@@ -149,7 +149,7 @@ impl State {
         Ok(())
     }
 
-    /// Removes a node, bans its id and marks its tasks as orphaned.
+    /// Removes a node, bans its ID, and marks its tasks as orphaned.
     pub(super) fn remove_node(&mut self, op: RemoveNode, stamp: &Stamp) -> Result<Effect, Refusal> {
         let node = self.existing_node(&op.node_id)?;
         let id = op.node_id;
@@ -160,8 +160,8 @@ impl State {
         }
         if wants_manager(&node) {
             return Err(Refusal::precondition(format!(
-                "node {id} is a cluster manager and is a member of the raft cluster. \
-                 It must be demoted to worker before removal"
+                "node {id} is a cluster manager and is a member of the raft cluster. It must be \
+                 demoted to worker before removal"
             )));
         }
         if node_state(&node) == NodeState::Ready && !op.force {
@@ -171,12 +171,12 @@ impl State {
         }
         let mut changes = self.delete_node(&node, op.ban_expires_at);
         changes.extend(self.orphan_tasks(&id, stamp));
-        // Another node may have waited for its place in the ingress network.
+        // Another node may have been waiting for an address in the ingress network.
         changes.extend(self.connect_all_to_ingress());
         Ok(changes.into())
     }
 
-    /// Deletes the record of a node, and refuses its certificates from now on. Without `ban_end` for ever.
+    /// Deletes a node's record and bans its certificates. Without `ban_end`, the ban is permanent.
     pub(super) fn delete_node(
         &mut self,
         node: &Node,
@@ -187,14 +187,13 @@ impl State {
         let removed = self.set_node(&node.id, None);
         self.bans.insert(Ban {
             node_id: node.id.clone(),
-            // Without a date the ban does not end.
             expires_at: ban_end
                 .map(|end| node.certified_until.map_or(end, |until| later(end, until))),
         });
         vec![removed]
     }
 
-    /// Marks the tasks of a node as orphaned, as no node will report on them again.
+    /// Marks a node's tasks as orphaned, since no node will report on them again.
     pub(super) fn orphan_tasks(&mut self, node_id: &str, stamp: &Stamp) -> Vec<Change> {
         let orphans: Vec<_> = self
             .tasks_of_node(node_id)
@@ -216,10 +215,10 @@ impl State {
         orphans.into_iter().map(orphan).collect()
     }
 
-    /// Skips observations of removed nodes, and those without news.
+    /// Skips observations of removed nodes and observations that change nothing.
     pub(super) fn observe_nodes(&mut self, op: ObserveNodes, stamp: &Stamp) -> Effect {
         let mut effect = Effect::default();
-        // Managers below that level do not know the field.
+        // Managers below this level don't support `state_since`.
         let dated = self.feature_level() >= ROTATION_LEVEL;
         for observation in op.nodes {
             if self.nodes.contains_key(&observation.node_id) {
@@ -235,7 +234,7 @@ impl State {
                 Some(node) => {
                     let id = node.id.clone();
                     effect.changes.push(self.set_node(&id, Some(node)));
-                    // The ingress network was full when it joined, and may have room now.
+                    // If the ingress network was full when the node joined, it may have space now.
                     effect.changes.extend(self.connect_to_ingress(&id));
                 }
                 None => effect.skipped += 1,
@@ -256,14 +255,14 @@ fn wants_manager(node: &Node) -> bool {
     desired_role(node) == NodeRole::Manager
 }
 
-/// The desired role may have changed since the change was planned.
+/// Fails if the desired role has changed since this change was planned.
 fn set_role(node: &mut Node, role: NodeRole) -> Result<(), Refusal> {
     if desired_role(node) != role {
         return Err(Refusal::Stale);
     }
     match role {
         NodeRole::Manager => node.ever_manager = true,
-        // It is not in the Raft group, which the planner of this change ensured.
+        // The plan has already ensured that the node isn't in the Raft group.
         NodeRole::Worker => {
             node.manager_status = None;
             node.parted_at = None;
@@ -275,7 +274,7 @@ fn set_role(node: &mut Node, role: NodeRole) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// The node with the observation applied; `None` if nothing changes.
+/// Returns the node with the observation applied, or `None` if nothing changes.
 fn observe(node: &Node, observation: NodeObservation, stamp: &Stamp, dated: bool) -> Option<Node> {
     let mut new = node.clone();
     let state = |node: &Node| node.status.as_ref().map(NodeStatus::state);
@@ -285,8 +284,8 @@ fn observe(node: &Node, observation: NodeObservation, stamp: &Stamp, dated: bool
             engine.plugins.shrink_to_fit();
         }
         new.description = Some(description);
-        // Until now it could have been a Docker Engine. An engine that is only away for a while
-        // keeps its addresses.
+        // Until its first description, the node could have been a Docker Engine. An engine that is
+        // only temporarily offline keeps its addresses.
         if node.description.is_none() && !runs_containers(&new) {
             new.addresses.clear();
         }
@@ -311,12 +310,12 @@ fn observe(node: &Node, observation: NodeObservation, stamp: &Stamp, dated: bool
     if !is_same {
         new.meta = stamp.updated(node.meta.as_ref());
     }
-    // Older managers ignore this field, so it must not change the version of the object.
+    // Older managers ignore this field, so it must not change the object's version.
     let parts = observation.parted && node.parted_at.is_none();
     if parts {
         new.parted_at = Some(stamp.time);
     }
-    // Nothing that operators see: the version stays.
+    // Operators don't see this field, so the version doesn't change.
     let has_keys = observation
         .network_keys_seen
         .is_some_and(|seen| seen != node.network_keys_seen);
@@ -326,7 +325,7 @@ fn observe(node: &Node, observation: NodeObservation, stamp: &Stamp, dated: bool
     (parts || has_keys || !is_same).then_some(new)
 }
 
-/// A session uses the newest certificate, so the one before it is no longer accepted.
+/// Records that a session uses the newest certificate, so the previous one is no longer accepted.
 fn take_into_use(node: &mut Node, serial: &[u8], stamp: &Stamp) {
     let Some(newest) = &node.certificate else {
         return;
@@ -393,7 +392,7 @@ mod tests {
             state.apply(command(second, op)).unwrap();
             assert_eq!(since(&state), Some(at(dated)));
         }
-        // No manager writes the field while another may not know it.
+        // The field isn't written while any manager might not support it.
         let mut older = bootstrapped();
         let mut cluster = crate::objects::Cluster::clone(older.cluster().unwrap());
         cluster.feature_level = ROTATION_LEVEL - 1;
@@ -454,7 +453,7 @@ mod tests {
         let version = |state: &State| version_of(state.node("m2").unwrap().meta.as_ref());
         let before = version(&state);
         state.apply(command(2000, parts())).unwrap();
-        // Managers that do not know the field must have the same version.
+        // The version must match the one on managers that don't support the field.
         assert_eq!(version(&state), before);
         state.apply(command(3000, parts())).unwrap();
         assert_eq!(state.node("m2").unwrap().parted_at, Some(at(2000)));
@@ -499,7 +498,7 @@ mod tests {
         assert_eq!(state.bans().count(), 2);
         state.apply(command(5000, create_worker("w1"))).unwrap();
         assert!(!state.is_banned("w1"));
-        // A ban without an end stays.
+        // A ban without an expiration never expires.
         state.apply(command(i64::MAX, create_worker("w4"))).unwrap();
         assert!(state.is_banned("w2") && state.banned_until("w2").is_none());
     }
@@ -524,7 +523,7 @@ mod tests {
                 node_id: "w1".into(),
                 certificate: Some(certificate(crate::objects::IssuanceState::Renew)),
             });
-            // A node may not renew sooner after the last time.
+            // Respect the minimum interval between renewals.
             let now = 1000 + 10 * i64::from(serial);
             state.apply(command(now, request)).unwrap();
             let store = Op::StoreCertificate(StoreCertificate {
@@ -593,7 +592,7 @@ mod tests {
                 ..NodeObservation::default()
             }],
         });
-        // A manager that has not joined the group yet does not count for the quorum.
+        // A manager that hasn't joined the Raft group yet doesn't count toward the quorum.
         assert!(run(&mut state, demote(1)).is_err());
         run(&mut state, joined).unwrap();
         assert_eq!(run(&mut state, demote(7)).unwrap_err(), Refusal::Stale);

@@ -1,4 +1,4 @@
-//! Random commands, with invariants that hold after each.
+//! Applies random commands, and checks the invariants after each one.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -27,7 +27,7 @@ use crate::{
     },
 };
 
-/// The next command. Ids come from small pools, so that commands affect the same objects.
+/// The next command. IDs come from small pools, so that commands affect the same objects.
 #[derive(Clone, Debug)]
 enum Step {
     CreateNode(u8),
@@ -95,8 +95,8 @@ fn steps() -> impl Strategy<Value = Vec<(Step, i64)>> {
     vec((step, 0..3000i64), 0..120)
 }
 
-/// A state in which most steps find their object: every node, secret, config and service of the
-/// pools exists, and some tasks.
+/// Returns a state in which most steps find their object. It has every node, secret, config, and
+/// service from the pools, and some tasks.
 fn peopled() -> State {
     let mut state = bootstrapped();
     let all = |step: fn(u8) -> Step| (0..4).map(step);
@@ -116,7 +116,7 @@ fn version(meta: Option<Option<&Meta>>) -> u64 {
     meta.map_or(0, version_of)
 }
 
-/// The operation for a step, based on the present state.
+/// Returns the operation for a step, based on the current state.
 fn op(state: &State, step: &Step) -> Option<Op> {
     let spec = |state: &State, name: &u8, secret: &Option<u8>| {
         let id = secret.map(|secret| format!("s{secret}"));
@@ -226,7 +226,7 @@ fn op(state: &State, step: &Step) -> Option<Op> {
     })
 }
 
-/// The result of a command for a replica: version and changes, or the refusal.
+/// Applies a command to a replica, and returns the version and changes, or the rejection.
 fn outcome(state: &mut State, command: Command) -> Result<(u64, Vec<String>, usize), Refusal> {
     state.apply(command).map(|applied| {
         let changes = applied.changes.iter().map(|change| format!("{change:?}"));
@@ -246,7 +246,7 @@ fn restored(state: &State) -> State {
     restorer.finish().unwrap()
 }
 
-/// Checks that references exist, and that indices are those of a restored state.
+/// Checks that all references resolve, and that the indices match a restored copy of the state.
 fn check_invariants(state: &State) -> Result<(), TestCaseError> {
     let mut used: BTreeSet<&str> = BTreeSet::new();
     for service in state.services() {

@@ -1,8 +1,9 @@
-//! What a cluster that is restored from a backup begins with.
+//! Builds the initial state of a cluster that is restored from a backup.
 //!
-//! Nothing that ended after the backup may come back unseen, and the backup cannot know what did. So
-//! nobody but the new manager has access at first: the former managers are removed, the tokens and the
-//! unlock key are new, and each worker waits for an operator's approval. Its tasks run on meanwhile.
+//! Access that was revoked after the backup must not come back unnoticed, and the backup can't show
+//! what was revoked. So at first, only the new manager has access. The previous managers are
+//! removed, the tokens and the unlock key are replaced, and each worker waits for an operator's
+//! approval while its tasks keep running.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -22,49 +23,52 @@ use crate::{
     trust::root::{RotationOptions, start_rotation},
 };
 
-/// The versions of objects go on this far behind those of the backup, so that none is given twice.
+/// Object versions resume this far past the backup's version, so that none is used twice.
 const VERSION_GAP: u64 = 1 << 32;
-const WAITS: &str = "its record is from a backup: `waxseal node approve NODE` lets it back in";
+const WAITS: &str =
+    "this node was restored from a backup: run `waxseal node approve NODE` to readmit it";
 
 /// The root of a restored cluster.
 pub enum RestoredRoot {
-    /// As it was.
+    /// The root from the backup is kept.
     Kept,
-    /// A new one, to which the nodes are led by the former one.
+    /// A new root, which the nodes reach through a rotation from the previous root.
     Rotated(Box<NewRoot>),
-    /// A new one that former nodes do not trust, as the backup has no key to sign it with.
+    /// A new root that existing nodes don't trust, because the backup has no key to cross-sign it.
     Replaced(Box<RootCa>),
 }
 
-/// What a restored cluster gets anew.
+/// The new manager, credentials, and settings for a restored cluster.
 pub struct FirstManager {
-    /// Its only manager.
+    /// The cluster's only manager.
     pub node: Node,
     /// The time of the restore.
     pub now: Timestamp,
-    /// When the backup was made.
+    /// When the backup was created.
     pub backup_at: Option<Timestamp>,
-    /// Join tokens for the root that is trusted now.
+    /// Join tokens for the currently trusted root.
     pub tokens: JoinTokens,
     /// The new unlock key. If autolock was turned off, the record has an epoch but no key.
     pub unlock_key: Option<UnlockKeyRecord>,
-    /// The root.
+    /// The root to use.
     pub root: RestoredRoot,
-    /// Lets all workers back in at once.
+    /// Whether to readmit all workers immediately.
     pub approves_nodes: bool,
 }
 
 impl State {
-    /// Makes the state of a backup that of a cluster with one new manager.
+    /// Turns a backup's state into the state of a cluster with one new manager.
     ///
     /// [`restore_changes`](crate::backup::restore_changes) must report every setting that this
     /// changes.
     ///
     /// # Errors
-    /// [`Refusal`] if the state has no cluster, or knows the manager's id.
+    /// Returns [`Refusal`] if the state has no cluster or already contains the manager's ID.
     pub fn restart_with(&mut self, first: FirstManager) -> Result<(), Refusal> {
         let old = self.cluster.clone();
-        let old = old.ok_or(Refusal::precondition("there is no cluster in the backup"))?;
+        let old = old.ok_or(Refusal::precondition(
+            "the backup does not contain a cluster",
+        ))?;
         self.version += VERSION_GAP;
         let stamp = Stamp {
             version: self.version,
@@ -72,7 +76,7 @@ impl State {
         };
         let mut node = self.prepare_node(first.node, &stamp)?;
         self.inherit(&mut node);
-        // 1. Nodes: only workers stay, and only if they trust what comes.
+        // 1. Keep only the workers, and only if they can trust the new root.
         let follows = !matches!(first.root, RestoredRoot::Replaced(_));
         for known in self.nodes.values().cloned().collect::<Vec<_>>() {
             if is_manager(&known) || !follows || is_uncertified(&known) {
@@ -90,10 +94,10 @@ impl State {
                 self.set_node(&known.id, Some(restored));
             }
         }
-        // 2. Whoever has a token from before may be anybody.
+        // 2. Drop the limited tokens, since anyone could be holding one by now.
         self.join_tokens.clear();
         self.reserving.clear();
-        // 3. The cluster.
+        // 3. Update the cluster object.
         let mut cluster = Cluster::clone(&old);
         cluster.incarnation = next_incarnation(&old, &stamp.time);
         cluster.history_gap = Some(self.next_history_gap(stamp.time));
@@ -112,7 +116,7 @@ impl State {
         root.join_tokens = Some(first.tokens);
         cluster.meta = stamp.updated(old.meta.as_ref());
         self.set_cluster(cluster);
-        // 4. The manager.
+        // 4. Add the manager.
         let founding = node.clone();
         let id = node.id.clone();
         self.set_node(&id, Some(node));
@@ -122,8 +126,8 @@ impl State {
         Ok(())
     }
 
-    /// Gives the new manager the labels and availability of the manager that it replaces: the
-    /// manager with the same hostname, or else all managers, wherever they agree.
+    /// Gives the new manager the labels and availability of the manager with the same hostname. If
+    /// there is none, uses the values that all previous managers agree on.
     fn inherit(&self, node: &mut Node) {
         let managers = || self.nodes.values().filter(|node| is_manager(node));
         let name = hostname(node).to_owned();
@@ -149,7 +153,7 @@ impl State {
         own.availability = common.availability;
     }
 
-    /// Lets nodes back in whose records are from a backup.
+    /// Readmits nodes whose records were restored from a backup.
     pub(super) fn approve_restored(
         &mut self,
         op: &ApproveRestored,
@@ -175,7 +179,7 @@ fn restored_node(known: &Arc<Node>, waits: Option<RestoredNode>, stamp: &Stamp) 
         .map_or_else(String::new, |status| status.addr);
     let message = match waits {
         Some(_) => WAITS,
-        None => "not heard since the cluster was restored from a backup",
+        None => "no contact since the cluster was restored from a backup",
     };
     node.status = Some(NodeStatus {
         state: NodeState::Unknown.into(),
@@ -187,14 +191,14 @@ fn restored_node(known: &Arc<Node>, waits: Option<RestoredNode>, stamp: &Stamp) 
     node.meta = stamp.updated(known.meta.as_ref());
     node.engine_move = None;
     node.takes_engine.clear();
-    // A pending promotion would give the node every key before an operator has looked at it.
+    // A pending promotion would give the node every key before an operator has reviewed it.
     if let Some(spec) = &mut node.spec {
         spec.set_desired_role(NodeRole::Worker);
     }
     node
 }
 
-/// Higher than what any other manager may have raised it to since the backup.
+/// Returns an incarnation higher than any that another manager could have reached since the backup.
 fn next_incarnation(old: &Cluster, now: &Timestamp) -> u64 {
     let seconds = u64::try_from(now.seconds).unwrap_or_default();
     seconds.max(old.incarnation + 1)
@@ -204,7 +208,7 @@ fn restore_root(cluster: &mut Cluster, root: RestoredRoot, now: Timestamp) {
     let current = cluster.root_ca.as_mut();
     let mut options = RotationOptions::default();
     if let Some(running) = current.and_then(|root| root.root_rotation.as_mut()) {
-        // The deadline has probably passed, and would quarantine workers that can't renew yet.
+        // The deadline has probably passed and would quarantine workers that can't renew yet.
         running.deadline = None;
         options.laggards = running.laggards();
         options.pace = running.pace;
@@ -217,7 +221,7 @@ fn restore_root(cluster: &mut Cluster, root: RestoredRoot, now: Timestamp) {
     }
 }
 
-/// Takes a root that has nothing to do with the former one.
+/// Installs a root that is unrelated to the previous one.
 fn replace_root(cluster: &mut Cluster, root: RootCa) {
     cluster.root_ca = Some(root);
     cluster.root_since = cluster.restoration.as_ref().and_then(|now| now.at);
@@ -269,14 +273,14 @@ mod tests {
         state.set_node("w1", Some(worker));
         let version = state.snapshot().version;
         state.restart_with(first(false)).unwrap();
-        // 1. The former managers are out, tokens and incarnation are new.
+        // 1. The previous managers are banned, and the tokens and incarnation are new.
         assert!(former.iter().all(|id| state.is_banned(id)));
         let cluster = state.cluster().unwrap();
         assert!(cluster.incarnation > old.incarnation);
         let tokens = cluster.root_ca.as_ref().unwrap().join_tokens.as_ref();
         assert_eq!(tokens.unwrap().worker, "w");
         assert!(state.snapshot().version > version + VERSION_GAP - 1);
-        // 2. The worker waits.
+        // 2. The worker waits for approval.
         assert!(awaits_approval(state.node("w1").unwrap()));
         let approve = |id: &str| {
             Op::ApproveRestored(ApproveRestored {

@@ -1,4 +1,4 @@
-//! Services: creation, updates, rollbacks, removal.
+//! Creates, updates, rolls back, and removes services.
 
 use std::{mem::discriminant, sync::Arc};
 
@@ -25,7 +25,7 @@ impl State {
         let service = op.service.ok_or(Refusal::missing("service"))?;
         let spec = service.spec.ok_or(Refusal::missing("service spec"))?;
         if service.id.is_empty() {
-            return Err(Refusal::missing("service id"));
+            return Err(Refusal::missing("service ID"));
         }
         check_required_parts(&spec)?;
         self.check_level(&spec)?;
@@ -56,9 +56,9 @@ impl State {
 
     /// Replaces the spec, rolls it back, or records the progress of an update.
     ///
-    /// A new spec makes the previous one the target of a rollback. A rollback by an operator (no
-    /// `update_status`) swaps the two. One by the update loop, which sends its status along, keeps
-    /// no target, so that nothing rolls back to a spec that failed.
+    /// A new spec makes the previous spec the rollback target. An operator's rollback (without
+    /// `update_status`) swaps the two. A rollback by the update loop, which includes a status,
+    /// leaves no target, so that nothing rolls back to a spec that failed.
     pub(super) fn update_service(
         &mut self,
         op: UpdateService,
@@ -105,8 +105,8 @@ impl State {
         Ok(self.set_service(&op.service_id, Some(new)).into())
     }
 
-    /// Removes a service. Its tasks get the desired state REMOVE; the task reaper deletes them once
-    /// they have stopped.
+    /// Removes a service. Its tasks get the desired state REMOVE, and the task reaper deletes them
+    /// once they have stopped.
     pub(super) fn remove_service(
         &mut self,
         op: &RemoveService,
@@ -130,7 +130,7 @@ impl State {
         Ok(changes.into())
     }
 
-    /// The endpoint of a service with this spec: the ports and virtual IPs that it has, and new ones.
+    /// Returns a service's endpoint for this spec, keeping its existing ports and virtual IPs.
     pub(crate) fn endpoint_for(
         &self,
         id: &str,
@@ -138,7 +138,7 @@ impl State {
         old: Option<&Endpoint>,
     ) -> Result<Option<Endpoint>, Refusal> {
         if self.feature_level() < NETWORKS_LEVEL {
-            // As earlier managers do: all ports are the nodes' own.
+            // Match older managers, which treat all ports as host ports.
             return Ok(spec.endpoint.as_ref().map(|endpoint| Endpoint {
                 spec: Some(endpoint.clone()),
                 ports: endpoint.ports.clone(),
@@ -149,12 +149,12 @@ impl State {
         self.allocate_endpoint(id, spec, old)
     }
 
-    /// Checks that all managers know how to run jobs, and which task has which generic resources.
+    /// Checks that all managers support jobs and generic resources if the spec uses them.
     fn check_level(&self, spec: &ServiceSpec) -> Result<(), Refusal> {
         let resources = spec.task.as_ref().and_then(|task| task.resources.as_ref());
         let reserved = resources.and_then(|resources| resources.reservations.as_ref());
         if reserved.is_some_and(|reserved| !reserved.generic.is_empty()) {
-            self.require_level(GENERIC_LEVEL, "a reservation of generic resources")?;
+            self.require_level(GENERIC_LEVEL, "reserving generic resources")?;
         }
         match spec.mode {
             Some(Mode::ReplicatedJob(_) | Mode::GlobalJob(_)) => {
@@ -164,7 +164,7 @@ impl State {
         }
     }
 
-    /// Every secret and config must exist under the id *and* the name given.
+    /// Checks that every referenced secret and config exists with the given ID *and* name.
     fn check_references(&self, spec: &ServiceSpec) -> Result<(), Refusal> {
         let Some(container) = spec.task.as_ref().and_then(|task| task.container.as_ref()) else {
             return Ok(());
@@ -197,7 +197,7 @@ fn check_none_missing<'a>(
     }
 }
 
-/// Checks the parts that the plans rely on; the API validates the whole spec.
+/// Checks the parts that the plans rely on. The API validates the complete spec.
 fn check_required_parts(spec: &ServiceSpec) -> Result<(), Refusal> {
     if names::name_of(spec.annotations.as_ref()).is_empty() {
         return Err(Refusal::missing("service name"));
@@ -212,7 +212,7 @@ fn check_required_parts(spec: &ServiceSpec) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// Checks that name and mode stay the same.
+/// Checks that the name and mode don't change.
 fn check_kept(old: Option<&ServiceSpec>, new: &ServiceSpec) -> Result<(), Refusal> {
     let Some(old) = old else { return Ok(()) };
     let mode = |spec: &ServiceSpec| spec.mode.as_ref().map(discriminant::<Mode>);
@@ -256,7 +256,7 @@ fn roll_back(
         service.previous_spec = left;
         service.previous_spec_version = left_version;
     }
-    // A job is not rolled: its next iteration begins immediately.
+    // A job has no rolling update. Its next iteration starts immediately.
     service.update_status = service.job_status.is_none().then(|| {
         status.unwrap_or(UpdateStatus {
             state: update_status::State::RollbackStarted.into(),
@@ -269,7 +269,7 @@ fn roll_back(
     Ok(())
 }
 
-/// As in swarmkit, every change of a job starts a new iteration.
+/// As in swarmkit, every change to a job starts a new iteration.
 fn next_iteration(service: &Service) -> Version {
     let status = service.job_status.as_ref();
     let iteration = status.and_then(|status| status.job_iteration);
@@ -503,7 +503,7 @@ mod tests {
         assert_eq!(after.spec, before.spec);
         assert_eq!(after.spec_version, before.spec_version);
         assert!(after.previous_spec.is_none() && after.update_status.is_some());
-        // A new spec starts without progress.
+        // A new spec clears the update status.
         run(
             &mut state,
             Op::UpdateService(update(Some(with_image("b")), 0)),

@@ -1,4 +1,4 @@
-//! Tasks: decisions of the plans and reports of the nodes.
+//! Applies task changes from the plans and task reports from the nodes.
 
 use std::sync::Arc;
 
@@ -17,16 +17,16 @@ use crate::{
     },
 };
 
-/// Limit for a stored status text in bytes, as a node's message is shown in one line of a table.
+/// Maximum length of a stored status message, which is shown on one line of a table.
 const MAX_STATUS_TEXT_BYTES: usize = 1024;
-/// Limit for a stored container id in bytes (the Docker Engine's have 64).
+/// Maximum length of a stored container ID. Docker Engine's IDs are 64 bytes.
 const MAX_CONTAINER_ID_BYTES: usize = 128;
-/// Limit on the versions in a report. Only objects that have changed are listed.
+/// Maximum number of versions in a report. Only objects that have changed are listed.
 const MAX_HELD_VERSIONS: usize = 1024;
 
 impl State {
-    /// Applies each change independently: one that is outdated by another command is skipped, the
-    /// others take effect. The plan runs again after every change and finds the rest.
+    /// Applies each change independently, skipping any that another command has made stale. The
+    /// plan runs again after every change and picks up the rest.
     pub(super) fn change_tasks(&mut self, op: ChangeTasks, stamp: &Stamp) -> Effect {
         let mut effect = Effect::default();
         for TaskChange { change } in op.changes {
@@ -41,7 +41,7 @@ impl State {
         effect
     }
 
-    /// Accepts reports of a node only about its own tasks, and only states after the known one.
+    /// Accepts a node's reports only for its own tasks, and only if the state doesn't go backward.
     pub(super) fn report_tasks(&mut self, op: ReportTasks, stamp: &Stamp) -> Effect {
         let mut effect = Effect::default();
         for report in op.reports {
@@ -51,8 +51,8 @@ impl State {
         effect
     }
 
-    /// Skipped if the task exists, or if its service, its node, or a secret or config of its spec
-    /// does not.
+    /// Skipped if the task already exists, or if its service, its node, or a secret or config in
+    /// its spec doesn't exist.
     fn create_task(&mut self, mut task: Task, stamp: &Stamp) -> Vec<Change> {
         if !self.fits(&task) {
             return Vec::new();
@@ -84,7 +84,7 @@ impl State {
         is_new && needs_exist && states.iter().all(Result::is_ok)
     }
 
-    /// Gives a task that is assigned to a node its addresses. `None` if a network is full.
+    /// Allocates addresses for a task that is assigned to a node. `None` means a network is full.
     fn connect_if_assigned(&mut self, task: &mut Task) -> Option<Option<Change>> {
         let observed = references::observed_state(task);
         let is_assigned = (TaskState::Assigned..=TaskState::Running).contains(&observed);
@@ -94,7 +94,7 @@ impl State {
         }
     }
 
-    /// Skipped if the update is outdated, or a network of the task is full.
+    /// Skipped if the update is stale or one of the task's networks is full.
     fn update_task(&mut self, update: TaskUpdate, stamp: &Stamp) -> Vec<Change> {
         let Some((old, mut new)) = self.updated_task(update) else {
             return Vec::new();
@@ -109,7 +109,7 @@ impl State {
         changes
     }
 
-    /// After a change of a task: gives back what it had if it is final now.
+    /// Releases virtual IPs that are no longer needed if a change just made the task final.
     fn note_end(&mut self, old: &Task) -> Option<Change> {
         let is_over = self
             .task(&old.id)
@@ -120,7 +120,7 @@ impl State {
         }
     }
 
-    /// A task and what an update makes of it; `None` if the update is outdated.
+    /// Returns a task before and after an update, or `None` if the update is stale.
     fn updated_task(&self, update: TaskUpdate) -> Option<(Arc<Task>, Task)> {
         let old = self.task(&update.task_id).map(Arc::clone)?;
         if update.expected_version != version_of(old.meta.as_ref()) {
@@ -132,7 +132,7 @@ impl State {
             new.set_desired_state(desired.max(old.desired_state()));
         }
         if let Some(node_id) = update.node_id {
-            // A task is assigned once; for another node there is another task.
+            // A task is assigned only once. Moving to another node requires a new task.
             let free = old.node_id.is_empty() || old.node_id == node_id;
             let given = update.assigned_generic_resources;
             if !free || !self.nodes.contains_key(&node_id) || !self.may_give(&old, &node_id, &given)
@@ -152,7 +152,7 @@ impl State {
         (new != *old).then_some((old, new))
     }
 
-    /// Returns true if the node has these resources, and no other live task there has them.
+    /// Returns true if the node has these resources and no other live task on it holds them.
     fn may_give(&self, task: &Task, node_id: &str, given: &[GenericResource]) -> bool {
         if given.is_empty() {
             return true;
@@ -168,7 +168,7 @@ impl State {
         stock.take(given)
     }
 
-    /// Removes a task, unless it may still run on a node.
+    /// Removes a task unless it may still be running on a node.
     fn remove_task(&mut self, id: &str) -> Vec<Change> {
         let Some(task) = self.task(id).map(Arc::clone) else {
             return Vec::new();
@@ -182,7 +182,7 @@ impl State {
         }
     }
 
-    /// Deletes a task's record, and takes back the addresses that its node no longer needs.
+    /// Deletes a task's record and releases the addresses that its node no longer needs.
     pub(super) fn delete_task(&mut self, task: &Task) -> Vec<Change> {
         let deleted = self.set_task(&task.id, None);
         let mut changes = vec![deleted];
@@ -201,7 +201,7 @@ impl State {
         [reported].into_iter().chain(self.note_end(&old)).collect()
     }
 
-    /// A task and what a report makes of it; `None` if the report is not accepted, or no news.
+    /// Returns a task before and after a report, or `None` if it is rejected or changes nothing.
     fn reported_task(
         &self,
         node_id: &str,
@@ -220,7 +220,7 @@ impl State {
         if level < VERSIONS_LEVEL {
             status.contents = None;
         } else if status.contents.is_none() {
-            // A daemon that was just started does not know it.
+            // A daemon that has just started doesn't have this information, so keep ours.
             let known = old.status.as_ref();
             status.contents = known.and_then(|known| known.contents.clone());
         }
@@ -247,8 +247,8 @@ impl State {
     }
 }
 
-/// Truncates texts that a node could make arbitrarily long, as every manager would keep them. It
-/// runs when a report is applied, and before reports are queued.
+/// Truncates text that a node could make arbitrarily long, since every manager would store it. Runs
+/// both before reports are queued and when they are applied.
 pub fn bound_task_status(status: &mut TaskStatus) {
     cut(&mut status.message, MAX_STATUS_TEXT_BYTES);
     cut(&mut status.err, MAX_STATUS_TEXT_BYTES);
@@ -431,7 +431,8 @@ mod tests {
         assert!(state.assignment_set("w2").needs_secret("s1"));
     }
 
-    /// `t1` runs on `w1`, which offers two names and a number; `waiting` more tasks wait.
+    /// Returns a state in which `t1` runs on `w1`, which offers two named resources and a discrete
+    /// one. Another `waiting` tasks are pending.
     fn with_resources(waiting: usize) -> State {
         let mut state = with_running_service();
         let mut node = Node::clone(state.node("w1").unwrap());
@@ -532,7 +533,7 @@ mod tests {
         run(&mut state, report("w1", "t1", TaskState::Running)).unwrap();
         assert_skipped(&run(&mut state, report("w1", "t1", TaskState::Ready)).unwrap());
         assert_eq!(observed(&state), TaskState::Running);
-        // A repeated report has no news.
+        // A repeated report changes nothing.
         assert_skipped(&run(&mut state, report("w1", "t1", TaskState::Running)).unwrap());
         run(&mut state, report("w1", "t1", TaskState::Complete)).unwrap();
         assert!(state.assignment_set("w1").is_empty());

@@ -26,7 +26,7 @@ use crate::{
 /// The reason recorded for a version that an operator rolled back.
 const ROLLED_BACK: &str = "rolled back manually";
 
-/// A change to one object that has been checked and can't fail anymore.
+/// A change to one object that has been validated and can no longer fail.
 struct Step {
     kind: Kind,
     object_id: String,
@@ -35,14 +35,14 @@ struct Step {
     data: Option<Wiped>,
 }
 
-/// A file from `docker stack deploy` that has been checked.
+/// A validated file from `docker stack deploy`.
 pub(super) struct Deployment {
     /// Set if the file creates a version.
     step: Option<Step>,
 }
 
 impl State {
-    /// Changes all objects or none.
+    /// Applies all of the changes or none of them.
     pub(super) fn change_versions(
         &mut self,
         op: ChangeVersions,
@@ -54,7 +54,7 @@ impl State {
         for change in op.changes {
             if !seen.insert(change.object_id.clone()) {
                 return Err(Refusal::invalid(
-                    "a secret or config is named twice; give each one new version",
+                    "a secret or config is listed twice; specify only one new version for each",
                 ));
             }
             steps.push(self.check_change(change, stamp)?);
@@ -68,8 +68,8 @@ impl State {
         Ok(effect)
     }
 
-    /// Checks the data in a label update. Returns `None` if it isn't a file of the object's own
-    /// stack; then Docker's rule applies, and the data must not change.
+    /// Checks the data in a label update. Returns `None` if it isn't a file from the object's own
+    /// stack, in which case Docker's rule applies and the data must not change.
     pub(super) fn check_deployment(
         &self,
         (kind, id): (Kind, &str),
@@ -91,14 +91,15 @@ impl State {
             StackFile::Changed => {
                 let mut step = self.first_step(kind, id.to_owned())?;
                 self.add_version(&mut step, Wiped::new(data.to_vec()), true, stamp)?;
-                // This isn't a decision after a restore: the file may be older than a task's data.
+                // Don't record this as a decision. After a restore, the file may be older than a
+                // task's data.
                 Some(step)
             }
         };
         Ok(Some(Deployment { step }))
     }
 
-    /// Records the file of a deployment, and creates its version if it has changed.
+    /// Records a deployment's file and creates a version for it if it has changed.
     pub(super) fn deploy(
         &mut self,
         deployment: Option<Deployment>,
@@ -112,7 +113,7 @@ impl State {
         self.store_step(step?, digest_key, stamp)
     }
 
-    /// A step that changes nothing.
+    /// Returns a step that changes nothing.
     fn first_step(&self, kind: Kind, object_id: String) -> Result<Step, Refusal> {
         let history = self.full_history(kind, &object_id);
         Ok(Step {
@@ -193,7 +194,7 @@ impl State {
         Ok(())
     }
 
-    /// Makes a kept version current again. `problem` is empty if an operator asks for this.
+    /// Makes a retained version current again. `problem` is empty if an operator requested this.
     fn roll_back_version(
         &self,
         step: &mut Step,
@@ -245,7 +246,7 @@ impl State {
         }
     }
 
-    /// Removes all but `keep` versions and those that tasks need.
+    /// Removes old versions, except for `keep` of them and any that tasks need.
     fn trim(&self, step: &mut Step, keep: usize) {
         let history = &mut step.history;
         let in_use = self.versions_in_use(step.kind, &step.object_id);
@@ -258,7 +259,7 @@ impl State {
         versions.retain(|version| !surplus.contains(&version.number));
     }
 
-    /// Stores a new history, and moves data between the object's spec and the earlier versions.
+    /// Stores a new history and moves data between the object's spec and the earlier versions.
     fn store_step(&mut self, step: Step, digest_key: &[u8], stamp: &Stamp) -> Option<Change> {
         let Step {
             kind,
@@ -407,13 +408,13 @@ mod tests {
         assert_eq!(state.secret_payload("s1").unwrap().as_slice(), b"three");
         assert_eq!(content(&state, 1).unwrap(), b"payload");
         assert_eq!(content(&state, 2).unwrap(), b"two");
-        // Back, and on with a new number.
+        // Roll back, then update again. The update gets a new version number.
         apply(&mut state, vec![change("s1", Wanted::Rollback(0))]).unwrap();
         assert_eq!(state.secret_payload("s1").unwrap().as_slice(), b"two");
         update(&mut state, "s1", b"four").unwrap();
         assert_eq!(content(&state, 4).unwrap(), b"four");
         assert_eq!(content(&state, 3).unwrap(), b"three");
-        // The task has the first one.
+        // The first version is kept because the task still has it.
         apply(&mut state, vec![change("s1", Wanted::Keep(0))]).unwrap();
         assert_eq!(content(&state, 1).unwrap(), b"payload");
         assert!(content(&state, 2).is_none() && content(&state, 3).is_none());
@@ -450,7 +451,7 @@ mod tests {
         let sealed = restored.earlier_versions.get("s1", 1).unwrap();
         assert_ne!(&*sealed.sealed, b"payload");
         assert!(!format!("{:?}", change("s1", Wanted::Data(b"marker".into()))).contains("109"));
-        // With the secret its versions go.
+        // Removing the secret removes its versions.
         for op in [
             Op::RemoveService(crate::objects::RemoveService {
                 service_id: "svc1".into(),
@@ -501,7 +502,7 @@ mod tests {
         };
         run(&mut state, reports(changed)).unwrap();
         assert_eq!(held_version(&task(&state), "s1"), 2);
-        // A daemon that was just started does not take that back.
+        // A report from a freshly started daemon doesn't undo the confirmation.
         let mut silent = status(TaskState::Running);
         silent.message = "started".into();
         run(&mut state, reports(silent)).unwrap();

@@ -27,7 +27,9 @@ pub fn restore_changes(backup: &State, restored: &State) -> Vec<String> {
     };
     let tokens = backup.join_tokens().map(|token| token.id.as_str());
     let mut changes = vec![
-        Some("the join tokens are new; `waxseal swarm join-token` prints them".to_owned()),
+        Some(
+            "the join tokens have changed; run `waxseal swarm join-token` to print them".to_owned(),
+        ),
         listing("these limited join tokens were removed", tokens),
     ];
     changes.extend(setting_changes(old, new));
@@ -63,12 +65,12 @@ fn setting_changes(old: &Cluster, new: &Cluster) -> [Option<String>; 7] {
                 .to_owned()
         }),
         is_aborted.then(|| {
-            "the root rotation that was in progress was canceled; if it led to your own root, start \
-             it again with `waxseal ca rotate`"
+            "the root rotation that was in progress was canceled; if you were rotating to your \
+             own root, start again with `waxseal ca rotate`"
                 .to_owned()
         }),
         (had_deadline && new_rotation.is_some()).then(|| {
-            "the root rotation no longer has a deadline, so that workers have time to return"
+            "the root rotation no longer has a deadline, so that workers have time to rejoin"
                 .to_owned()
         }),
         listing(
@@ -76,13 +78,13 @@ fn setting_changes(old: &Cluster, new: &Cluster) -> [Option<String>; 7] {
             removed_cas.map(String::as_str),
         ),
         listing(
-            "these external CAs are still configured, but can't sign for the new root",
+            "these external CAs are still configured but can't sign for the new root",
             outdated_cas.map(String::as_str),
         ),
         (old.feature_level < FEATURE_LEVEL).then(|| {
             format!(
-                "the feature level rises from {} to {FEATURE_LEVEL}, so managers with an older \
-                 version of Waxseal can't join",
+                "the feature level increases from {} to {FEATURE_LEVEL}, so managers with an \
+                 older version of Waxseal can't join",
                 old.feature_level
             )
         }),
@@ -102,7 +104,7 @@ fn external_ca_urls(cluster: &Cluster) -> Vec<String> {
     cas.map(|ca| url_without_credentials(&ca.url)).collect()
 }
 
-/// What the new manager did and didn't inherit from the managers in the backup.
+/// Describes what the new manager did and didn't inherit from the managers in the backup.
 fn manager_changes(backup: &State, restored: &State) -> Vec<Option<String>> {
     let Some(new) = restored.nodes().find(|node| is_manager(node)) else {
         return Vec::new();
@@ -127,8 +129,8 @@ fn manager_changes(backup: &State, restored: &State) -> Vec<Option<String>> {
     let pinned = restored.services().filter(is_pinned);
     vec![
         listing(
-            "this manager doesn't have these labels of the former managers (add them with `docker \
-             node update --label-add`)",
+            "this manager doesn't have these labels from the previous managers (add them with \
+             `docker node update --label-add`)",
             lost_labels.iter().map(String::as_str),
         ),
         (is_mixed || own != Availability::Active).then(|| {
@@ -143,8 +145,8 @@ fn manager_changes(backup: &State, restored: &State) -> Vec<Option<String>> {
             )
         }),
         listing(
-            "these services can't run until you update them, because they are constrained to the ID \
-             of a removed node",
+            "these services can't run until you update them, because they are constrained to the \
+             ID of a removed node",
             pinned.map(|service| service_name(service)),
         ),
     ]
@@ -176,7 +178,7 @@ fn worker_changes(backup: &State, restored: &State) -> [Option<String>; 4] {
     };
     [
         workers(
-            "these workers were removed, and must leave and join again",
+            "these workers were removed and must leave and join again",
             |old, new| new.is_none() && !is_uncertified(old),
         ),
         workers(
@@ -184,7 +186,7 @@ fn worker_changes(backup: &State, restored: &State) -> [Option<String>; 4] {
             |old, new| new.is_none() && is_uncertified(old),
         ),
         workers(
-            "these nodes were being promoted, and remain workers",
+            "these nodes were being promoted but remain workers",
             |old, new| new.is_some() && desired_role(old) == NodeRole::Manager,
         ),
         workers(

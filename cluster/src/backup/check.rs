@@ -1,4 +1,4 @@
-//! What is in a state, and whether all of it fits together.
+//! Summarizes a state and checks it for consistency.
 
 use std::collections::BTreeSet;
 
@@ -11,29 +11,29 @@ use crate::{
     service_name,
 };
 
-/// Most problems that are listed.
+/// Maximum number of problems to list.
 const MAX_PROBLEMS: usize = 50;
 
-/// What is in a backup.
+/// A summary of a backup's contents.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Contents {
     /// The names of the managers.
     pub managers: Vec<String>,
     /// The names of the workers.
     pub workers: Vec<String>,
-    /// Numbers of objects, with their kinds.
+    /// The number of objects of each kind.
     pub counts: Vec<(&'static str, usize)>,
     /// Whether managers lock when they restart.
     pub autolock: bool,
-    /// The cluster signs certificates itself, with this key in the backup.
+    /// True if the backup contains the key that the cluster signs certificates with.
     pub has_root_key: bool,
-    /// The end of the root certificate.
+    /// When the root certificate expires.
     pub root_expires_at: Option<OffsetDateTime>,
-    /// What does not fit together.
+    /// The inconsistencies that were found.
     pub problems: Vec<String>,
 }
 
-/// Inspects a state.
+/// Summarizes a state and checks it for consistency.
 pub fn inspect(state: &State, now: OffsetDateTime) -> Contents {
     let names = |role: NodeRole| {
         let nodes = state.nodes().filter(|node| node.role() == role);
@@ -44,7 +44,7 @@ pub fn inspect(state: &State, now: OffsetDateTime) -> Contents {
     let trust = root.and_then(|root| TrustBundle::from_pem(&root.ca_cert, now).ok());
     let mut problems = references_of(state);
     match cluster {
-        None => problems.push("there is no cluster in it".to_owned()),
+        None => problems.push("the backup does not contain a cluster".to_owned()),
         Some(cluster) => problems.extend(key_problems(cluster, now)),
     }
     let more = problems.len().saturating_sub(MAX_PROBLEMS);
@@ -69,7 +69,7 @@ pub fn inspect(state: &State, now: OffsetDateTime) -> Contents {
     }
 }
 
-/// Returns true if the autolock setting is on. The unlock key's record can't tell you that, because
+/// Returns true if the autolock setting is on. The unlock key's record doesn't show this, because
 /// it remains after autolock is turned off.
 pub fn has_autolock(cluster: &Cluster) -> bool {
     let spec = cluster.spec.as_ref();
@@ -77,11 +77,11 @@ pub fn has_autolock(cluster: &Cluster) -> bool {
         .is_some_and(|encryption| encryption.auto_lock_managers)
 }
 
-/// References to objects that are not there.
+/// Finds references to objects that don't exist.
 fn references_of(state: &State) -> Vec<String> {
     let mut problems = Vec::new();
     let mut missing = |user: &str, kind: &str, name: &str| {
-        problems.push(format!("{user} uses {kind} {name}, which is not there"));
+        problems.push(format!("{user} uses {kind} {name}, which does not exist"));
     };
     for service in state.services() {
         let user = format!("service {}", service_name(service));
@@ -104,10 +104,10 @@ fn references_of(state: &State) -> Vec<String> {
     problems
 }
 
-/// Keys that do not belong to their certificates.
+/// Finds keys that don't match their certificates.
 fn key_problems(cluster: &Cluster, now: OffsetDateTime) -> Vec<String> {
     let Some(root) = &cluster.root_ca else {
-        return vec!["there is no root certificate in it".to_owned()];
+        return vec!["the backup does not contain a root certificate".to_owned()];
     };
     let mut problems = Vec::new();
     let mut check = |what: &str, checked: Result<(), RootAuthorityError>| {
@@ -120,7 +120,7 @@ fn key_problems(cluster: &Cluster, now: OffsetDateTime) -> Vec<String> {
     if kept(&root.ca_key) {
         let checked = local_authority(&root.ca_cert, chain, &root.ca_key, now);
         check(
-            "the root certificate and the key that signs",
+            "the root certificate and the signing key",
             checked.map(drop),
         );
     } else {
@@ -149,7 +149,7 @@ mod tests {
 
     #[test]
     fn what_does_not_fit_together_is_named() {
-        // The cluster of these tests has no real certificate.
+        // The test cluster doesn't have a real root certificate.
         let problems = inspect(&bootstrapped(), OffsetDateTime::UNIX_EPOCH).problems;
         assert!(
             problems[0].starts_with("the root certificate"),

@@ -1,12 +1,12 @@
-//! Encoding of a backup's content, which is always inside a sealed file.
+//! The encoding of a backup's content, which is always stored inside a sealed file.
 //!
-//! | bytes | meaning |
+//! | Bytes | Meaning |
 //! |---|---|
 //! | 8 | `WXSBACKU` |
-//! | 4 | length of the head, big-endian |
-//! | … | the head, a `BackupHead` |
-//! | 4, … | the pieces of the state, each a `StateSnapshot` after its length |
-//! | 4 | zero: the end |
+//! | 4 | length of the header, big-endian |
+//! | … | the header, a `BackupHead` |
+//! | 4, … | the pieces of the state, each a length-prefixed `StateSnapshot` |
+//! | 4 | zero, which marks the end |
 
 use std::{
     io::{self, Read, Write},
@@ -25,43 +25,43 @@ use crate::{
     },
 };
 
-/// The newest format of a backup's content that this binary writes and reads.
+/// The newest backup content format that this binary reads and writes.
 pub const BACKUP_FORMAT: u32 = 1;
 
 const MAGIC: &[u8; 8] = b"WXSBACKU";
-/// Most bytes of a piece: a piece of a snapshot, and its last object.
+/// Maximum size of a piece, which is a snapshot piece plus its last object.
 const MAX_PIECE_BYTES: usize = 4 * 1024 * 1024;
 
-/// Why a backup cannot be read.
+/// An error reading a backup.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum BackupError {
-    /// The sealed file below.
+    /// Reading the underlying sealed file failed.
     #[error("{0}")]
     Read(#[from] io::Error),
-    /// Sealed, but something else.
-    #[error("the file opens, but what is in it is no backup of waxseal")]
+    /// The file is sealed correctly but doesn't contain a backup.
+    #[error("the file was decrypted, but it does not contain a Waxseal backup")]
     OtherContent,
-    /// Made by a newer release.
+    /// The backup was created by a newer release.
     #[error(
-        "the backup has format {found}, and this binary reads up to {BACKUP_FORMAT}; use waxseal \
-         {binary} or newer"
+        "the backup has format {found}, but this binary only supports formats up to \
+         {BACKUP_FORMAT}; use Waxseal {binary} or later"
     )]
     TooNew {
-        /// Its format.
+        /// The backup's format version.
         found: u32,
-        /// The release that made it.
+        /// The release that created the backup.
         binary: String,
     },
-    /// The state in it.
+    /// The state in the backup is unreadable.
     #[error("the state in the backup cannot be read")]
     State(#[from] Refusal),
 }
 
-/// Writes the whole content. Payloads of one piece at a time are open.
+/// Writes a backup's content. Only one piece's payloads are in plaintext at a time.
 ///
 /// # Errors
-/// That of `out`.
+/// Fails if writing to `out` fails.
 pub fn write_backup(
     out: &mut impl Write,
     head: &BackupHead,
@@ -88,10 +88,10 @@ pub struct BackupReader<R> {
 }
 
 impl<R: Read> BackupReader<R> {
-    /// Reads the beginning.
+    /// Reads the header.
     ///
     /// # Errors
-    /// [`BackupError`].
+    /// See [`BackupError`].
     pub fn new(mut source: R) -> Result<BackupReader<R>, BackupError> {
         let mut magic = [0; MAGIC.len()];
         source.read_exact(&mut magic).map_err(end_is_other)?;
@@ -110,15 +110,15 @@ impl<R: Read> BackupReader<R> {
         }
     }
 
-    /// From when and where it is.
+    /// Returns the header, which records when and where the backup was created.
     pub fn head(&self) -> &BackupHead {
         &self.head
     }
 
-    /// Reads the whole state. Payloads are sealed in `vault`.
+    /// Reads the complete state and seals its payloads in `vault`.
     ///
     /// # Errors
-    /// [`BackupError`].
+    /// See [`BackupError`].
     pub fn into_state(mut self, vault: Arc<dyn Vault>) -> Result<State, BackupError> {
         let mut restorer = Restorer::new(vault);
         while let Some(piece) = read_piece(&mut self.source)? {
@@ -132,7 +132,7 @@ impl<R: Read> BackupReader<R> {
     }
 }
 
-/// The next piece; `None` at the end.
+/// Reads the next piece, or returns `None` at the end.
 fn read_piece(source: &mut impl Read) -> Result<Option<Wiped>, BackupError> {
     let mut length = [0; 4];
     source.read_exact(&mut length).map_err(end_is_other)?;
@@ -148,7 +148,7 @@ fn read_piece(source: &mut impl Read) -> Result<Option<Wiped>, BackupError> {
     Ok(Some(piece))
 }
 
-/// A sealed file that was cut says so itself; one that is whole and ends early has other content.
+/// A truncated sealed file reports its own error, so an early EOF means that this isn't a backup.
 fn end_is_other(error: io::Error) -> BackupError {
     match error.kind() {
         io::ErrorKind::UnexpectedEof => BackupError::OtherContent,

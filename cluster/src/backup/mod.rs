@@ -1,4 +1,4 @@
-//! The content of a backup, the check of one, and what a cluster restored from it begins with.
+//! Encodes and checks backups, and builds the initial state of a restored cluster.
 
 mod changes;
 mod check;

@@ -1,4 +1,4 @@
-//! Subnets, gateways and VXLAN ids of a new network.
+//! Allocates subnets, gateways, and VXLAN IDs for a new network.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -25,20 +25,20 @@ use crate::{
     },
 };
 
-/// The option with the MTU of the network between nodes.
+/// The driver option for the MTU of the network between nodes.
 const MTU: &str = "com.docker.network.driver.mtu";
-/// The first VXLAN id that is given (the Docker Engine's).
+/// The first VXLAN ID to allocate, as in Docker Engine.
 const FIRST_VXLAN_ID: u32 = 4096;
-/// VXLAN ids have 24 bits.
+/// VXLAN IDs have 24 bits.
 const MAX_VXLAN_ID: u32 = (1 << 24) - 1;
-/// Address pool and subnet size of clusters without settings (the Docker Engine's).
+/// The default address pool and subnet size, as in Docker Engine.
 const DEFAULT_POOL: &str = "10.0.0.0/8";
 const DEFAULT_SUBNET_SIZE: u8 = 24;
-/// Longest prefix of a subnet with room for a gateway and one task.
+/// The longest subnet prefix that leaves space for a gateway and one task.
 pub(crate) const MAX_SUBNET_PREFIX: u8 = 30;
 
 impl State {
-    /// Allocates everything that the network's spec leaves open. Returns what was given last.
+    /// Allocates everything that the network's spec leaves unset. Returns the updated cursors.
     pub(crate) fn allocate_network(
         &self,
         network: &mut Network,
@@ -48,7 +48,7 @@ impl State {
         let asked = spec.driver_config.clone().unwrap_or_default();
         let driver = driver_of(&spec);
         if driver != OVERLAY {
-            // Each engine gives addresses itself.
+            // Each engine allocates its own addresses.
             network.driver_state = Some(Driver {
                 name: driver.to_owned(),
                 options: BTreeMap::new(),
@@ -78,7 +78,7 @@ impl State {
             let config = complete(config, net);
             if Subnet::of(&config).is_none() {
                 return Err(Refusal::invalid(format!(
-                    "subnet {} leaves no address for a task",
+                    "subnet {} has no address available for a task",
                     config.subnet
                 )));
             }
@@ -110,7 +110,7 @@ impl State {
         Ok(cursors)
     }
 
-    /// Networks that were removed but still have tasks.
+    /// Returns the networks that were removed but still have tasks.
     pub(super) fn lingering_networks(&self) -> impl Iterator<Item = &Arc<Network>> {
         let ids = self.removed_networks.iter();
         ids.filter_map(|id| self.networks.get(id))
@@ -123,27 +123,28 @@ impl State {
             .map_err(|_| Refusal::invalid(format!("ipam configuration: invalid subnet {text}")))?;
         if net.prefix_len() > MAX_SUBNET_PREFIX {
             return Err(Refusal::invalid(format!(
-                "subnet {text} has no room for a gateway and a task; use /{MAX_SUBNET_PREFIX} or larger"
+                "subnet {text} is too small for a gateway and a task; use /{MAX_SUBNET_PREFIX} or \
+                 larger"
             )));
         }
         let allocated = &self.address_book.allocated;
         if overlapping(chosen, bounds(net)).is_some() {
             return Err(Refusal::precondition(format!(
-                "subnet {text} is asked for twice"
+                "subnet {text} overlaps with another requested subnet"
             )));
         }
         let other = overlapping(&allocated.subnets, bounds(net));
         match other.and_then(|(first, _)| allocated.names.get(&first)) {
             None => Ok(net),
             Some(name) => Err(Refusal::precondition(format!(
-                "subnet {text} overlaps with that of network {name}"
+                "subnet {text} overlaps with a subnet of network {name}"
             ))),
         }
     }
 
-    /// The next free subnet of the cluster's pools after the one that was given last. Subnets with
-    /// the address of a node are left out, as its tasks could not reach that node, and those of
-    /// removed networks that still have tasks.
+    /// Returns the next free subnet in the cluster's pools after the most recently allocated one.
+    /// Skips subnets that contain a node's address, because tasks couldn't reach that node, and
+    /// subnets of removed networks that still have tasks.
     fn next_subnet(&self, chosen: &Ranges, last: u32) -> Result<Ipv4Net, Refusal> {
         let cluster = self.cluster.as_deref();
         let asked = cluster.map_or(&[][..], |cluster| &cluster.default_addr_pool);
@@ -163,7 +164,7 @@ impl State {
             let end = avoided.entry(first).or_insert(last);
             *end = last.max(*end);
         }
-        // Ranges can be nested, so extend each to the farthest end of those before it.
+        // Ranges can be nested, so extend each to the farthest end of the ranges before it.
         let mut end = 0;
         for last in avoided.values_mut() {
             end = end.max(*last);
@@ -184,14 +185,14 @@ impl State {
             .ok_or_else(|| {
                 let pools: Vec<String> = pools.iter().map(ToString::to_string).collect();
                 Refusal::precondition(format!(
-                    "all subnets of the address pool {} are in use; give the network a subnet \
-                     (--subnet), or remove networks (docker network prune)",
+                    "all subnets in the address pool {} are in use; specify a subnet (--subnet), \
+                     or remove unused networks (docker network prune)",
                     pools.join(", ")
                 ))
             })
     }
 
-    /// The list of VXLAN ids: the user's, or the next free ones.
+    /// Returns the list of VXLAN IDs that the user requested, or else the next free IDs.
     fn vxlan_ids(
         &self,
         options: &BTreeMap<String, String>,
@@ -206,13 +207,14 @@ impl State {
             });
             let ids = ids.ok_or_else(|| {
                 Refusal::invalid(format!(
-                    "option {VXLAN_IDS} must name one VXLAN id (1 to {MAX_VXLAN_ID}) for each subnet"
+                    "option {VXLAN_IDS} must list one VXLAN ID (1 to {MAX_VXLAN_ID}) for each \
+                     subnet"
                 ))
             })?;
             return match ids.iter().find(|id| taken.contains(id)) {
                 None => Ok(list.clone()),
                 Some(id) => Err(Refusal::precondition(format!(
-                    "VXLAN id {id} is in use by another network"
+                    "VXLAN ID {id} is in use by another network"
                 ))),
             };
         }
@@ -226,13 +228,13 @@ impl State {
             .collect();
         match free.last() {
             Some(last) if free.len() == subnets => cursors.vxlan_id = *last,
-            _ => return Err(Refusal::precondition("all VXLAN ids are in use")),
+            _ => return Err(Refusal::precondition("all VXLAN IDs are in use")),
         }
         let free: Vec<String> = free.iter().map(ToString::to_string).collect();
         Ok(free.join(","))
     }
 
-    /// Nodes whose own address lies in a subnet of this network: its tasks cannot reach them.
+    /// Returns the nodes whose address is inside this network. Its tasks can't reach those nodes.
     pub fn nodes_within(&self, network: &Network) -> Vec<String> {
         let nets: Vec<Ipv4Net> = nets(network).collect();
         let is_within = |node: &&Arc<Node>| {
@@ -249,7 +251,7 @@ impl State {
     }
 }
 
-/// Returns true if an engine cannot have both networks at a time.
+/// Returns true if an engine can't have both networks at the same time.
 pub(super) fn exclude_each_other(one: &Network, other: &Network) -> bool {
     let overlap = |net: Ipv4Net| {
         nets(other).any(|other| net.contains(&other.network()) || other.contains(&net.network()))
@@ -260,13 +262,13 @@ pub(super) fn exclude_each_other(one: &Network, other: &Network) -> bool {
         || ids_of(other).any(|id| ids.contains(&id))
 }
 
-/// The highest range that overlaps the given one.
+/// Returns the highest range that overlaps the given range.
 fn overlapping(ranges: &Ranges, (first, last): (u32, u32)) -> Option<(u32, u32)> {
     let (start, end) = ranges.range(..=last).next_back()?;
     (*end >= first).then_some((*start, *end))
 }
 
-/// The first free subnet of a pool at or after the address `from`.
+/// Returns the first free subnet in a pool at or after the address `from`.
 fn first_free(taken: [&Ranges; 2], pool: Ipv4Net, size: u8, from: u64) -> Option<Ipv4Net> {
     let step = 1_u64 << (32 - u32::from(size.clamp(pool.prefix_len(), 32)));
     let mut start = from.next_multiple_of(step);
@@ -281,7 +283,7 @@ fn first_free(taken: [&Ranges; 2], pool: Ipv4Net, size: u8, from: u64) -> Option
     None
 }
 
-/// Fills in the parts that the user left open. The subnet stays as it was written.
+/// Fills in the fields that the user left unset. The subnet is kept exactly as written.
 fn complete(asked: IpamConfig, net: Ipv4Net) -> IpamConfig {
     let first = Ipv4Addr::from_bits(net.network().to_bits().saturating_add(1));
     IpamConfig {
@@ -299,7 +301,7 @@ fn complete(asked: IpamConfig, net: Ipv4Net) -> IpamConfig {
     }
 }
 
-/// The address from which a node reaches the managers.
+/// Returns the address from which a node connects to the managers.
 fn node_address(node: &Node) -> Option<u32> {
     let addr = &node.status.as_ref()?.addr;
     match addr.parse::<IpAddr>().ok()?.to_canonical() {
@@ -308,7 +310,7 @@ fn node_address(node: &Node) -> Option<u32> {
     }
 }
 
-/// Checks that the cluster has one ingress network at most.
+/// Checks that the cluster has at most one ingress network.
 pub(crate) fn check_single_ingress(state: &State, network: &Network) -> Result<(), Refusal> {
     match &state.address_book.ingress {
         Some(present) if is_ingress(network) => Err(Refusal::Precondition {

@@ -1,8 +1,8 @@
-//! Addresses of tasks, and of the nodes that run them.
+//! Allocates addresses for tasks and for the nodes that run them.
 //!
-//! An engine needs one address of its own in every network of its tasks. It gets that in the same
-//! command as the task, and keeps it until the record of its last task there is deleted, since the
-//! engine keeps the network for as long.
+//! An engine needs its own address in every network that its tasks use. It gets the address in the
+//! same command as the task, and keeps it until the record of its last task in that network is
+//! deleted, because the engine keeps the network until then.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -16,8 +16,8 @@ use crate::{
 };
 
 impl State {
-    /// The overlay networks that tasks have addresses in: ingress if a port is published there, then
-    /// those of the spec in their order.
+    /// Returns the overlay networks in which tasks get addresses: ingress if a port is published
+    /// there, then the spec's networks in order.
     pub(crate) fn overlays<'a>(
         &'a self,
         spec: &'a TaskSpec,
@@ -37,7 +37,7 @@ impl State {
             .filter(|network| is_overlay(network))
     }
 
-    /// The overlay networks of a task.
+    /// Returns a task's overlay networks.
     pub(crate) fn overlays_of<'a>(
         &'a self,
         task: &'a Task,
@@ -50,8 +50,8 @@ impl State {
         spec.into_iter().flat_map(|spec| self.overlays(spec, ports))
     }
 
-    /// Gives a task that is assigned to a node its addresses, and its node those that it lacks.
-    /// `None` if a network is full; then nothing has changed.
+    /// Allocates addresses for an assigned task, and any that its node is missing. Returns `None`
+    /// without changing anything if a network is full.
     pub(crate) fn connect(&mut self, task: &mut Task) -> Option<Option<Change>> {
         let networks: Vec<_> = self.overlays_of(task).cloned().collect();
         if networks.is_empty() || !task.addresses.is_empty() {
@@ -66,7 +66,7 @@ impl State {
             return None;
         }
         let change = self.connect_node(&node, &networks);
-        // Collected, so that the list has no spare capacity: there is one for each task.
+        // Collect the list so that it has no spare capacity, since every task has one.
         let addresses = networks.iter().map(|network| {
             Some(NetworkAddress {
                 network_id: network.id.clone(),
@@ -77,8 +77,8 @@ impl State {
         Some(change)
     }
 
-    /// Gives a node an address in each of these networks where it has none. The node's version
-    /// stays, as nothing changes for operators.
+    /// Gives a node an address in each of these networks in which it has none. The node's version
+    /// doesn't change, because operators don't see the addresses.
     pub(crate) fn connect_node(
         &mut self,
         node: &Node,
@@ -104,15 +104,15 @@ impl State {
         Some(self.set_node(&node.id, Some(new)))
     }
 
-    /// Gives a new node its address in the ingress network: engines set the network up with the first
-    /// message that they get.
+    /// Gives a new node its address in the ingress network, because engines set up that network
+    /// from the first message that they receive.
     pub(crate) fn connect_to_ingress(&mut self, node_id: &str) -> Option<Change> {
         let ingress = Arc::clone(self.ingress_network()?);
         let node = Arc::clone(self.nodes.get(node_id)?);
         self.connect_node(&node, &[ingress])
     }
 
-    /// Gives all nodes an address in the ingress network, while it has some.
+    /// Gives every node an address in the ingress network, as long as free addresses remain.
     pub(crate) fn connect_all_to_ingress(&mut self) -> Vec<Change> {
         let Some(ingress) = self.ingress_network().cloned() else {
             return Vec::new();
@@ -134,8 +134,8 @@ impl State {
         changes.collect()
     }
 
-    /// Takes the addresses of a node back where it has no task any more. `task` is a record that was
-    /// deleted.
+    /// Releases a node's addresses in the networks where it has no tasks left. `task` is the record
+    /// that was just deleted.
     pub(crate) fn disconnect_node(&mut self, task: &Task) -> Option<Change> {
         let ended: Vec<&str> = task
             .addresses
@@ -154,7 +154,7 @@ impl State {
         Some(self.set_node(&task.node_id, Some(new)))
     }
 
-    /// Takes the addresses of all nodes in a network back.
+    /// Releases every node's address in a network.
     pub(crate) fn disconnect_all(&mut self, network_id: &str) -> Vec<Change> {
         let is_other = |address: &NetworkAddress| address.network_id != network_id;
         self.edit_nodes(
@@ -163,8 +163,8 @@ impl State {
         )
     }
 
-    /// Nodes whose engines still have a removed network, and cannot have one of these beside it: the
-    /// name or subnet is the same.
+    /// Returns the nodes whose engines still have a removed network that conflicts with one of
+    /// these networks, for example by name or subnet.
     pub(crate) fn nodes_with_predecessors(&self, networks: &[&Arc<Network>]) -> BTreeSet<&str> {
         let is_in_the_way = |removed: &&Arc<Network>| {
             let mut networks = networks.iter();
@@ -176,20 +176,21 @@ impl State {
             .collect()
     }
 
-    /// Returns true if a task was in a network that is removed by now.
+    /// Returns true if a task was in a network that has since been removed.
     pub(crate) fn is_in_removed_network(&self, task: &Task) -> bool {
         !self.removed_networks.is_empty()
             && references::network_ids(task).any(|id| self.removed_networks.contains(id))
     }
 
-    /// Why a network is full, for the users whose tasks wait.
+    /// Explains why a network is full, for users whose tasks are waiting.
     pub(crate) fn full_text(&self, network: &Network) -> String {
         let size: u32 = subnets(network).map(|subnet| subnet.capacity()).sum();
         let nets: Vec<String> = subnets(network)
             .map(|subnet| subnet.net.to_string())
             .collect();
         format!(
-            "network {} is full: {} has {size} addresses for tasks, virtual IPs and nodes",
+            "network {} is full: all {size} addresses in {} for tasks, virtual IPs, and nodes are \
+             in use",
             names::network_name(network),
             nets.join(" and ")
         )
@@ -202,7 +203,7 @@ pub(crate) fn has_address(node: &Node, network_id: &str) -> bool {
     addresses.any(|address| address.network_id == network_id)
 }
 
-/// The ID of the standalone container that a task attaches to a network.
+/// Returns the ID of the standalone container that a task attaches to a network.
 pub(crate) fn attached_container(task: &Task) -> Option<&str> {
     let attachment = task.spec.as_ref()?.attachment.as_ref()?;
     Some(&attachment.container_id)

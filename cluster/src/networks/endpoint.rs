@@ -11,11 +11,11 @@ use crate::{
 };
 
 impl State {
-    /// The endpoint of a service with this spec: its ports, and a virtual IP in each of its
-    /// networks. What the service has is kept.
+    /// Returns a service's endpoint for this spec, with its ports and a virtual IP in each of its
+    /// networks. Existing allocations are kept.
     ///
     /// # Errors
-    /// [`Refusal`] if another service has a port, or a network is full.
+    /// Returns [`Refusal`] if another service already publishes a port, or a network is full.
     pub(crate) fn allocate_endpoint(
         &self,
         service_id: &str,
@@ -54,7 +54,7 @@ impl State {
         }))
     }
 
-    /// The ports of an endpoint with those filled in that the user left open.
+    /// Returns an endpoint's ports, allocating any published ports that the user left unset.
     fn allocate_ports(
         &self,
         service_id: &str,
@@ -96,14 +96,14 @@ impl State {
             let free = free.or_else(|| published.free(port.protocol(), &ports));
             ports[index].published_port = free.ok_or_else(|| {
                 Refusal::precondition(
-                    "all ports from 30000 to 32767 are in use; choose one with --publish",
+                    "all ports from 30000 to 32767 are in use; specify a port with --publish",
                 )
             })?;
         }
         Ok(ports)
     }
 
-    /// The networks in which a service with this spec has a virtual IP, ingress first.
+    /// Returns the networks in which a service with this spec has a virtual IP, ingress first.
     fn networks_with_vip<'a>(
         &'a self,
         spec: &'a ServiceSpec,
@@ -118,14 +118,14 @@ impl State {
         networks.map(|network| network.id.as_str()).collect()
     }
 
-    /// Returns true if tasks of an earlier spec still answer for a virtual IP.
+    /// Returns true if tasks from an earlier spec still serve a virtual IP.
     fn is_vip_in_use(&self, service_id: &str, ip: &VirtualIp) -> bool {
         let mut tasks = self.tasks_of_service(service_id);
         tasks.any(|task| !references::is_final(task) && uses_vip(task, &ip.network_id))
     }
 
-    /// Gives back virtual IPs that the service's spec no longer asks for, once no task answers for
-    /// them. The service's version stays.
+    /// Releases virtual IPs that the service's spec no longer needs, once no task serves them. The
+    /// service's version doesn't change.
     pub(crate) fn release_virtual_ips(&mut self, service_id: &str) -> Option<Change> {
         let service = self.services.get(service_id)?;
         let endpoint = service.endpoint.as_ref()?;
@@ -148,7 +148,7 @@ impl State {
         (kept.len() < before).then(|| self.set_service(service_id, Some(new)))
     }
 
-    /// The virtual IPs of a service's present spec.
+    /// Returns the virtual IPs for a service's current spec.
     pub fn virtual_ips(&self, service: &Service) -> Vec<VirtualIp> {
         let (Some(spec), Some(endpoint)) = (&service.spec, &service.endpoint) else {
             return Vec::new();
@@ -160,7 +160,7 @@ impl State {
             .collect()
     }
 
-    /// The service whose spec names a network, or publishes ports in it.
+    /// Returns a service whose spec uses a network or publishes ports in it.
     pub(crate) fn service_in_network(&self, network_id: &str) -> Option<&Service> {
         let is_ingress = self.address_book.ingress.as_deref() == Some(network_id);
         let uses = |service: &&std::sync::Arc<Service>| {
@@ -176,7 +176,7 @@ impl State {
     }
 }
 
-/// Returns true if a task answers for its service's virtual IP in a network.
+/// Returns true if a task serves its service's virtual IP in a network.
 pub(super) fn uses_vip(task: &Task, network_id: &str) -> bool {
     let endpoint = task
         .endpoint

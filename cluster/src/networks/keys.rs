@@ -1,9 +1,10 @@
-//! The keys of the engines' gossip and of encrypted networks.
+//! The keys for engine gossip and for encrypted networks.
 //!
-//! Engines hold three keys of each kind: the second oldest sends, all three decrypt. So a new key is
-//! at first only known, and sends one rotation later. An engine follows one rotation at a time; one
-//! that skipped a step and one that did not could no longer read each other. Therefore earlier keys
-//! are kept, and a node that was away gets each missed step.
+//! Engines hold three keys of each kind. They encrypt with the middle key and decrypt with all
+//! three, so a new key is only used for sending one rotation after it is added. An engine can only
+//! apply one rotation at a time, and an engine that skipped one could no longer communicate with
+//! the others. So earlier keys are kept, and a node that was offline receives each rotation that it
+//! missed.
 
 use crate::{
     Refusal,
@@ -13,7 +14,7 @@ use crate::{
 
 /// Number of keys of each kind that engines hold.
 pub const KEYS_IN_USE: usize = 3;
-/// Most keys of each kind on record: a month of rotations every 12 hours.
+/// Maximum number of stored keys of each kind, enough for a month of rotations every 12 hours.
 const MAX_KEYS: usize = KEYS_IN_USE + 60;
 /// Length of a key in bytes (AES-128).
 const KEY_BYTES: usize = 16;
@@ -21,29 +22,29 @@ const KEY_BYTES: usize = 16;
 /// The keys for one message to a node.
 #[derive(Clone, Copy, Debug)]
 pub struct KeySet<'a> {
-    /// The time of the newest gossip key, by which the set is known.
+    /// The time of the newest gossip key, which identifies the set.
     pub time: u64,
-    /// Keys of the gossip, oldest first.
+    /// Gossip keys, oldest first.
     pub gossip: &'a [NetworkKey],
-    /// Keys of encrypted networks, oldest first.
+    /// Keys for encrypted networks, oldest first.
     pub ipsec: &'a [NetworkKey],
 }
 
 impl NetworkKeys {
-    /// The present keys.
+    /// Returns the current keys.
     pub fn present(&self) -> Option<KeySet<'_>> {
         self.set(self.gossip.len().checked_sub(KEYS_IN_USE)?)
     }
 
-    /// The next keys for a node whose newest gossip key has the time `seen`. `None` if it is up to
-    /// date.
+    /// Returns the next keys for a node whose newest gossip key has the time `seen`, or `None` if
+    /// the node is up to date.
     pub fn next_after(&self, seen: u64) -> Option<KeySet<'_>> {
         let newest = self.gossip.iter().skip(KEYS_IN_USE - 1);
         let step = newest.take_while(|key| key.lamport_time <= seen).count();
         self.set(step)
     }
 
-    /// Number of rotations until the current set contains no retired key.
+    /// Returns the number of rotations needed until the current set has no retired keys.
     pub fn rotations_left(&self) -> usize {
         let current = self.gossip.iter().rev().take(KEYS_IN_USE);
         current
@@ -65,7 +66,7 @@ impl NetworkKeys {
         })
     }
 
-    /// Checks the first keys of a cluster.
+    /// Validates a cluster's initial keys.
     pub(crate) fn check_first(&self) -> Result<(), Refusal> {
         let all = || self.gossip.iter().chain(&self.ipsec);
         let is_rising = all().zip(all().skip(1)).all(|(one, next)| {
@@ -172,8 +173,8 @@ mod tests {
         assert_eq!(times(keys.next_after(16)), third);
         assert_eq!(times(keys.next_after(18)), None);
         assert_eq!(times(keys.present()), third);
-        // A node that knows no keys begins with the oldest on record, one that restarted with the
-        // present ones.
+        // A node without keys starts with the oldest recorded set, and a restarted node starts with
+        // the current set.
         assert_eq!(times(keys.next_after(0)).unwrap().0, [10, 11, 12]);
     }
 

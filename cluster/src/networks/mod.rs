@@ -1,10 +1,10 @@
-//! Overlay networks: what is allocated for them, and in which form engines get it.
+//! Allocates overlay network resources and converts them to the form that engines expect.
 //!
-//! Engines do the work in the kernel. From the managers they need numbers and keys: subnets, VXLAN
-//! ids, an address for each task, virtual IP and node, published ports. These are allocated when a
-//! command is applied, so that a task, its node and its addresses become durable together, and no
-//! change of leader gives an address twice. What is in use is read from the objects themselves
-//! (`state/address_book`), so that a restored state cannot disagree with them.
+//! Engines do the kernel work. They only need numbers and keys from the managers: subnets, VXLAN
+//! IDs, published ports, and an address for each task, virtual IP, and node. These are allocated
+//! when a command is applied, so a task, its node, and its addresses become durable together, and a
+//! leader change never allocates an address twice. Usage is derived from the objects themselves
+//! (`state/address_book`), so a restored state can't disagree with them.
 
 pub(crate) mod allocation;
 pub(crate) mod attachment;

@@ -1,4 +1,4 @@
-//! Networks in the form that engines expect them.
+//! Converts networks to the form that engines expect.
 
 use std::net::IpAddr;
 
@@ -15,17 +15,17 @@ use crate::{
 };
 
 impl State {
-    /// A task's networks, as [`attachments_of`] has them.
+    /// Returns a task's networks. See [`attachments_of`].
     pub fn attachments_of(&self, task: &Task) -> Vec<NetworkAttachment> {
         attachments_of(&self.outgoing_networks, task)
     }
 
-    /// All networks, for use outside of the state.
+    /// Returns all networks, for use outside the state.
     pub fn network_table(&self) -> NetworkTable {
         self.outgoing_networks.clone()
     }
 
-    /// Fills in the networks and virtual IPs of a task that is sent to its node.
+    /// Fills in the networks and virtual IPs of a task before it is sent to its node.
     pub(crate) fn insert_networks(&self, task: &mut Task) {
         if task
             .spec
@@ -50,7 +50,7 @@ impl State {
         task.addresses = Vec::new();
     }
 
-    /// The overlay networks of a node with its addresses there, ingress first, as the node gets them.
+    /// Returns a node's overlay networks and addresses as they are sent to the node, ingress first.
     pub fn attachments_of_node(&self, node: &Node) -> Vec<NetworkAttachment> {
         let ingress = self.address_book.ingress.as_deref();
         let mut addresses: Vec<&NetworkAddress> = node.addresses.iter().collect();
@@ -67,8 +67,7 @@ impl State {
     }
 }
 
-/// A task's networks: ingress first, then those of its spec in their order, each with the task's
-/// address.
+/// Returns a task's networks with its address in each: ingress first, then the spec's in order.
 pub fn attachments_of(networks: &NetworkTable, task: &Task) -> Vec<NetworkAttachment> {
     let spec = task.spec.as_deref();
     let asked = spec.map_or(&[][..], |spec: &TaskSpec| &spec.networks);
@@ -87,7 +86,7 @@ pub fn attachments_of(networks: &NetworkTable, task: &Task) -> Vec<NetworkAttach
     });
     let named = asked.iter().filter_map(|asked| {
         let Some(network) = networks.get(&asked.target) else {
-            // One of the engine's own networks, which the task was created with.
+            // This is one of the engine's own networks, which the task was created with.
             let is_it = |one: &&NetworkAttachment| {
                 let network = one.network.as_ref();
                 network.is_some_and(|network| network.id == asked.target)
@@ -110,7 +109,7 @@ fn attachment(
         let allocated = address.map(|address| with_prefix(network.summary(), address.address));
         allocated.into_iter().collect()
     } else {
-        // Only the engine knows the subnet. It requires a prefix length, but ignores the value.
+        // Only the engine has the subnet. It requires a prefix length but ignores the value.
         let fixed = asked.addresses.iter();
         let fixed = fixed.filter_map(|text| text.parse::<IpAddr>().ok());
         fixed.map(|ip| IpNet::from(ip).to_string()).collect()

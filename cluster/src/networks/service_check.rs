@@ -1,4 +1,4 @@
-//! Checks the networks and published ports of a service against those of the cluster.
+//! Validates a service's networks and published ports against the cluster.
 
 use crate::{
     Refusal,
@@ -14,29 +14,32 @@ use crate::{
     },
 };
 
-/// Networks that every engine has. Services name them by name, not by id.
+/// Networks that every engine has. Services refer to them by name rather than by ID.
 const PREDEFINED: [&str; 4] = ["host", "none", "bridge", "default"];
 
 impl State {
-    /// Checks that all managers know overlay networks.
+    /// Checks that all managers support overlay networks.
     ///
     /// # Errors
-    /// [`Refusal::Precondition`] that names the managers which do not.
+    /// Returns [`Refusal::Precondition`], which names the managers that don't.
     pub fn check_networks_offered(&self) -> Result<(), Refusal> {
         self.require_level(NETWORKS_LEVEL, "an overlay network")
     }
 
-    /// Returns true if all managers keep [`ServiceSpec::networks_beside_task`].
+    /// Returns true if all managers preserve [`ServiceSpec::networks_beside_task`].
     pub fn keeps_networks_beside_task(&self) -> bool {
-        self.require_level(NETWORKS_BESIDE_LEVEL, "networks beside the task")
-            .is_ok()
+        self.require_level(
+            NETWORKS_BESIDE_LEVEL,
+            "specifying networks next to the task template",
+        )
+        .is_ok()
     }
 
-    /// Checks that a service can have its networks and publish its ports. The managers check this
-    /// again when the command is applied, from [`NETWORKS_LEVEL`] on.
+    /// Checks that a service can use its networks and publish its ports. At [`NETWORKS_LEVEL`] and
+    /// higher, the managers check this again when the command is applied.
     ///
     /// # Errors
-    /// [`Refusal`] with the reason for the user.
+    /// Returns a [`Refusal`] with a message for the user.
     pub fn check_service_networks(&self, spec: &ServiceSpec) -> Result<(), Refusal> {
         let task = spec.task.as_ref();
         let networks = task.map_or(&[][..], |task| &task.networks);
@@ -53,7 +56,7 @@ impl State {
                 .iter()
                 .any(|of| !PREDEFINED.contains(&of.target.as_str()))
         {
-            self.require_level(NETWORKS_LEVEL, "a network or port of the cluster")?;
+            self.require_level(NETWORKS_LEVEL, "a cluster network or ingress port")?;
         }
         for (index, asked) in networks.iter().enumerate() {
             let target = asked.target.as_str();
@@ -61,7 +64,7 @@ impl State {
                 let name = self
                     .network(target)
                     .map_or(target, |of| names::network_name(of));
-                return Err(Refusal::invalid(format!("network {name} is named twice")));
+                return Err(Refusal::invalid(format!("network {name} is listed twice")));
             }
             if PREDEFINED.contains(&target) {
                 continue;
@@ -76,7 +79,7 @@ impl State {
             }
             if is_native {
                 return Err(Refusal::invalid(format!(
-                    "tasks of image host are processes of the node itself and cannot join network \
+                    "native tasks (image host) run directly on the node and cannot join network \
                      {name}: use --network host, or run another image on Docker Engine workers"
                 )));
             }
@@ -86,22 +89,23 @@ impl State {
             .find(|of| ["host", "none"].contains(&of.target.as_str()));
         if let Some(alone) = alone.filter(|_| networks.len() > 1) {
             return Err(Refusal::invalid(format!(
-                "tasks on network {} can be on no other network: name it alone, or leave it out",
+                "network {} cannot be combined with other networks: specify only that network, or \
+                 omit it",
                 alone.target
             )));
         }
         let Some(port) = meshed else { return Ok(()) };
         if is_native {
             return Err(Refusal::invalid(format!(
-                "tasks of image host are processes of the node itself, which the routing mesh does \
-                 not reach: publish port {0} with --publish mode=host,target={0}",
+                "native tasks (image host) run directly on the node, where the routing mesh \
+                 cannot reach them: publish port {0} with --publish mode=host,target={0}",
                 port.target_port
             )));
         }
         if let Some(alone) = alone {
             return Err(Refusal::invalid(format!(
-                "port {0} cannot be published through the routing mesh by a service on network {1}: \
-                 use --publish mode=host,target={0}, or an overlay network",
+                "a service on network {1} cannot publish port {0} through the routing mesh: use \
+                 --publish mode=host,target={0}, or use an overlay network",
                 port.target_port, alone.target
             )));
         }

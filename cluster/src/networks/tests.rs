@@ -1,4 +1,4 @@
-//! Networks through commands: what is allocated, and what is free again.
+//! Tests what network commands allocate and release.
 
 mod allocation;
 mod containers;
@@ -80,7 +80,7 @@ fn start_networks() -> Op {
     })
 }
 
-/// A cluster with an ingress network and two engines, `w1` and `w2`.
+/// Returns a cluster with an ingress network and two engines, `w1` and `w2`.
 fn started() -> State {
     let mut state = bootstrapped();
     run(&mut state, start_networks()).unwrap();
@@ -117,7 +117,7 @@ fn vxlan_of(state: &State, name: &str) -> String {
     driver.options[crate::objects::networks::VXLAN_IDS].clone()
 }
 
-/// A service of containers on these networks.
+/// Returns the spec of a container service on these networks.
 fn on_networks(name: &str, networks: &[&str], replicas: u64) -> ServiceSpec {
     let mut spec = service_spec(name, &[], &[]);
     let task = spec.task.as_mut().unwrap();
@@ -162,7 +162,7 @@ fn ports_of(state: &State, id: &str) -> Vec<u32> {
         .collect()
 }
 
-/// Creates the tasks that the services lack, and places them.
+/// Creates and schedules any tasks that the services are missing.
 fn settle(state: &mut State) {
     let now = time::OffsetDateTime::from_unix_timestamp(2000).unwrap();
     for _ in 0..4 {
@@ -290,7 +290,7 @@ fn free_subnets_are_found_between_nested_ones() {
         node.status.get_or_insert_default().addr = addr.into();
         state.set_node(id, Some(node));
     }
-    // It holds the hosts' addresses, and is accepted with a warning.
+    // A subnet that contains the hosts' addresses is accepted with a warning.
     create(&mut state, network("large", "10.0.0.0/16")).unwrap_err();
     create(&mut state, network("large", "10.0.1.0/24")).unwrap();
     create(&mut state, network("wide", "10.0.2.0/23")).unwrap();
@@ -359,7 +359,7 @@ fn a_pool_is_used_up_and_begun_again_and_hosts_are_left_out() {
 #[test]
 fn a_full_network_runs_what_fits_and_says_why_the_rest_waits() {
     let mut state = started();
-    // Five addresses: the virtual IP, one for each of two nodes, two tasks.
+    // There are five addresses: the virtual IP, one for each of the two nodes, and two for tasks.
     create(&mut state, network("small", "10.9.0.0/29")).unwrap();
     run(
         &mut state,
@@ -575,7 +575,7 @@ fn a_removed_network_lives_on_for_its_last_tasks() {
     assert!(state.network("id-front").is_none() && state.networks.contains_key("id-front"));
     let attachments = state.attachments_of_node(state.node(&task.node_id).unwrap());
     assert_eq!(attachments.len(), 2, "its engine still runs the task");
-    // The same stack again: its tasks wait for a node without the old network.
+    // Redeploy the stack. Its tasks wait for a node that no longer has the old network.
     let mut again = network("front", "10.9.0.0/24");
     again.id = "id-front2".into();
     create(&mut state, again).unwrap();
@@ -596,7 +596,7 @@ fn a_removed_network_lives_on_for_its_last_tasks() {
     assert!(!state.networks.contains_key("id-front"));
 }
 
-/// An engine takes a task into the network of the same name that it still has.
+/// An engine would attach the task to the old network if it still has one with that name.
 #[test]
 fn a_new_macvlan_network_waits_for_engines_that_still_have_the_former_one() {
     let mut state = started();
@@ -649,7 +649,7 @@ fn a_new_macvlan_network_waits_for_engines_that_still_have_the_former_one() {
     assert_eq!(nodes(&state).len(), 2);
 }
 
-/// Every address that an object has, by network.
+/// Returns every address assigned to an object, along with its network.
 fn all_addresses(state: &State) -> Vec<(String, u32)> {
     let nodes = state.nodes().flat_map(|node| node.addresses.clone());
     let live = state.tasks().filter(|task| !crate::is_final(task));
@@ -684,8 +684,8 @@ fn check_book(state: &State) {
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(48))]
-    /// Random courses of creates, updates, ends and removals, with restores between: no address
-    /// twice, none lost.
+    /// Runs random sequences of creates, updates, task exits, removals, and restores. No address
+    /// may be assigned twice or leaked.
     #[test]
     fn no_address_is_given_twice_or_lost(steps in vec((0..9u8, 0..3u8, 0..4u8), 1..60)) {
         let mut state = started();

@@ -4,13 +4,16 @@ use ipnet::IpNet;
 
 use std::{fmt, net::IpAddr, str::FromStr};
 
-/// A network. Bits past the prefix are zero.
+/// An IP network. The bits after the prefix are zero.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Cidr(IpNet);
 
-/// The text is not a network.
+/// The text is not a valid network in CIDR notation.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{text} is no network; write it as 192.0.2.0/24 or 2001:db8::/32, or one address")]
+#[error(
+    "{text} is not a valid network; use CIDR notation, such as 192.0.2.0/24 or 2001:db8::/32, or \
+     a single address"
+)]
 pub struct CidrError {
     text: String,
 }
@@ -44,8 +47,8 @@ impl FromStr for Cidr {
 }
 
 impl Cidr {
-    /// Returns true if the network contains the address. An IPv4-mapped IPv6 address counts as an
-    /// IPv4 address.
+    /// Returns true if the network contains the address. An IPv4-mapped IPv6 address is treated as
+    /// an IPv4 address.
     pub fn contains(&self, address: IpAddr) -> bool {
         self.0.contains(&address.to_canonical())
     }

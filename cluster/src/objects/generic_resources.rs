@@ -1,7 +1,7 @@
-//! Generic resources: what nodes offer of a kind, as names or as a number, and what of it is free.
+//! Tracks the generic resources that nodes offer, either by name or as a count.
 //!
-//! A task asks for a number of each kind. What it is assigned, names included, is part of its
-//! record, so that the next leader knows it. The resources are free again when the task ends.
+//! A task requests a count of each kind. The assigned resources, including their names, are stored
+//! in the task so that they survive a leader change. They are released when the task exits.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,19 +10,18 @@ use crate::objects::{
     generic_resource::Resource,
 };
 
-/// The free generic resources of a node, by kind.
+/// A node's free generic resources, by kind.
 ///
-/// Applying an assignment uses this too, so all managers must compute the same results: changing
-/// them is a change of the replicated format.
+/// This is also used when an assignment is applied, so all managers must compute the same results.
+/// Any change in behavior is a change to the replicated format.
 #[derive(Debug, Default)]
 pub(crate) struct GenericStock<'a> {
     kinds: BTreeMap<&'a str, Free<'a>>,
 }
 
-/// The free resources of one kind.
 #[derive(Debug)]
 enum Free<'a> {
-    /// All names in the order in which the node offers them, and the free ones.
+    /// All names, in the order that the node advertises them, and the subset that is free.
     Names {
         all: Vec<&'a str>,
         free: BTreeSet<&'a str>,
@@ -41,8 +40,8 @@ impl Free<'_> {
 }
 
 impl<'a> GenericStock<'a> {
-    /// Everything that a node offers. A repeated name counts once. A kind that is offered both as
-    /// names and as a number is what comes first.
+    /// Collects all resources that a node offers, ignoring duplicate names. If a kind is offered
+    /// both by name and as a count, the form that appears first wins.
     pub(crate) fn of(node: &'a Node) -> GenericStock<'a> {
         let description = node.description.as_ref();
         let resources = description.and_then(|description| description.resources.as_ref());
@@ -72,8 +71,8 @@ impl<'a> GenericStock<'a> {
         GenericStock { kinds }
     }
 
-    /// Takes the resources that a task was assigned. Returns true if all of them were free; others
-    /// are skipped.
+    /// Marks a task's assigned resources as used, skipping any that aren't free. Returns true if
+    /// all of them were free.
     pub(crate) fn take(&mut self, given: &[GenericResource]) -> bool {
         let mut had_all = true;
         for one in given {
@@ -95,7 +94,7 @@ impl<'a> GenericStock<'a> {
         had_all
     }
 
-    /// Returns true if the wanted numbers are free. A request for a name is never covered.
+    /// Returns true if the requested counts are free. Requests by name always return false.
     pub(crate) fn covers(&self, wanted: &[GenericResource]) -> bool {
         let Some(wanted) = counts(wanted) else {
             return false;
@@ -107,8 +106,8 @@ impl<'a> GenericStock<'a> {
         })
     }
 
-    /// The resources to assign to a task that wants these numbers: of names, the first that are
-    /// free. `None` if there are too few. They are not taken yet.
+    /// Picks resources for the requested counts without marking them as used. For named resources,
+    /// picks the first free names. Returns `None` if too few are free.
     pub(crate) fn pick(&self, wanted: &[GenericResource]) -> Option<Vec<GenericResource>> {
         if !self.covers(wanted) {
             return None;
@@ -129,7 +128,7 @@ impl<'a> GenericStock<'a> {
     }
 }
 
-/// The wanted number of each kind; `None` if anything but a number is wanted.
+/// Sums the requested counts by kind. Returns `None` if any request is not a count.
 fn counts(wanted: &[GenericResource]) -> Option<BTreeMap<&str, i64>> {
     let mut counts = BTreeMap::new();
     for one in wanted {
@@ -142,7 +141,7 @@ fn counts(wanted: &[GenericResource]) -> Option<BTreeMap<&str, i64>> {
     Some(counts)
 }
 
-/// A resource with a name.
+/// Creates a named resource.
 pub fn named(kind: &str, value: &str) -> GenericResource {
     GenericResource {
         resource: Some(Resource::NamedResourceSpec(NamedGenericResource {
@@ -152,7 +151,7 @@ pub fn named(kind: &str, value: &str) -> GenericResource {
     }
 }
 
-/// A number of resources of a kind.
+/// Creates a discrete resource, which is a count of one kind.
 pub fn discrete(kind: &str, value: i64) -> GenericResource {
     GenericResource {
         resource: Some(Resource::DiscreteResourceSpec(DiscreteGenericResource {
@@ -187,7 +186,7 @@ mod tests {
             vec![discrete("GPU", 1)],
             vec![discrete("gpu", 2)],
             vec![discrete("gpu", 1), discrete("fpga", 3)],
-            // Together more than there is.
+            // Together, these exceed what is available.
             vec![discrete("fpga", 1), discrete("fpga", 2)],
             vec![discrete("fpga", i64::MAX), discrete("fpga", i64::MAX)],
         ] {
@@ -197,7 +196,7 @@ mod tests {
         let all = [discrete("gpu", 1), discrete("fpga", 2)];
         let given = [discrete("fpga", 2), named("gpu", "a")];
         assert_eq!(stock.pick(&all).unwrap(), given);
-        // Zero of a kind is not listed, and a negative number frees none.
+        // A count of zero isn't listed, and a negative count doesn't free anything.
         for none in [0, -1] {
             let none = [discrete("gpu", none), discrete("fpga", none)];
             assert_eq!(stock.pick(&none).unwrap(), []);

@@ -1,4 +1,4 @@
-//! Object ids.
+//! Object IDs.
 
 /// Generates an object ID. `fill` supplies the random bytes; pass `getrandom::fill`.
 ///
@@ -10,10 +10,10 @@ pub fn random_id<E>(fill: fn(&mut [u8]) -> Result<(), E>) -> Result<String, E> {
     Ok(new_id(random))
 }
 
-/// Renders 17 random bytes as an object id: 25 characters of lower-case base 36.
+/// Encodes 17 random bytes as an object ID of 25 lowercase base-36 characters.
 ///
-/// The top bit of the first byte is set, the 136-bit number is rendered and its
-/// first digit dropped, so that every id has the same length (swarmkit's form).
+/// As in swarmkit, this sets the top bit of the first byte, encodes the 136-bit number, and drops
+/// the first digit, so that all IDs have the same length.
 pub fn new_id(random: [u8; 17]) -> String {
     let mut number = random;
     number[0] |= 0x80;
@@ -49,7 +49,7 @@ mod tests {
 
     #[test]
     fn the_number_is_rendered_big_endian() {
-        // 2^135 in base 36 is 1 followed by what is kept.
+        // In base 36, 2^135 is a 1 followed by the digits that the ID keeps.
         assert_eq!(new_id([0u8; 17]), {
             let mut value: Vec<u32> = vec![1];
             for _ in 0..135 {

@@ -2,7 +2,7 @@
 
 use crate::objects::{Annotations, Config, Network, Node, Secret, Service, Task};
 
-/// A service's name; empty if it has none.
+/// Returns a service's name, or an empty string if it has none.
 pub fn service_name(service: &Service) -> &str {
     name_of(
         service
@@ -12,7 +12,7 @@ pub fn service_name(service: &Service) -> &str {
     )
 }
 
-/// A secret's name; empty if it has none.
+/// Returns a secret's name, or an empty string if it has none.
 pub fn secret_name(secret: &Secret) -> &str {
     name_of(
         secret
@@ -22,7 +22,7 @@ pub fn secret_name(secret: &Secret) -> &str {
     )
 }
 
-/// A config's name; empty if it has none.
+/// Returns a config's name, or an empty string if it has none.
 pub fn config_name(config: &Config) -> &str {
     name_of(
         config
@@ -32,8 +32,7 @@ pub fn config_name(config: &Config) -> &str {
     )
 }
 
-/// The hostname that a node reported; empty before it has.
-/// A network's name.
+/// Returns a network's name, or an empty string if it has none.
 pub fn network_name(network: &Network) -> &str {
     let spec = network.spec.as_ref();
     name_of(spec.and_then(|spec| spec.annotations.as_ref()))
@@ -45,7 +44,7 @@ pub fn hostname(node: &Node) -> &str {
         .map_or("", |description| description.hostname.as_str())
 }
 
-/// A node's name in events: that of its spec, else its hostname.
+/// Returns a node's name for events: the name in its spec, or its hostname if that is empty.
 pub fn node_name(node: &Node) -> &str {
     match name_of(
         node.spec
@@ -57,8 +56,8 @@ pub fn node_name(node: &Node) -> &str {
     }
 }
 
-/// A task's name: its own, else `<service>.<slot>.<task id>`, with the node's id
-/// in place of the slot for tasks of global services.
+/// Returns a task's name, which defaults to `<service>.<slot>.<task ID>`. Tasks of global services
+/// use the node ID in place of the slot.
 pub fn task_name(task: &Task) -> String {
     match name_of(task.annotations.as_ref()) {
         "" => {}
@@ -75,7 +74,7 @@ pub(crate) fn name_of(annotations: Option<&Annotations>) -> &str {
     annotations.map_or("", |annotations| annotations.name.as_str())
 }
 
-/// A key's digest in hexadecimal, for the index of nodes by key; empty if there is none.
+/// Encodes a key digest as hex for the node-by-key index. An empty digest gives an empty string.
 pub(crate) fn digest_hex(digest: &[u8]) -> String {
     digest.iter().map(|byte| format!("{byte:02x}")).collect()
 }

@@ -2,20 +2,20 @@
 
 use crate::objects::{Availability, Membership, Node, NodeRole, NodeState, Reachability};
 
-/// Type of the plugin entries with the capabilities of our nodes.
+/// Type of the plugin entries that Waxseal nodes use to advertise their capabilities.
 pub const PLUGIN_TYPE: &str = "Waxseal";
-/// Plugin name: the node runs native tasks (image `host`).
+/// Plugin name advertised by nodes that run native tasks (image `host`).
 pub const PLUGIN_HOST: &str = "host";
-/// Plugin name: the node can enforce limits of native tasks (delegated cgroup v2).
+/// Plugin name advertised by nodes that can enforce limits on native tasks (delegated cgroup v2).
 pub const PLUGIN_LIMITS: &str = "limits";
-/// Plugin name: the node runs images besides native tasks.
+/// Plugin name advertised by nodes that run containers in addition to native tasks.
 pub const PLUGIN_ENGINE: &str = "engine";
-/// Plugin entry of a node that can change the secrets and configs of running tasks.
+/// Plugin name advertised by nodes that can change the secrets and configs of running tasks.
 pub const PLUGIN_VERSIONS: &str = "contents";
-/// Engine label with the native-task policy: `off`, `nonroot` or `any` (absent: `any`).
+/// Engine label that holds the native task policy: `off`, `nonroot`, or `any` (the default).
 pub const LABEL_NATIVE_TASKS: &str = "waxseal.native-tasks";
 
-/// The node's state; UNKNOWN if it has none.
+/// Returns the node's state, or UNKNOWN if it has no status.
 pub(crate) fn node_state(node: &Node) -> NodeState {
     node.status
         .as_ref()
@@ -23,13 +23,13 @@ pub(crate) fn node_state(node: &Node) -> NodeState {
         .unwrap_or(NodeState::Unknown)
 }
 
-/// The role that the operator requested.
+/// Returns the role that the operator requested.
 pub(crate) fn desired_role(node: &Node) -> NodeRole {
     let spec = node.spec.as_ref();
     spec.map_or(NodeRole::Worker, |spec| spec.desired_role())
 }
 
-/// Returns true if the reachable managers are a quorum of all; false without managers.
+/// Returns true if the reachable managers form a quorum. Returns false if there are no managers.
 pub(crate) fn has_quorum(reachable: usize, managers: usize) -> bool {
     reachable > managers / 2
 }
@@ -39,20 +39,20 @@ pub(crate) fn is_manager(node: &Node) -> bool {
     node.role() == NodeRole::Manager || node.manager_status.is_some()
 }
 
-/// Returns true if a node's record is from a backup and nobody has let the node back in.
+/// Returns true if a node's record was restored from a backup and hasn't been approved yet.
 pub fn awaits_approval(node: &Node) -> bool {
     let restored = node.restored.as_ref();
     restored.is_some_and(|restored| restored.approved_at.is_none())
 }
 
-/// Returns true if a node has had a session, or is in the Raft group.
+/// Returns true if a node has ever had a session or is in the Raft group.
 pub(crate) fn has_joined(node: &Node) -> bool {
     node_state(node) == NodeState::Ready
         || node.first_session_at.is_some()
         || node.manager_status.is_some()
 }
 
-/// Returns true if a node has requested to join and never got a certificate.
+/// Returns true if a node has requested to join but has never been issued a certificate.
 pub fn is_uncertified(node: &Node) -> bool {
     node.certified_until.is_none() && !has_joined(node)
 }
@@ -71,7 +71,7 @@ pub(crate) fn has_plugin(node: &Node, kind: &str, name: &str) -> bool {
     })
 }
 
-/// Returns true if the leader reaches this manager.
+/// Returns true if the leader can reach this manager.
 pub fn is_reachable(node: &Node) -> bool {
     let status = node.manager_status.as_ref();
     status.is_some_and(|status| status.leader || status.reachability() == Reachability::Reachable)

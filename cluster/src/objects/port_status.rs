@@ -1,4 +1,4 @@
-//! The ports that a task has on its node.
+//! The ports that a task publishes on its node.
 
 use prost::{
     DecodeError, Message,
@@ -8,16 +8,16 @@ use prost::{
 
 use crate::objects::PortConfig;
 
-/// Most ports that are kept of a task's status.
+/// Maximum number of ports kept from a task's status.
 ///
-/// An empty port takes two bytes in a message and about fifty in memory, so further ones are not
-/// even decoded.
+/// An empty port takes two bytes on the wire but about fifty in memory, so ports beyond the limit
+/// are skipped without being decoded.
 pub(crate) const MAX_STATUS_PORTS: usize = 256;
 
-/// The ports of a task, by its status: `repeated PortConfig ports = 1`.
+/// The ports in a task's status (`repeated PortConfig ports = 1`).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct PortStatus {
-    /// At most 256 are read.
+    /// The reported ports. At most 256 are decoded.
     pub ports: Vec<PortConfig>,
 }
 
@@ -65,7 +65,7 @@ mod tests {
         let read = PortStatus::decode(&empty[..]).unwrap();
         assert_eq!(read.ports.len(), MAX_STATUS_PORTS);
         assert!(read.ports.capacity() <= 2 * MAX_STATUS_PORTS);
-        // A length beyond the end is refused, also where nothing is kept.
+        // A length past the end of the input is rejected, even in an entry that is discarded.
         let mut cut = empty;
         cut.extend([0x0a, 0x05]);
         assert!(PortStatus::decode(&cut[..]).is_err());
@@ -84,7 +84,7 @@ mod tests {
             ..TaskStatus::default()
         };
         let bytes = status.encode_to_vec();
-        // Field 6, in it twice field 1, in that field 4.
+        // Field 6 contains field 1 twice, and each of those contains field 4.
         assert_eq!(bytes, [0x32, 9, 0x0a, 2, 0x20, 80, 0x0a, 3, 0x20, 0xbb, 3]);
         assert_eq!(TaskStatus::decode(&bytes[..]).unwrap(), status);
     }

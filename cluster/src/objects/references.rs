@@ -1,10 +1,10 @@
-//! References of services and tasks to secrets and configs, and final states of tasks.
+//! Helpers for the secrets, configs, and networks that services and tasks use, and for task states.
 
 use waxseal_secrets::Kind;
 
 use crate::objects::{Service, ServiceSpec, Task, TaskSpec, TaskState};
 
-/// Ids of the secrets that a task of this spec may read.
+/// Returns the IDs of the secrets that a task with this spec may read.
 pub fn secret_ids(spec: &TaskSpec) -> impl Iterator<Item = &str> {
     let container = spec.container.iter();
     container
@@ -12,7 +12,7 @@ pub fn secret_ids(spec: &TaskSpec) -> impl Iterator<Item = &str> {
         .map(|reference| reference.secret_id.as_str())
 }
 
-/// Ids of the configs that a task of this spec may read.
+/// Returns the IDs of the configs that a task with this spec may read.
 pub fn config_ids(spec: &TaskSpec) -> impl Iterator<Item = &str> {
     let container = spec.container.iter();
     container
@@ -26,7 +26,7 @@ pub(crate) fn payloads_of(spec: &TaskSpec) -> impl Iterator<Item = (Kind, &str)>
     secrets.chain(config_ids(spec).map(|id| (Kind::Config, id)))
 }
 
-/// Ids of the networks of a task: those that it has an address in, and the others of its spec.
+/// Returns the IDs of the networks in which a task has an address, then any others in its spec.
 pub(crate) fn network_ids(task: &Task) -> impl Iterator<Item = &str> {
     let addresses = &task.addresses;
     let spec = task.spec.iter().flat_map(|spec| &spec.networks);
@@ -37,12 +37,12 @@ pub(crate) fn network_ids(task: &Task) -> impl Iterator<Item = &str> {
     with_address.chain(others)
 }
 
-/// Returns true if a task has reported a state that it never leaves.
+/// Returns true if a task has reported a terminal state.
 pub fn is_final(task: &Task) -> bool {
     observed_state(task) > TaskState::Running
 }
 
-/// The last known state of a task; a task without status is new.
+/// Returns a task's last known state, or `New` if it has no status.
 pub fn observed_state(task: &Task) -> TaskState {
     task.status
         .as_ref()

@@ -1,4 +1,4 @@
-//! Parts that many objects have in common.
+//! Copy-on-write sharing of messages between objects.
 
 use std::{
     fmt,
@@ -14,18 +14,18 @@ use prost::{
 
 use super::{NodeDescription, TaskSpec};
 
-/// A message that is held once for all objects that have it, such as the spec of a service's tasks.
+/// A message that is stored once and shared by many objects, such as a service's task spec.
 ///
-/// Clones share it. Whoever changes one copies it first, unless it is the only one.
+/// Clones point to the same message. A mutation copies it first if it has other owners.
 #[derive(Clone, Default)]
 pub struct Shared<T: Summary>(Arc<Held<T>>);
 
-/// A message of which something is worked out once, as it is asked for thousands of times.
+/// A message with a derived value that is cached, because it is needed thousands of times.
 pub trait Summary {
-    /// What is worked out; `()` for nothing.
+    /// The derived value, or `()` if there is none.
     type Summary: Clone + Default + Send + Sync;
 
-    /// Works it out.
+    /// Computes the derived value.
     fn summarize(&self) -> Self::Summary {
         Self::Summary::default()
     }
@@ -42,7 +42,7 @@ impl Summary for NodeDescription {
 #[derive(Clone, Default)]
 struct Held<T: Summary> {
     message: T,
-    /// The message's encoding, if it is kept.
+    /// The cached encoding of the message, if any.
     encoded: Option<Vec<u8>>,
     summary: OnceLock<T::Summary>,
 }
@@ -64,15 +64,15 @@ impl<T: Summary> From<T> for Shared<T> {
 }
 
 impl<T: Summary> Shared<T> {
-    /// What was worked out from the message.
+    /// Returns the derived value, computing it on first use.
     pub(crate) fn summary(&self) -> &T::Summary {
         self.0.summary.get_or_init(|| self.0.message.summarize())
     }
 }
 
 impl<T: Message + Summary> Shared<T> {
-    /// Encodes the message now, for one that is sent thousands of times. It must not hold secrets, as
-    /// the bytes are not wiped.
+    /// Wraps a message and caches its encoding, for messages that are sent thousands of times. The
+    /// message must not contain secrets, because the cached bytes are not wiped.
     pub(crate) fn encoded(message: T) -> Shared<T> {
         let encoded = Some(message.encode_to_vec());
         Shared(Arc::new(Held::new(message, encoded)))
@@ -108,7 +108,7 @@ impl<T: fmt::Debug + Summary> fmt::Debug for Shared<T> {
     }
 }
 
-/// Encoded as the message itself.
+/// Uses the same encoding as the inner message.
 impl<T: Message + Clone + Default + Summary> Message for Shared<T> {
     fn encode_raw(&self, buf: &mut impl BufMut) {
         match &self.0.encoded {

@@ -2,9 +2,9 @@
 
 use crate::objects::{Service, Task, TaskState, service_spec::Mode};
 
-/// The reserved image name of native tasks.
+/// The image name reserved for native tasks.
 const HOST_IMAGE: &str = "host";
-/// Names for the same repository, by Docker's reference rules.
+/// Prefixes that refer to the same repository under Docker's reference rules.
 const HOST_PREFIXES: [&str; 6] = [
     "",
     "library/",
@@ -20,22 +20,22 @@ pub fn is_wanted(task: &Task) -> bool {
     task.desired_state <= TaskState::Complete as i32
 }
 
-/// Returns true for the place of a single container in a network, which belongs to no service.
+/// Returns true if the task is a standalone container's network attachment, which has no service.
 pub fn is_attachment(task: &Task) -> bool {
     let spec = task.spec.as_ref();
     spec.is_some_and(|spec| spec.attachment.is_some())
 }
 
-/// Returns true for a job, whose tasks run to completion.
+/// Returns true if the service is a job, whose tasks run to completion.
 pub fn is_job(service: &Service) -> bool {
     let mode = service.spec.as_ref().and_then(|spec| spec.mode.as_ref());
     matches!(mode, Some(Mode::ReplicatedJob(_) | Mode::GlobalJob(_)))
 }
 
-/// Returns true if an image name means a native task: `host`, `host:latest`,
-/// `docker.io/library/host`, each also with a digest.
+/// Returns true if an image name denotes a native task, such as `host`, `host:latest`, or
+/// `docker.io/library/host`, with or without a digest.
 ///
-/// With any other tag it is an ordinary image, as the host has no versions.
+/// Any other tag denotes an ordinary image, because the host has no versions.
 pub fn is_host_image(image: &str) -> bool {
     let name = image.split_once('@').map_or(image, |(name, _)| name);
     let name = name.strip_suffix(":latest").unwrap_or(name);

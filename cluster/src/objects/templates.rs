@@ -1,4 +1,4 @@
-//! Templates in services, secrets and configs.
+//! Templates in services, secrets, and configs.
 
 use std::fmt;
 
@@ -9,14 +9,12 @@ use crate::{
     objects::{ContainerSpec, Driver, Mount, mount},
 };
 
-/// A field that nodes expand. It is shown by its name only, because its text may be secret.
+/// A field that nodes expand as a template. Only its name is displayed, as its text may be secret.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum TemplatedField<'a> {
-    /// An entry of the environment.
     Env(&'a str),
-    /// The hostname.
     Hostname,
-    /// A part of the mount with this target.
+    /// A field of the mount with this target.
     Mount(&'a str),
 }
 
@@ -33,7 +31,7 @@ impl fmt::Display for TemplatedField<'_> {
     }
 }
 
-/// The first field of a container with a template that cannot be expanded.
+/// Returns the first container field that has an invalid template, along with the error.
 pub(crate) fn faulty_field(container: &ContainerSpec) -> Option<(String, TemplateError)> {
     fields(container).find_map(|(field, text)| {
         let error = Template::parse(text.as_bytes(), Place::Field).err()?;
@@ -41,7 +39,7 @@ pub(crate) fn faulty_field(container: &ContainerSpec) -> Option<(String, Templat
     })
 }
 
-/// The fields that contain template actions.
+/// Returns the fields that contain template actions.
 pub(crate) fn fields(
     container: &ContainerSpec,
 ) -> impl Iterator<Item = (TemplatedField<'_>, &str)> {
@@ -58,7 +56,7 @@ pub(crate) fn fields(
         .filter(|(_, text)| has_actions(text.as_bytes()))
 }
 
-/// The parts of a mount that swarmkit expands.
+/// Returns the fields of a mount that swarmkit expands.
 fn templated_parts(mount: &Mount) -> impl Iterator<Item = &str> {
     let volume: Option<&mount::VolumeOptions> = mount.volume_options.as_ref();
     let labels = volume.into_iter().flat_map(|volume| volume.labels.values());
@@ -73,7 +71,7 @@ fn templated_parts(mount: &Mount) -> impl Iterator<Item = &str> {
         .map(String::as_str)
 }
 
-/// Returns true if a payload is a template.
+/// Returns true if the templating driver marks a payload as a template.
 pub(crate) fn is_template(driver: Option<&Driver>) -> bool {
     driver.is_some_and(|driver| driver.name == TEMPLATE_DRIVER)
 }
@@ -81,7 +79,7 @@ pub(crate) fn is_template(driver: Option<&Driver>) -> bool {
 /// Checks that nodes can expand a payload, if it is a template.
 ///
 /// # Errors
-/// [`Refusal::Invalid`] with the line and the construct, but not the text.
+/// Returns [`Refusal::Invalid`] with the line and the construct, but not the template text.
 pub(crate) fn check_payload_template(
     kind: Kind,
     driver: Option<&Driver>,
@@ -93,7 +91,7 @@ pub(crate) fn check_payload_template(
     match Template::parse(data, Place::Payload) {
         Ok(_) => Ok(()),
         Err(error) => Err(Refusal::invalid(format!(
-            "the {kind} is no template that can be expanded: {error}"
+            "the {kind} is not a valid template: {error}"
         ))),
     }
 }

@@ -1,7 +1,7 @@
-//! Text from untrusted sources.
+//! Helpers for displaying text, including text from untrusted sources.
 
-/// Returns true if a character may be displayed: it is neither a control character nor one that
-/// reorders or hides its neighbours.
+/// Returns true if a character is safe to display. Control characters and characters that reorder
+/// or hide the surrounding text are not.
 pub fn is_harmless(character: char) -> bool {
     !character.is_control()
         && !matches!(
@@ -10,7 +10,7 @@ pub fn is_harmless(character: char) -> bool {
         )
 }
 
-/// Writes a number with its noun, such as `1 worker`, `2 workers`, or `0 entries`.
+/// Formats a count with its noun, such as `1 worker`, `2 workers`, or `0 entries`.
 pub fn counted(count: impl std::fmt::Display, noun: &str) -> String {
     let count = count.to_string();
     match noun.strip_suffix('y') {

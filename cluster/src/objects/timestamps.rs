@@ -1,4 +1,4 @@
-//! Timestamps of objects and commands.
+//! Timestamps in objects and commands.
 
 use prost_types::Timestamp;
 use time::OffsetDateTime;
@@ -11,7 +11,7 @@ pub fn timestamp(time: OffsetDateTime) -> Timestamp {
     }
 }
 
-/// The point in time of a timestamp; `None` if it is out of range, which a peer may send.
+/// Converts a timestamp, which may come from a peer. Returns `None` if it is out of range.
 pub fn date_time(timestamp: &Timestamp) -> Option<OffsetDateTime> {
     let nanos = u32::try_from(timestamp.nanos).ok()?;
     OffsetDateTime::from_unix_timestamp(timestamp.seconds)
@@ -20,17 +20,16 @@ pub fn date_time(timestamp: &Timestamp) -> Option<OffsetDateTime> {
         .ok()
 }
 
-/// A timestamp as a value that can be compared: seconds, then nanoseconds.
+/// Returns a timestamp as a comparable pair of seconds and nanoseconds.
 pub(crate) fn instant(timestamp: &Timestamp) -> (i64, i32) {
     (timestamp.seconds, timestamp.nanos)
 }
 
-/// The later of two timestamps.
 pub(crate) fn later(a: Timestamp, b: Timestamp) -> Timestamp {
     if instant(&a) >= instant(&b) { a } else { b }
 }
 
-/// A time in microseconds since 1970, which is the unit of order numbers.
+/// Converts a time to microseconds since the Unix epoch, which is the unit of order numbers.
 pub(crate) fn micros(time: &Timestamp) -> u64 {
     let seconds = u64::try_from(time.seconds).unwrap_or(0);
     let micros = u64::try_from(time.nanos / 1000).unwrap_or(0);

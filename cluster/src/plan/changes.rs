@@ -1,4 +1,4 @@
-//! The changes of tasks that a plan collects.
+//! Collects the task changes that a plan makes.
 
 use std::collections::BTreeMap;
 
@@ -10,19 +10,19 @@ use crate::{
     version_of,
 };
 
-/// Approximate limit on the task changes in one plan; the rest follows in the next run. A plan
-/// always fits into one command, and must be applied as one, so that related changes take effect
+/// Approximate limit on the number of task changes per plan. The rest follow in the next run. A
+/// plan always fits in one command and must be applied as one, so that related changes take effect
 /// together.
 pub const MAX_CHANGES: usize = 1_000;
-/// Limit for a task in bytes; validation refuses service specs that exceed it.
+/// Maximum size of a task in bytes. Validation rejects service specs that exceed it.
 pub const MAX_TASK_BYTES: usize = 1024 * 1024;
 
-/// Limit on the new tasks and assigned generic resources in a plan, in bytes. With the largest task
-/// on top the plan still fits into one command, and a node's resources are smaller than that.
+/// Size limit in bytes for a plan's new tasks and assigned generic resources. A plan that exceeds
+/// it by the largest possible task still fits in one command. A node's resources are smaller still.
 const MAX_BYTES: usize = 256 * 1024;
 const _: () = assert!(MAX_BYTES + MAX_TASK_BYTES + 200 * MAX_CHANGES < MAX_COMMAND_BYTES);
 
-/// Changes of tasks, at most one for each task that exists.
+/// A set of task changes, with at most one change per existing task.
 #[derive(Debug, Default)]
 pub(super) struct Changes {
     existing: BTreeMap<String, task_change::Change>,
@@ -31,13 +31,13 @@ pub(super) struct Changes {
 }
 
 impl Changes {
-    /// Returns true if the plan may grow. Changes that belong together may still be added
-    /// completely.
+    /// Returns true if the plan has space for more changes. If it does, a group of related changes
+    /// can be added in full.
     pub(super) fn has_room(&self) -> bool {
         self.existing.len() + self.created.len() < MAX_CHANGES && self.bytes < MAX_BYTES
     }
 
-    /// Raises the desired state of a task; it never sinks.
+    /// Raises a task's desired state. The desired state is never lowered.
     pub(super) fn want(&mut self, task: &Task, desired: TaskState) {
         if task.desired_state < desired as i32
             && let Some(update) = self.update(task)
@@ -47,14 +47,13 @@ impl Changes {
         }
     }
 
-    /// Writes a task's status.
     pub(super) fn set_status(&mut self, task: &Task, status: TaskStatus) {
         if let Some(update) = self.update(task) {
             update.status = Some(status);
         }
     }
 
-    /// Assigns a task to a node, with some of the node's generic resources.
+    /// Assigns a task to a node, along with the given generic resources from that node.
     pub(super) fn assign(
         &mut self,
         task: &Task,
@@ -71,14 +70,13 @@ impl Changes {
         }
     }
 
-    /// Deletes a task's record and drops its other changes.
+    /// Deletes a task's record and discards any other changes to the task.
     pub(super) fn remove(&mut self, task: &Task) {
         let removal = task_change::Change::Remove(task.id.clone());
         self.existing.insert(task.id.clone(), removal);
     }
 
-    /// Adds a new task. One of more than [`MAX_TASK_BYTES`] is left out, as no command could carry
-    /// it.
+    /// Adds a new task. Tasks over [`MAX_TASK_BYTES`] are skipped, as they don't fit in a command.
     pub(super) fn create(&mut self, task: Task) {
         let bytes = task.encoded_len();
         if bytes <= MAX_TASK_BYTES {
@@ -87,7 +85,7 @@ impl Changes {
         }
     }
 
-    /// All changes: first those of existing tasks, then the new tasks.
+    /// Returns the changes to existing tasks, followed by the new tasks.
     pub(super) fn into_list(self) -> Vec<TaskChange> {
         let created = self.created.into_iter().map(task_change::Change::Create);
         self.existing
@@ -99,7 +97,7 @@ impl Changes {
             .collect()
     }
 
-    /// The update of a task, created if necessary; `None` if the task is removed.
+    /// Returns a task's pending update, creating it if needed, or `None` if it is being removed.
     fn update(&mut self, task: &Task) -> Option<&mut TaskUpdate> {
         let change = self.existing.entry(task.id.clone()).or_insert_with(|| {
             task_change::Change::Update(TaskUpdate {

@@ -1,21 +1,19 @@
-//! Plans: pure functions from a view of the state, the time and randomness to the changes that
-//! bring the cluster closer to its desired state. They are idempotent; the leader runs them after
+//! Plans are pure functions that take the state, the time, and randomness, and return changes that
+//! bring the cluster closer to its desired state. They are idempotent. The leader runs them after
 //! every change and at the wake-up times that they return.
 //!
-//! - [`orchestrate`]: services to tasks (replicas, global, rolling updates,
-//!   restarts, history);
-//! - [`plan_versions`]: new versions of secrets and configs to running tasks;
-//! - [`schedule`]: tasks to nodes, and [`unplaceable`]: why no node could take one;
-//! - [`check_nodes`]: heartbeats to node states, and what follows from a node
-//!   that stays away;
-//! - [`plan_roles`]: desired roles of nodes to their recorded roles and the Raft group;
-//! - [`rotation_view`]: the node table as input for the plan of a root rotation in `waxseal_ca`;
-//! - [`build_task`], [`attachments`], [`check_outgoing_task`]: the content of a task, and the
-//!   checks before it is sent to a node.
+//! - [`orchestrate`] turns services into tasks (replicas, global services, rolling updates,
+//!   restarts, and history).
+//! - [`plan_versions`] delivers new versions of secrets and configs to running tasks.
+//! - [`schedule`] assigns tasks to nodes, and [`unplaceable`] explains why no node fits a task.
+//! - [`check_nodes`] derives node states from heartbeats and handles nodes that stay offline.
+//! - [`plan_roles`] reconciles recorded roles and Raft membership with the desired roles.
+//! - [`rotation_view`] converts the node table into input for root rotation plans in `waxseal_ca`.
+//! - [`build_task`] and [`attachments`] build a task, and [`check_outgoing_task`] validates it
+//!   before it is sent to a node.
 //!
-//! Plans have no memory: everything that they need is in the state. A plan returns a bounded number
-//! of changes ([`MAX_CHANGES`]); further runs after they are applied give the rest, and finally
-//! nothing.
+//! Plans keep no state of their own. Each run returns a bounded number of changes
+//! ([`MAX_CHANGES`]). Once those are applied, later runs return the rest, until nothing is left.
 
 mod changes;
 mod networks;

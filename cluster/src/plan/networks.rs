@@ -1,4 +1,4 @@
-//! Plans for overlay networks: the first one, and rotations of the keys.
+//! Plans for overlay networks: the initial ingress network and key rotations.
 
 use time::{Duration, OffsetDateTime};
 
@@ -15,7 +15,7 @@ use crate::{
 /// Interval between key rotations, the same as Docker's.
 const KEY_ROTATION_INTERVAL: Duration = Duration::hours(12);
 
-/// The ingress network that a cluster starts with.
+/// Returns the ingress network for a new cluster.
 pub fn new_ingress(id: String) -> Network {
     Network {
         id,
@@ -35,21 +35,21 @@ pub fn new_ingress(id: String) -> Network {
     }
 }
 
-/// Names of the nodes that must confirm the newest keys before the next rotation. These include
-/// nodes that are still looking for a new leader: two rotations ahead, the other engines could not
-/// decrypt their traffic.
+/// Returns the names of the nodes that must confirm the newest keys before the next rotation. This
+/// includes nodes that are still looking for a new leader, because engines that are two rotations
+/// ahead couldn't decrypt their traffic.
 pub fn nodes_without_newest_keys(state: &State) -> Vec<&str> {
     let nodes = nodes_behind(state).filter(|node| is_awaited(node));
     nodes.map(node_name).collect()
 }
 
-/// Names of the offline nodes whose engines may still use older keys. Rotations don't wait for them.
+/// Returns the names of offline nodes that may still use old keys. Rotations don't wait for them.
 pub fn offline_nodes_with_old_keys(state: &State) -> Vec<&str> {
     let nodes = nodes_behind(state).filter(|node| !is_awaited(node) && node.network_keys_seen != 0);
     nodes.map(node_name).collect()
 }
 
-/// Nodes with an engine that haven't confirmed the newest keys.
+/// Returns the nodes that have an engine and haven't confirmed the newest keys.
 fn nodes_behind(state: &State) -> impl Iterator<Item = &Node> {
     let cluster = state.cluster();
     let keys = cluster.and_then(|cluster| cluster.network_keys.as_ref());
@@ -75,7 +75,7 @@ pub fn is_key_rotation_due(state: &State, now: OffsetDateTime) -> bool {
     (is_old || keys.rotations_left() > 0) && !nodes_behind(state).any(is_awaited)
 }
 
-/// Names of connected Docker Engines without a place in the ingress network, as that is full.
+/// Returns the names of connected engines that have no ingress address because the network is full.
 pub fn nodes_without_ingress(state: &State) -> Vec<&str> {
     let Some(ingress) = state.ingress_network() else {
         return Vec::new();
@@ -88,7 +88,7 @@ pub fn nodes_without_ingress(state: &State) -> Vec<&str> {
     nodes.map(|node| node_name(node)).collect()
 }
 
-/// The command for the next rotation, with a new gossip and IPsec key; `None` if the cluster has no
+/// Returns the command that rotates to new gossip and IPsec keys, or `None` if the cluster has no
 /// keys.
 pub fn key_rotation(state: &State, [gossip, ipsec]: [Vec<u8>; 2]) -> Option<Op> {
     let keys = state.cluster()?.network_keys.as_ref()?;

@@ -1,4 +1,4 @@
-//! Node states from heartbeats, and the consequences of a long absence.
+//! Derives node states from heartbeats and handles nodes that stay offline.
 
 use std::time::Duration as StdDuration;
 
@@ -21,45 +21,45 @@ use crate::{
     version_of,
 };
 
-/// Missed heartbeats after which a node is DOWN (swarmkit's value).
+/// Number of missed heartbeats after which a node is DOWN (swarmkit's value).
 pub const MISSED_PERIODS: u8 = 3;
-/// Missed heartbeats allowed after a change of the leader, as nodes have to find it.
+/// Missed heartbeats allowed after a leader change, while nodes look for the new leader.
 const MISSED_PERIODS_UNKNOWN: u8 = 2 * MISSED_PERIODS;
-/// Heartbeat period if the cluster's spec has none.
+/// Heartbeat period if the cluster spec doesn't set one.
 const DEFAULT_PERIOD: StdDuration = StdDuration::from_secs(5);
-/// Shortest heartbeat period; below it, small delays would make nodes flap.
+/// Minimum heartbeat period. With a shorter one, small delays would make nodes flap.
 const MIN_PERIOD: StdDuration = StdDuration::from_secs(1);
-/// Share by which a node's period may be longer, so that the heartbeats of many nodes spread.
+/// Fraction by which a node's period may be extended, to spread out the heartbeats of many nodes.
 pub const PERIOD_SPREAD: f64 = 0.1;
-/// Minimum time for nodes to find a leader, whatever the period: the delays between their attempts
-/// grow to 8 s.
+/// Minimum time that nodes get to find a leader, regardless of the heartbeat period. Their retry
+/// delay grows to 8 seconds.
 const MIN_GRACE: Duration = Duration::seconds(33);
-/// After this long the tasks of a node that is down are orphaned, and a node record that never had
+/// Time after which the tasks of a down node are orphaned, and the record of a node that never had
 /// a session is removed.
 const ABANDONED_AFTER: Duration = Duration::hours(24);
-/// A join whose certificate was refused is removed after this long; until then the node can ask for
-/// the reason.
+/// How long a node's record is kept after its certificate request was rejected, so that the node
+/// can fetch the reason.
 const REFUSED_JOIN_RETENTION: Duration = Duration::minutes(1);
 
-const REVOKED: &str = "its certificate was revoked: run `docker swarm leave --force` on that node and \
-                       join it again, then remove this record with `docker node rm`";
+const REVOKED: &str = "the node's certificate was revoked; run `docker swarm leave --force` on the node and join it \
+     again, then remove this record with `docker node rm`";
 
-/// The dispatcher's information on a node's session.
+/// The dispatcher's view of a node's session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Heartbeat {
-    /// Time since the last heartbeat (or the session's start), without the time in which this
-    /// manager did not run.
+    /// Time since the last heartbeat or the start of the session, excluding any time when this
+    /// manager wasn't running.
     pub age: Duration,
-    /// The period that the node was last told.
+    /// The heartbeat period that was last sent to the node.
     pub period: Duration,
-    /// True if this manager did not run for a while since then, so that the node may have to find
-    /// it again.
+    /// True if this manager has been interrupted since the last heartbeat, so the node may need to
+    /// find it again.
     pub interrupted: bool,
     /// True if the session is open.
     pub open: bool,
 }
 
-/// The heartbeat period for nodes, which may vary by [`PERIOD_SPREAD`].
+/// Returns the heartbeat period for nodes, which may vary by [`PERIOD_SPREAD`].
 pub fn heartbeat_period(cluster: &Cluster) -> StdDuration {
     let spec = cluster.spec.as_ref();
     let configured = spec.and_then(|spec| spec.dispatcher.as_ref()?.heartbeat_period);
@@ -70,7 +70,7 @@ pub fn heartbeat_period(cluster: &Cluster) -> StdDuration {
         .max(MIN_PERIOD)
 }
 
-/// The time for nodes to find a leader that is new, or did not run.
+/// Returns how long nodes have to find a leader that is new or was interrupted.
 fn grace(state: &State) -> Duration {
     let period = state
         .cluster()
@@ -82,18 +82,18 @@ fn grace(state: &State) -> Duration {
     grace.max(MIN_GRACE)
 }
 
-/// The changes of [`check_nodes`].
+/// The changes planned by [`check_nodes`].
 #[derive(Clone, Debug, Default)]
 pub struct NodesPlan {
-    /// Nodes whose state changes, for one `ObserveNodes` command.
+    /// Node state changes, sent together in one `ObserveNodes` command.
     pub observations: Vec<NodeObservation>,
-    /// Node records that never had a session, for one `RemoveNode` command each.
+    /// One `RemoveNode` command for each node that never had a session.
     pub removals: Vec<RemoveNode>,
-    /// Managers whose join failed: they first become workers, then they are in [`Self::removals`].
+    /// Managers that failed to join. They are demoted first and later appear in [`Self::removals`].
     pub demotions: Vec<UpdateNode>,
-    /// Tasks that become ORPHANED because their node stays away.
+    /// Tasks that become ORPHANED because their node has been offline for too long.
     pub task_changes: Vec<TaskChange>,
-    /// Time until the next run if nothing happens before.
+    /// Time until the next run if nothing changes in the meantime.
     pub wake_after: Option<Duration>,
 }
 
@@ -113,15 +113,15 @@ impl NodesPlan {
 }
 
 /// How long an approved node of a restored cluster can stay silent before tasks that may hold newer
-/// data are replaced. The operator may first have to give it the new manager's address.
+/// data are replaced. The operator may first need to give the node the new manager's address.
 const RESTORED_NODE_TIMEOUT: Duration = Duration::hours(1);
 
 /// Determines the state of all nodes.
 ///
-/// `sessions` gives a node's session. The dispatcher keeps a broken one until the node is DOWN or
-/// has a new one, so a short interruption has no effect. `serving_for` is how long this manager has
-/// been accepting sessions as leader, without the time in which it did not run. While nodes have
-/// time to find it, a node that was ready and has no session here is UNKNOWN and keeps its tasks.
+/// `sessions` looks up a node's session. The dispatcher keeps a broken session until the node is
+/// DOWN or reconnects, so a brief interruption has no effect. `serving_for` is how long this
+/// manager has been accepting sessions as leader, excluding any time when it wasn't running. During
+/// the grace period, a previously ready node without a session is UNKNOWN and keeps its tasks.
 pub fn check_nodes(
     state: &State,
     sessions: &dyn Fn(&str) -> Option<Heartbeat>,
@@ -138,7 +138,7 @@ pub fn check_nodes(
         let known = node_state(node);
         let session = sessions(&node.id);
         let judged = match session {
-            // A node with an open session has shown a valid certificate.
+            // A node with an open session has presented a valid certificate.
             _ if session.is_none_or(|session| !session.open) && is_revoked(state, node, now) => {
                 Some((NodeState::Down, REVOKED))
             }
@@ -166,7 +166,7 @@ pub fn check_nodes(
         match (desired_role(node), node.role()) {
             (NodeRole::Manager, _) => plan.demotions.extend(demotion(node)),
             (NodeRole::Worker, NodeRole::Worker) => plan.removals.push(removal(node, now)),
-            // The record follows the desired role.
+            // Wait for the recorded role to catch up with the desired role.
             (NodeRole::Worker, NodeRole::Manager) => {}
         }
     }
@@ -174,8 +174,8 @@ pub fn check_nodes(
     plan
 }
 
-/// How much longer a node is awaited because its tasks may hold the only copy of newer data. Once
-/// the node is down, those tasks are replaced, and they stop when it returns.
+/// Returns how much longer to wait for a node whose tasks may hold the only copy of newer data.
+/// Once the node is marked down, those tasks are replaced, and they stop when it reconnects.
 fn time_to_save_data(state: &State, node: &Node, now: OffsetDateTime) -> Duration {
     let Some(gap) = moment(state.history_gap().as_ref()) else {
         return Duration::ZERO;
@@ -196,15 +196,15 @@ fn time_to_save_data(state: &State, node: &Node, now: OffsetDateTime) -> Duratio
     }
 }
 
-/// How long a node of a restored cluster has been let back in.
+/// Returns the time since a node of a restored cluster was approved.
 fn expected_for(node: &Node, now: OffsetDateTime) -> Option<Duration> {
     let approved_at = node.restored.as_ref()?.approved_at.as_ref();
     Some(now - moment(approved_at)?)
 }
 
-/// A node with a heartbeat within [`MISSED_PERIODS`] is READY. After an interruption of this
-/// manager, a node keeps its state for that long, and has as much time to come back as after a
-/// change of the leader.
+/// Derives a node's state from its heartbeat. A node that has sent one within [`MISSED_PERIODS`] is
+/// READY. If this manager was interrupted, the node instead keeps its state during that time, and
+/// has as long to reconnect as after a leader change.
 fn state_by_heartbeat(
     heartbeat: Heartbeat,
     grace: Duration,
@@ -224,14 +224,14 @@ fn state_by_heartbeat(
     let left = grace - age;
     if interrupted && left.is_positive() {
         plan.wake(left);
-        let message = "not heard since the manager was away itself";
+        let message = "no heartbeat since the manager was interrupted";
         return Some((NodeState::Unknown, message));
     }
     Some((NodeState::Down, "heartbeat failure"))
 }
 
-/// The state of a node without a session: DOWN stays DOWN, and a node that never had a session
-/// keeps its state. Any other one has the rest (`left`) of its time to find this manager.
+/// Derives the state of a node without a session. Nodes that are DOWN or never had a session keep
+/// their state. Other nodes have `left`, the rest of the grace period, to find this manager.
 fn state_without_session(
     node: &Node,
     left: Duration,
@@ -243,7 +243,7 @@ fn state_without_session(
     }
     if left.is_positive() {
         plan.wake(left);
-        let message = "node moved to unknown state due to a change of the leader";
+        let message = "node moved to unknown state due to a leader change";
         Some((NodeState::Unknown, message))
     } else {
         let message = "heartbeat failure for node in \"unknown\" state";
@@ -264,8 +264,8 @@ fn observation(node: &Node, state: NodeState, message: &str) -> NodeObservation 
     }
 }
 
-/// Orphans the tasks of a node that has been down for a day. Its record has not changed for that
-/// long, and the last change found it DOWN.
+/// Orphans the tasks of a node that has been down for a day, meaning that its record is DOWN and
+/// hasn't changed for that long.
 fn orphan_tasks_of(
     state: &State,
     node: &Node,
@@ -294,15 +294,15 @@ fn orphan_tasks_of(
     }
 }
 
-/// Returns true if a join ended without a certificate.
+/// Returns true if a joining node's certificate request failed.
 pub fn is_refused_join(node: &Node) -> bool {
     let certificate = node.certificate.as_ref();
     let status = certificate.and_then(|certificate| certificate.status.as_ref());
     is_uncertified(node) && status.is_some_and(|status| status.state() == IssuanceState::Failed)
 }
 
-/// Returns true if the join of a node without any session has failed: soon if it was refused, else
-/// a day after the record was created, so that such records do not pile up.
+/// Returns true if the join of a node that never had a session is considered failed. This happens
+/// soon after a rejection, or otherwise after a day, so that such records don't pile up.
 fn join_has_failed(node: &Node, now: OffsetDateTime, plan: &mut NodesPlan) -> bool {
     let meta = node.meta.as_ref();
     let (since, kept_for) = match is_refused_join(node) {
@@ -335,7 +335,7 @@ fn removal(node: &Node, now: OffsetDateTime) -> RemoveNode {
     }
 }
 
-/// If the node comes back after all, its request to join the group is refused.
+/// Demotes a node, so that its request to join the Raft group is rejected if it reconnects.
 fn demotion(node: &Node) -> Option<UpdateNode> {
     let mut spec = node.spec.clone()?;
     spec.set_desired_role(NodeRole::Worker);
@@ -363,7 +363,7 @@ mod tests {
     const PERIOD: Duration = Duration::seconds(5);
     const LONG: Duration = Duration::hours(1);
 
-    /// Records the leader as a manager in the group.
+    /// Records the leader as a member of the Raft group.
     fn led(mut world: World) -> World {
         world.apply(Op::ObserveNodes(ObserveNodes {
             nodes: vec![NodeObservation {
@@ -384,7 +384,7 @@ mod tests {
         })
     }
 
-    /// The last heartbeat came before the manager was interrupted.
+    /// Returns a heartbeat that arrived before the manager was interrupted.
     fn before_pause(age_secs: i64) -> Option<Heartbeat> {
         beat(age_secs).map(|heartbeat| Heartbeat {
             interrupted: true,
@@ -399,7 +399,7 @@ mod tests {
         })
     }
 
-    /// A cluster with one worker that has had a session, in this state.
+    /// Creates a cluster with one worker that has had a session and is in this state.
     fn world(state: NodeState) -> World {
         let mut world = led(World::with_nodes(1));
         world.apply(Op::ObserveNodes(ObserveNodes {
@@ -426,7 +426,8 @@ mod tests {
     fn states_by_heartbeat() {
         use NodeState::{Down, Ready, Unknown};
         let soon = Duration::seconds(1);
-        // Session, previous state and time as leader, with the new state if it changes.
+        // Each row has the previous state, the heartbeat, the time as leader, and the new state, if
+        // any.
         let table = [
             (Ready, beat(0), LONG, None),
             (Ready, beat(14), LONG, None),
@@ -440,13 +441,13 @@ mod tests {
             (Down, None, soon, None),
             (Down, None, LONG, None),
             (Down, beat(1), LONG, Some(Ready)),
-            // An interruption of the manager is neither an absence of the node nor a heartbeat.
+            // A manager's interruption is treated as neither a node outage nor a heartbeat.
             (Ready, before_pause(14), LONG, None),
             (Ready, before_pause(15), LONG, Some(Unknown)),
             (Unknown, before_pause(1), LONG, None),
             (Unknown, before_pause(32), LONG, None),
             (Ready, before_pause(33), LONG, Some(Down)),
-            // A session that broke, or could not be opened, is not a heartbeat.
+            // A session that broke or failed to open isn't a heartbeat.
             (Ready, closed(14), LONG, None),
             (Down, closed(1), LONG, None),
             (Ready, closed(15), LONG, Some(Down)),
@@ -615,7 +616,7 @@ mod tests {
         };
         assert!(plan.removals.is_empty() && demotion.node_id == "n1");
         world.apply(Op::UpdateNode(demotion.clone()));
-        // Its record still says manager, which another plan changes.
+        // The node's recorded role is still manager. Another plan changes that.
         assert!(check(&world, None, LONG).is_empty());
         world.apply(Op::UpdateNode(UpdateNode {
             node_id: "n1".to_owned(),

@@ -1,5 +1,5 @@
-//! Checks every task before it is sent to a node, so that none can crash an engine or be rejected
-//! for its form alone.
+//! Validates each task before it is sent to a node, so that a malformed task can't crash an engine
+//! or be rejected by it.
 
 use waxseal_secrets::TemplateError;
 
@@ -17,56 +17,56 @@ use crate::{
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum OutgoingFault {
-    /// It has no id.
-    #[error("the task has no id")]
+    /// The task has no ID.
+    #[error("the task has no ID")]
     NoId,
-    /// Neither it nor its service has a name, so no container name can be made.
+    /// Neither the task nor its service has a name, so the container can't be named.
     #[error("the task has no name and no service name")]
     NoName,
-    /// It has no image.
-    #[error("the task names no image")]
+    /// The task has no image.
+    #[error("the task has no image")]
     NoImage,
-    /// A network without the parts that an engine needs: it would crash, or have no traffic.
+    /// A network is incomplete, so the engine would crash or the network would carry no traffic.
     #[error("network {index} of the task has no {part}")]
     Network {
-        /// Its position in the task's list, from 0.
+        /// Zero-based index in the task's list of networks.
         index: usize,
-        /// `network`, `spec`, `driver state`, …
+        /// The missing part, such as `network`, `spec`, or `driver state`.
         part: &'static str,
     },
     /// A secret or config without a usable target.
-    #[error("{kind} '{name}' of the task {fault}")]
+    #[error("the task's {kind} '{name}' {fault}")]
     File {
         /// `secret` or `config`.
         kind: &'static str,
-        /// Its name.
+        /// Name of the secret or config.
         name: String,
-        /// The fault.
+        /// Description of the problem.
         fault: &'static str,
     },
-    /// A template that no node can expand, so that every node would reject the task.
-    #[error("{field} of the task is no template that can be expanded: {error}")]
+    /// An invalid template, which would make every node reject the task.
+    #[error("the task's {field} is not a valid template: {error}")]
     Template {
-        /// The field: an environment entry by its name, the hostname, or a mount.
+        /// The affected field: an environment variable (name only), the hostname, or a mount.
         field: String,
-        /// The fault.
+        /// The parse error.
         error: TemplateError,
     },
 }
 
-/// Checks the networks of a node or task before they are sent.
+/// Validates the networks of a node or task before they are sent.
 ///
 /// # Errors
-/// [`OutgoingFault::Network`], the first found.
+/// Returns [`OutgoingFault::Network`] for the first incomplete network.
 pub fn check_outgoing_networks(attachments: &[NetworkAttachment]) -> Result<(), OutgoingFault> {
     let mut attachments = attachments.iter().enumerate();
     attachments.try_for_each(|(index, attachment)| check_network(index, attachment))
 }
 
-/// Checks a task before it is sent to a node, in the form in which it is sent.
+/// Validates a task in the form in which it will be sent to a node.
 ///
 /// # Errors
-/// [`OutgoingFault`], the first found.
+/// Returns the first [`OutgoingFault`] found.
 pub fn check_outgoing_task(task: &Task) -> Result<(), OutgoingFault> {
     if task.id.is_empty() {
         return Err(OutgoingFault::NoId);
@@ -107,12 +107,12 @@ fn check_network(index: usize, attachment: &NetworkAttachment) -> Result<(), Out
     if state.name.is_empty() {
         return Err(missing("driver state"));
     }
-    // Tasks from managers of level 6 lack it on the engines' own networks.
+    // Managers at feature level 6 didn't set IPAM for the engine's built-in networks.
     if !["host", "none"].contains(&network.id.as_str()) {
         let ipam = network.ipam.as_ref();
-        let ipam = ipam.ok_or(missing("address management"))?;
+        let ipam = ipam.ok_or(missing("IPAM configuration"))?;
         if ipam.driver.is_none() {
-            return Err(missing("driver of its address management"));
+            return Err(missing("IPAM driver"));
         }
     }
     match is_overlay(network) {
@@ -121,8 +121,8 @@ fn check_network(index: usize, attachment: &NetworkAttachment) -> Result<(), Out
     }
 }
 
-/// Checks that each subnet has a gateway and a VXLAN id, and that the address is in a subnet. The
-/// error is the part that is missing.
+/// Checks that each subnet has a gateway and a VXLAN ID, and that each address is in a subnet. On
+/// failure, returns the name of the missing part.
 fn check_overlay(network: &Shared<Network>, addresses: &[String]) -> Result<(), &'static str> {
     let configs = network.ipam.as_ref().map_or(0, |ipam| ipam.configs.len());
     let subnets = network.summary();
@@ -132,7 +132,7 @@ fn check_overlay(network: &Shared<Network>, addresses: &[String]) -> Result<(), 
     let driver = network.driver_state.as_ref();
     let ids = driver.and_then(|driver| driver.options.get(VXLAN_IDS));
     if ids.map_or(0, |ids| ids.split(',').count()) != configs {
-        return Err("VXLAN id for each subnet");
+        return Err("VXLAN ID for one or more subnets");
     }
     let is_within = |text: &String| {
         let (_, length) = text.split_once('/')?;
@@ -149,7 +149,7 @@ fn check_overlay(network: &Shared<Network>, addresses: &[String]) -> Result<(), 
 fn check_files(container: &ContainerSpec) -> Result<(), OutgoingFault> {
     let check = |kind, id: &str, name: &str, fault: Option<&'static str>| {
         let fault = if id.is_empty() {
-            Some("has no id")
+            Some("has no ID")
         } else {
             fault
         };
@@ -181,9 +181,9 @@ fn file_fault(file: &FileTarget) -> Option<&'static str> {
     if file.name.is_empty() {
         Some("has no file name")
     } else if !numeric(&file.uid) {
-        Some("has a uid that is not a number")
+        Some("has a non-numeric UID")
     } else if !numeric(&file.gid) {
-        Some("has a gid that is not a number")
+        Some("has a non-numeric GID")
     } else {
         None
     }
@@ -333,7 +333,7 @@ mod tests {
         }
     }
 
-    /// Left out, it would be stopped when the managers are updated.
+    /// If such a task were omitted, upgrading the managers would stop it.
     #[test]
     fn a_task_of_an_earlier_manager_on_the_hosts_network_is_sent() {
         let mut task = good();

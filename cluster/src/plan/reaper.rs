@@ -1,4 +1,4 @@
-//! Removal of tasks that are no longer needed: those marked for removal, and old history.
+//! Deletes tasks that are marked for removal, and trims old task history.
 
 use std::cmp::Reverse;
 
@@ -16,22 +16,22 @@ use crate::{
 
 /// Default number of tasks kept for each slot, including the running one (swarmkit's default).
 const DEFAULT_RETENTION: i64 = 5;
-/// Limit on the tasks kept for a slot, whatever the setting.
+/// Maximum number of tasks kept per slot, regardless of the configured limit.
 pub(super) const MAX_HISTORY: u64 = 1_000;
 
-/// Number of tasks kept for each slot, including the running one.
+/// Returns the number of tasks to keep per slot, including the running one.
 pub(super) fn retention(state: &State) -> u64 {
     let spec = state.cluster().and_then(|cluster| cluster.spec.as_ref());
     let orchestration = spec.and_then(|spec| spec.orchestration.as_ref());
     let limit = orchestration.map_or(DEFAULT_RETENTION, |settings| {
         settings.task_history_retention_limit
     });
-    // A negative value means all.
+    // A negative value means unlimited.
     u64::try_from(limit).map_or(MAX_HISTORY, |limit| limit.min(MAX_HISTORY))
 }
 
-/// Removes a task that is marked for removal, once it has ended or if it never began, and if its
-/// node was removed or is down. A node that returns gets its present tasks and stops all others.
+/// Deletes a task that is marked for removal once it has terminated, or if it was never assigned.
+/// Orphans it first if its node is gone or down. A node that reconnects stops any unlisted tasks.
 pub(super) fn dismiss(state: &State, task: &Task, now: OffsetDateTime, changes: &mut Changes) {
     if is_final(task) || observed_state(task) < TaskState::Assigned {
         changes.remove(task);
@@ -43,20 +43,20 @@ pub(super) fn dismiss(state: &State, task: &Task, now: OffsetDateTime, changes: 
     }
 }
 
-/// The status of a task that no node will report on again.
+/// Returns the status for a task that no node will ever report on again.
 pub(super) fn orphaned(task: &Task, now: OffsetDateTime) -> TaskStatus {
     TaskStatus {
         timestamp: Some(timestamp(now)),
         applied_at: Some(timestamp(now)),
         state: TaskState::Orphaned as i32,
-        message: "the task's node is gone or down for too long".to_owned(),
+        message: "the task's node was removed or has been down for too long".to_owned(),
         ..task.status.clone().unwrap_or_default()
     }
 }
 
-/// Removes the oldest ended tasks of a slot beyond the limit. The newest stays, and in a slot
-/// without a running task the one that ended last, as the next plan needs them for the state of the
-/// slot.
+/// Deletes a slot's oldest terminated tasks that exceed the limit. Always keeps the newest task
+/// and, if nothing is running, the task that terminated last. The next plan needs these to
+/// determine the slot's state.
 pub(super) fn trim_history(tasks: &[&Task], retention: u64, changes: &mut Changes) {
     let kept = tasks.iter().map(|task| attempts_kept(task)).max();
     let kept = kept.unwrap_or(0).max(retention).max(1);
@@ -89,7 +89,7 @@ pub(super) fn trim_history(tasks: &[&Task], retention: u64, changes: &mut Change
     }
 }
 
-/// Number of tasks to keep in order to count restarts when they are limited.
+/// Returns how many tasks must be kept to enforce the limit on restart attempts.
 fn attempts_kept(task: &Task) -> u64 {
     let restart = task.spec.as_ref().and_then(|spec| spec.restart.as_ref());
     match restart.map_or(0, |policy| policy.max_attempts) {

@@ -1,16 +1,16 @@
-//! Roles: brings a node's desired role, its record and its membership of the Raft group together,
-//! one durable step at a time.
+//! Reconciles a node's recorded role and Raft membership with its desired role, one durable step at
+//! a time.
 //!
-//! A node's role is in three places: its spec (the operator's request), its record (the role of its
-//! next certificate, and its present permissions) and the Raft group (its vote). They change in
-//! this order:
+//! A node's role is stored in three places: its spec (the operator's request), its record (its
+//! current permissions and the role in its next certificate), and the Raft group (its vote). They
+//! change in this order:
 //!
-//! - promotion: spec, record; then the node renews its certificate and joins the group;
-//! - demotion: spec; then the leader removes it from the group; then the record; then the node
-//!   renews its certificate.
+//! - Promotion: the spec changes, then the record. The node renews its certificate and joins Raft.
+//! - Demotion: the spec changes, the leader removes the node from Raft, and then the record
+//!   changes. Finally, the node renews its certificate.
 //!
-//! Thus every voter of the group is a manager on record. The plan only uses state and membership,
-//! so a new leader continues where the former one stopped.
+//! As a result, every voter is recorded as a manager. The plan uses only the state and the
+//! membership, so a new leader continues where the previous one stopped.
 
 use std::cmp::Reverse;
 
@@ -25,57 +25,57 @@ use crate::{
     state::feature_level::described_level,
 };
 
-/// A member of the Raft group as its leader sees it.
+/// The leader's view of a Raft group member.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MemberView {
-    /// Its Raft id, used once.
+    /// Raft ID, which is never reused.
     pub raft_id: u64,
-    /// Its node id.
+    /// ID of the member's node.
     pub node_id: String,
-    /// Its address, `host:port`.
+    /// Address as `host:port`.
     pub addr: String,
     /// True for a voter, false for a learner.
     pub voter: bool,
     /// True for the leader.
     pub leader: bool,
-    /// True if the leader has heard from it recently; always true for the leader itself.
+    /// True if the member has recently responded to the leader, or is the leader.
     pub reachable: bool,
 }
 
-/// One step of [`RolesPlan`]; it may be repeated.
+/// One step of a [`RolesPlan`]. Steps are safe to repeat.
 #[derive(Clone, Debug, PartialEq)]
 pub enum RoleStep {
-    /// Propose this operation. The state refuses it if the plan is outdated.
+    /// Propose this operation. The state machine rejects it if the plan is outdated.
     Propose(Box<Op>),
     /// Remove this member from the Raft group.
     RemoveMember {
-        /// Its Raft id.
+        /// Raft ID of the member to remove.
         raft_id: u64,
     },
-    /// Transfer the leadership, as this leader must leave the group; the next one removes it.
+    /// Transfer leadership because this leader must leave the group. The next leader removes it.
     TransferLeadership {
-        /// Raft id of the next leader.
+        /// Raft ID of the next leader.
         to: u64,
     },
 }
 
-/// The steps of [`plan_roles`].
+/// The steps planned by [`plan_roles`].
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct RolesPlan {
-    /// Steps in their order; after a failure, plan again. At most one of them changes the
-    /// membership or the leader, and it is the last.
+    /// Steps to run in order. If one fails, plan again. Only the last step can change the
+    /// membership or the leader.
     pub steps: Vec<RoleStep>,
     /// Nodes whose demotion waits until enough of the other managers are reachable.
     pub waiting: Vec<String>,
 }
 
-/// Plans the steps from the present roles to the desired ones. The leader runs it.
+/// Plans the steps from the current roles to the desired roles. Runs on the leader.
 ///
-/// `members` is the effective membership, including learners; `own_level` the feature level of this
-/// binary. Without a leader among the members there is nothing to do.
+/// `members` is the effective membership, including learners. `own_level` is this binary's feature
+/// level. The plan is empty if none of the members is the leader.
 ///
-/// Between this plan and a step that makes a node a worker on record, the caller must not let a
-/// node join the group; see [`joins`].
+/// The caller must not let a node join the group between computing this plan and running a step
+/// that records a node as a worker. See [`joins`].
 pub fn plan_roles(state: &State, members: &[MemberView], own_level: u32) -> RolesPlan {
     let mut plan = RolesPlan::default();
     if !members.iter().any(|member| member.leader) {
@@ -88,16 +88,16 @@ pub fn plan_roles(state: &State, members: &[MemberView], own_level: u32) -> Role
     plan
 }
 
-/// Returns true if a node may join the Raft group now: it is a manager on record and should stay
-/// one. This is checked when the join begins, and again when the learner becomes a voter, with no
-/// step of the plan in between.
+/// Returns true if a node may join the Raft group, meaning that both its recorded and desired roles
+/// are manager. This is checked when the join begins and again when the learner becomes a voter,
+/// and no plan step may run in between.
 pub fn joins(state: &State, node_id: &str) -> bool {
     state.node(node_id).is_some_and(|node| {
         node.role() == NodeRole::Manager && desired_role(node) == NodeRole::Manager
     })
 }
 
-/// Returns true if the group without this member has a quorum that the leader reaches.
+/// Returns true if the leader could still reach a quorum after removing this member.
 pub fn keeps_quorum(members: &[MemberView], raft_id: u64) -> bool {
     let rest = || {
         let voters = members.iter().filter(|member| member.voter);
@@ -107,7 +107,7 @@ pub fn keeps_quorum(members: &[MemberView], raft_id: u64) -> bool {
     has_quorum(reachable.count(), rest().count())
 }
 
-/// One command for all manager statuses that differ from the leader's view.
+/// Returns one command that updates every manager status that differs from the leader's view.
 fn observations(state: &State, members: &[MemberView]) -> Option<RoleStep> {
     let nodes: Vec<_> = state
         .nodes()
@@ -125,8 +125,8 @@ fn observations(state: &State, members: &[MemberView]) -> Option<RoleStep> {
     (!observe.nodes.is_empty()).then_some(RoleStep::Propose(Box::new(Op::ObserveNodes(observe))))
 }
 
-/// The manager status of a node; `None` for a node that is not a voter. Of two members of one node
-/// it shows the reachable one.
+/// Returns a node's manager status, or `None` if it is not a voter. If the node is in the group
+/// twice, the reachable member is used.
 fn manager_status(members: &[MemberView], node_id: &str) -> Option<ManagerStatus> {
     let voters = members.iter().filter(|member| member.voter);
     let own = voters.filter(|member| member.node_id == node_id);
@@ -144,7 +144,7 @@ fn manager_status(members: &[MemberView], node_id: &str) -> Option<ManagerStatus
     })
 }
 
-/// Changes the recorded role: to manager immediately, to worker once the node is not a member.
+/// Updates recorded roles. Promotions are immediate, but demotions wait until the node leaves Raft.
 fn record_steps(state: &State, members: &[MemberView]) -> Vec<RoleStep> {
     let is_member = |node: &Node| members.iter().any(|member| member.node_id == node.id);
     let due = state.nodes().filter(|node| match desired_role(node) {
@@ -161,7 +161,7 @@ fn record_steps(state: &State, members: &[MemberView]) -> Vec<RoleStep> {
     due.map(|node| step(node)).collect()
 }
 
-/// The level of all managers on record, if it is above the cluster's.
+/// Raises the cluster's feature level if all recorded managers support a higher one.
 fn raised_level(state: &State, own_level: u32) -> Option<RoleStep> {
     let cluster = state.cluster()?;
     let managers = state
@@ -186,8 +186,8 @@ fn raised_level(state: &State, own_level: u32) -> Option<RoleStep> {
     ))))
 }
 
-/// Removes at most one member at a time. Learners go first, then unreachable members, as each of
-/// them improves the quorum of the others; the leader goes last.
+/// Removes at most one member at a time. Learners go first and unreachable members next, because
+/// removing them helps the others keep a quorum. The leader goes last.
 fn membership_step(state: &State, members: &[MemberView], plan: &mut RolesPlan) {
     let mut leaving: Vec<_> = members
         .iter()
@@ -207,8 +207,8 @@ fn membership_step(state: &State, members: &[MemberView], plan: &mut RolesPlan) 
             continue;
         }
         if !member.leader {
-            // The record comes first, so that this member does not count for the demotion of
-            // another meanwhile.
+            // Update the record first, so that this member isn't counted toward the quorum if
+            // another manager is demoted in the meantime.
             plan.steps.extend(record_removal(state, members, member));
             let raft_id = member.raft_id;
             plan.steps.push(RoleStep::RemoveMember { raft_id });
@@ -217,7 +217,7 @@ fn membership_step(state: &State, members: &[MemberView], plan: &mut RolesPlan) 
         let successors = members
             .iter()
             .filter(|other| other.voter && other.reachable && !other.leader);
-        // Prefer a member that stays, as another one would have to transfer the leadership again.
+        // Prefer a member that is staying, so that leadership isn't transferred twice.
         match successors.min_by_key(|other| (leaving.contains(other), Reverse(other.raft_id))) {
             Some(next) => {
                 let to = next.raft_id;
@@ -229,8 +229,8 @@ fn membership_step(state: &State, members: &[MemberView], plan: &mut RolesPlan) 
     }
 }
 
-/// The step that records that a node is not a member, unless it is one under another id or the
-/// record already says so.
+/// Returns the step that records a node as no longer a member. Returns `None` if that is already
+/// recorded, or if the node is also a member under another Raft ID.
 fn record_removal(state: &State, members: &[MemberView], member: &MemberView) -> Option<RoleStep> {
     state.node(&member.node_id)?.manager_status.as_ref()?;
     let mut others = members
@@ -248,8 +248,8 @@ fn record_removal(state: &State, members: &[MemberView], member: &MemberView) ->
     Some(RoleStep::Propose(Box::new(Op::ObserveNodes(observe))))
 }
 
-/// Returns true if a member must leave the group: its node was removed, is or becomes a worker, or
-/// is in the group under a newer id.
+/// Returns true if a member must leave the group because its node was removed, is or is becoming a
+/// worker, or has rejoined under a newer Raft ID.
 fn is_leaving(state: &State, members: &[MemberView], member: &MemberView) -> bool {
     let Some(node) = state.node(&member.node_id) else {
         return true;

@@ -10,10 +10,10 @@ use crate::{
 };
 
 const FIRST: &str = "manager";
-/// The level of clusters whose managers all run this binary.
+/// The feature level of a cluster whose managers all run this binary.
 const LEVEL: u32 = FEATURE_LEVEL;
 
-/// A Raft group beside a state: its members, the running nodes, and the leader's view.
+/// A simulated Raft group and its cluster state: members, running nodes, and the leader's view.
 struct Group {
     world: World,
     members: BTreeMap<u64, Member>,
@@ -21,7 +21,7 @@ struct Group {
     up: BTreeSet<String>,
     /// Nodes that the leader believes to be up.
     seen: BTreeSet<String>,
-    /// Nodes with a manager's certificate.
+    /// Nodes that have a manager certificate.
     certified: BTreeSet<String>,
     last_id: u64,
 }
@@ -33,8 +33,8 @@ struct Member {
 }
 
 impl Group {
-    /// One manager and the workers `n1`, `n2`, …, a Docker Engine `engine` and `old`,
-    /// whose level is below the cluster's.
+    /// Creates one manager, the workers `n1`, `n2`, …, a Docker Engine named `engine`, and a node
+    /// named `old` whose feature level is below the cluster's.
     fn new(workers: usize) -> Group {
         let mut world = World::new();
         let mut described = node_of_level("x", Some(LEVEL));
@@ -72,7 +72,8 @@ impl Group {
         group
     }
 
-    /// The first workers are managers, all nodes are up, and the first manager leads.
+    /// Creates a group with the first workers promoted, all nodes up, and the first manager as
+    /// leader.
     fn with_managers(managers: usize, workers: usize) -> Group {
         let mut group = Group::new(workers.max(managers - 1));
         for index in 1..managers {
@@ -194,7 +195,7 @@ impl Group {
         }
     }
 
-    /// The node requests a certificate for the role in its record.
+    /// Renews the node's certificate for its recorded role.
     fn renew(&mut self, node_id: &str) {
         let Some(node) = self.world.state.node(node_id) else {
             return;
@@ -243,7 +244,7 @@ impl Group {
         let voters = self.voters().len();
         self.leader =
             has_quorum(candidates.len(), voters).then(|| candidates[choice % candidates.len()]);
-        // A new leader has heard from no member, and assumes for its first second that all are up.
+        // A new leader hasn't heard from any member, so for one second it assumes that all are up.
         self.seen = self
             .members
             .values()
@@ -251,7 +252,8 @@ impl Group {
             .collect();
     }
 
-    /// With all nodes up, the desired roles are reached in a bounded number of rounds.
+    /// Brings all nodes up, and checks that they reach their desired roles in a bounded number of
+    /// rounds.
     fn settle(&mut self) {
         let names: Vec<_> = self
             .world
@@ -323,7 +325,7 @@ fn the_last_manager_is_not_demoted() {
         group.request_role(FIRST, NodeRole::Worker),
         Err(last.into())
     );
-    // A node that should become a manager and is not one yet does not count for the quorum.
+    // A node whose promotion is still pending doesn't count toward the quorum.
     group.request_role("n1", NodeRole::Manager).unwrap();
     group.run_plan(usize::MAX);
     assert_eq!(
@@ -392,8 +394,7 @@ fn a_leader_hands_over_before_it_goes() {
     group.request_role(&leads, NodeRole::Worker).unwrap();
     let handover = group.plan().steps;
     assert!(matches!(handover[..], [RoleStep::TransferLeadership { to }] if to != leader));
-    // The other manager is down meanwhile, so there is no successor, and no quorum without this
-    // one.
+    // Now the other manager is down, so there is no successor, and no quorum without the leader.
     group.seen = BTreeSet::from([leads.clone()]);
     let plan = group.plan();
     assert_eq!(plan.waiting, [leads]);
@@ -468,7 +469,7 @@ fn members_without_record_or_with_a_newer_id_leave_the_group() {
     group.members.insert(77, member("nobody"));
     assert_eq!(group.plan().steps, [RoleStep::RemoveMember { raft_id: 77 }]);
     group.members.remove(&77);
-    // A node lost its disk: it came back under a new id, and the old one is silent.
+    // A node lost its disk and came back with a new Raft ID. Its old ID is unreachable.
     let mut views = group.view();
     let old = views.iter_mut().find(|view| view.node_id == "n2").unwrap();
     let old_id = old.raft_id;
@@ -511,7 +512,7 @@ fn the_feature_level_rises_when_all_managers_have_it() {
             nodes: vec![observed],
         }));
     }
-    // The level does not exceed that of the leader's own binary.
+    // The level never exceeds what the leader's own binary supports.
     assert_eq!(raised(&group.plan()), None);
     let plan = plan_roles(&group.world.state, &group.view(), next);
     assert_eq!(raised(&plan), Some(next));
@@ -523,7 +524,7 @@ fn the_feature_level_rises_when_all_managers_have_it() {
         raised(&plan_roles(&group.world.state, &group.view(), next)),
         None
     );
-    // A worker at the former level can no longer be promoted.
+    // A worker at the previous level can no longer be promoted.
     assert!(group.request_role("n3", NodeRole::Manager).is_err());
 }
 
@@ -626,7 +627,7 @@ fn happen(group: &mut Group, names: &[String], event: &Event) {
 }
 
 proptest! {
-    /// The events come in any order, and each plan may be interrupted.
+    /// Events arrive in any order, and any plan may be interrupted.
     #[test]
     fn every_voter_is_a_manager_and_all_requests_are_fulfilled(events in events()) {
         let mut group = Group::new(5);

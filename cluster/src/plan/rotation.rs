@@ -1,4 +1,4 @@
-//! The node table as input for the plan of a root rotation.
+//! Converts the node table into input for the root rotation plan.
 
 use std::num::NonZeroUsize;
 
@@ -17,11 +17,11 @@ use crate::{
     state::feature_level::is_ours,
 };
 
-/// All nodes that ever got a certificate, with the options of the rotation if one runs. The first
-/// certificate of the others will be signed by the new root anyway.
+/// Returns all nodes that were ever issued a certificate, and the options of any rotation in
+/// progress. Other nodes will get their first certificate from the new root anyway.
 ///
-/// `target` is the root that should have signed every leaf, `window` the default limit on
-/// simultaneous renewals.
+/// `target` is the root that should sign every leaf certificate. `window` is the default limit on
+/// concurrent renewals.
 pub fn rotation_view<'a>(
     state: &'a State,
     cluster: &'a Cluster,

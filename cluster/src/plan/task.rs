@@ -1,4 +1,4 @@
-//! The content of tasks, their states, and their networks.
+//! Builds tasks and provides helpers for their states and networks.
 
 use std::collections::BTreeMap;
 
@@ -15,27 +15,27 @@ use crate::{
     observed_state, timestamp,
 };
 
-/// Label by which an engine recognizes a predefined network of its own.
+/// Label that an engine uses to recognize its own predefined networks.
 const LABEL_PREDEFINED: &str = "com.docker.swarm.predefined";
 
-/// The place of a task within its service.
+/// A task's position within its service.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Place {
-    /// A replicated service's slot, from 1; a replicated job's, from 0.
+    /// A slot number. Slots start at 1 for replicated services and at 0 for replicated jobs.
     Slot(u64),
-    /// A global service's node.
+    /// A node ID, for global services.
     Node(String),
 }
 
-/// Returns true if a node may be running the task, or is about to: the task was assigned, and no
-/// end was reported. `node` is its node; one that was removed or is down runs nothing.
+/// Returns true if the task may be running or about to run, meaning that it was assigned and hasn't
+/// been reported as terminated. Returns false if `node`, the task's node, was removed or is down.
 pub(super) fn occupies(task: &Task, node: Option<&Node>) -> bool {
     let state = observed_state(task);
     (TaskState::Assigned..=TaskState::Running).contains(&state)
         && node.is_some_and(|node| node_state(node) != NodeState::Down)
 }
 
-/// Returns true if the task ended by itself: it was neither stopped nor lost with its node.
+/// Returns true if the task terminated on its own, rather than being stopped or lost with its node.
 pub(super) fn ended_by_itself(task: &Task) -> bool {
     matches!(
         observed_state(task),
@@ -43,8 +43,8 @@ pub(super) fn ended_by_itself(task: &Task) -> bool {
     )
 }
 
-/// Time of the last status, by a manager's clock if recorded. A node's clock is not trusted for
-/// times in the future.
+/// Returns the time of the last status, by a manager's clock if available. The result is capped at
+/// the task's last update, because a node's clock could be ahead.
 pub(super) fn status_time(task: &Task) -> Option<OffsetDateTime> {
     let updated = updated_at(task);
     let status = task.status.as_ref()?;
@@ -55,30 +55,27 @@ pub(super) fn status_time(task: &Task) -> Option<OffsetDateTime> {
     }
 }
 
-/// Time of the task's creation.
 pub(super) fn created_at(task: &Task) -> OffsetDateTime {
     let created = task.meta.as_ref().and_then(|meta| meta.created_at.as_ref());
     moment(created).unwrap_or(OffsetDateTime::UNIX_EPOCH)
 }
 
-/// Time at which the task's node first reported it as running, if recorded.
+/// Returns when the task's node first reported it as running, if that was recorded.
 pub(super) fn running_since(task: &Task) -> Option<OffsetDateTime> {
     moment(task.running_since.as_ref())
 }
 
-/// Time of the task's last change.
 pub(super) fn updated_at(task: &Task) -> Option<OffsetDateTime> {
     moment(task.meta.as_ref().and_then(|meta| meta.updated_at.as_ref()))
 }
 
-/// Creates a task of a service: state NEW, desired RUNNING or, for a job, COMPLETE.
+/// Builds a service's task in state NEW. Its desired state is RUNNING, or COMPLETE for a job.
 ///
-/// As in swarmkit, the name is empty: engines and [`crate::task_name`] derive it from service,
-/// place and id.
+/// As in swarmkit, the name is left empty. Engines and [`crate::task_name`] derive it from the
+/// service, place, and task ID.
 ///
 /// # Errors
-/// [`Refusal::Invalid`] if the service has no task template or asks for a network
-/// that is not offered.
+/// Returns [`Refusal::Invalid`] if the service has no spec or no task template.
 pub fn build_task(
     service: &Service,
     cluster: Option<&Cluster>,
@@ -141,8 +138,9 @@ pub fn build_task(
     })
 }
 
-/// The engine's own networks among those of a task, in the form that an engine expects: `host` and
-/// `none`. The default network needs none, and those of the cluster are added when the task is sent.
+/// Returns attachments for the built-in `host` and `none` networks in a task spec, in the form that
+/// an engine expects. The default network needs no attachment, and cluster networks are added when
+/// the task is sent.
 pub fn attachments(spec: &TaskSpec) -> Vec<NetworkAttachment> {
     let names = spec.networks.iter().map(|wanted| wanted.target.as_str());
     names
@@ -179,16 +177,16 @@ fn own_network(name: &str) -> NetworkAttachment {
     }
 }
 
-/// Returns true if a task belongs to the job's present iteration.
+/// Returns true if a task belongs to the job's current iteration.
 pub(super) fn is_of_iteration(service: &Service, task: &Task) -> bool {
     let status = service.job_status.as_ref();
     status.is_some_and(|status| status.job_iteration == task.job_iteration)
 }
 
-/// Returns true if a task matches the service's present spec. For a job, that means the present
-/// iteration. A task of another spec version also matches if no setting of tasks has changed, or
-/// only the placement has and its node, if any, satisfies the new constraints. Clients that wait
-/// for an update use this, too, so that they do not wait for tasks that the orchestrator keeps.
+/// Returns true if a task matches the service's current spec or, for a job, its current iteration.
+/// A task with another spec version also matches if no task setting has changed, or if only the
+/// placement has changed and the task's node satisfies the new constraints. Clients that wait for
+/// an update use this too, so that they don't wait for tasks that the orchestrator keeps.
 pub fn is_current(service: &Service, task: &Task, node: Option<&Node>) -> bool {
     if is_job(service) {
         return is_of_iteration(service, task);
@@ -218,7 +216,7 @@ pub fn is_current(service: &Service, task: &Task, node: Option<&Node>) -> bool {
         placement: wanted.placement.clone(),
         ..TaskSpec::clone(spec)
     };
-    // The Docker CLI sends several targets of one secret or config in random order.
+    // The Docker CLI sends multiple targets for the same secret or config in random order.
     if let (Some(own), Some(wanted)) = (&mut placed_so.container, &wanted.container) {
         adopt_order(&mut own.secrets, &wanted.secrets);
         adopt_order(&mut own.configs, &wanted.configs);
@@ -226,7 +224,7 @@ pub fn is_current(service: &Service, task: &Task, node: Option<&Node>) -> bool {
     satisfies_all(constraints, node) && **wanted == placed_so
 }
 
-/// Puts `own` in the order of `wanted` if both have the same entries.
+/// Reorders `own` to match `wanted` if both have the same entries.
 fn adopt_order<T: Clone + PartialEq>(own: &mut Vec<T>, wanted: &[T]) {
     let has_all = |one: &[T], other: &[T]| one.iter().all(|entry| other.contains(entry));
     if own.len() == wanted.len() && own != wanted && has_all(own, wanted) && has_all(wanted, own) {

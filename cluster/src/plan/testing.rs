@@ -1,5 +1,5 @@
-//! A small cluster for tests: a state, a clock that moves only when told, ids in order, and nodes
-//! that carry out their tasks.
+//! A small test cluster with a state, a manual clock, sequential IDs, and nodes that run their
+//! tasks.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -19,7 +19,7 @@ use crate::{
     observed_state, timestamp,
 };
 
-/// Limit on the rounds of a plan, higher than any test needs.
+/// Maximum number of planning rounds. No test needs this many.
 const MAX_ROUNDS: usize = 60;
 
 pub(super) struct World {
@@ -29,7 +29,7 @@ pub(super) struct World {
 }
 
 impl World {
-    /// A cluster whose only member is a drained manager without description.
+    /// Creates a cluster whose only member is a drained manager with no description.
     pub(super) fn new() -> World {
         let mut world = World {
             state: State::new(Arc::new(PlainVault)),
@@ -59,7 +59,7 @@ impl World {
         world
     }
 
-    /// A cluster with ready native nodes `n1`, `n2`, …
+    /// Creates a cluster with the ready native nodes `n1`, `n2`, …
     pub(super) fn with_nodes(count: usize) -> World {
         let mut world = World::new();
         for index in 1..=count {
@@ -68,7 +68,7 @@ impl World {
         world
     }
 
-    /// Sets the number of tasks kept for a slot.
+    /// Sets the number of tasks to keep per slot.
     pub(super) fn keep_history(&mut self, limit: i64) {
         let mut cluster = Cluster::clone(self.state.cluster().unwrap());
         let spec = cluster.spec.as_mut().unwrap();
@@ -85,7 +85,7 @@ impl World {
     }
 
     pub(super) fn try_apply(&mut self, op: Op) -> Result<Applied, Refusal> {
-        // Every command has a different time, so that their order is known.
+        // Give every command a distinct time, so that their order is well defined.
         self.now += Duration::microseconds(1);
         self.state.apply(Command {
             format: 1,
@@ -130,7 +130,7 @@ impl World {
         }));
     }
 
-    /// Creates a service. Returns its id, which is its name.
+    /// Creates a service and returns its ID, which is the same as its name.
     pub(super) fn add_service(&mut self, spec: ServiceSpec) -> String {
         let id = spec.annotations.as_ref().unwrap().name.clone();
         self.apply(Op::CreateService(CreateService {
@@ -176,7 +176,7 @@ impl World {
         })
     }
 
-    /// Applies plans until they return no changes. Returns their wake-up time.
+    /// Applies plans until they produce no changes, and returns the next wake-up time.
     pub(super) fn settle(&mut self) -> Option<OffsetDateTime> {
         for _ in 0..MAX_ROUNDS {
             let planned = self.plan();
@@ -191,7 +191,7 @@ impl World {
         panic!("no fixpoint after {MAX_ROUNDS} rounds: {:?}", self.plan());
     }
 
-    /// Applies the changes of a plan, as far as the state still allows them.
+    /// Applies the changes of a plan that the state still allows.
     pub(super) fn carry_out(&mut self, planned: Planned) {
         self.change_tasks(planned.changes);
         for update in planned.service_updates {
@@ -229,7 +229,7 @@ impl World {
         !applied.changes.is_empty()
     }
 
-    /// Lets all nodes that are not down carry out their tasks, and plans, until nothing changes.
+    /// Lets every node that isn't down advance its tasks, and replans, until nothing changes.
     pub(super) fn run(&mut self) -> Option<OffsetDateTime> {
         for _ in 0..MAX_ROUNDS {
             let wake_at = self.settle();
@@ -257,7 +257,7 @@ impl World {
         })
     }
 
-    /// Runs, sleeping until each wake-up time, for `span`.
+    /// Runs the cluster for `span`, skipping ahead to each wake-up time.
     pub(super) fn run_for(&mut self, span: Duration) {
         let end = self.now + span;
         loop {
@@ -270,7 +270,7 @@ impl World {
         self.run();
     }
 
-    /// The desired tasks of a service, by slot and id.
+    /// Returns a service's desired tasks, sorted by slot and ID.
     pub(super) fn wanted(&self, service: &str) -> Vec<&Task> {
         let mut tasks: Vec<&Task> = self
             .state
@@ -282,7 +282,7 @@ impl World {
         tasks
     }
 
-    /// Number of desired tasks of a service that run.
+    /// Counts a service's desired tasks that are running.
     pub(super) fn running(&self, service: &str) -> usize {
         let tasks = self.wanted(service).into_iter();
         tasks
@@ -290,14 +290,14 @@ impl World {
             .count()
     }
 
-    /// The only desired task of a service.
+    /// Returns a service's only desired task.
     pub(super) fn only(&self, service: &str) -> Task {
         let wanted = self.wanted(service);
         assert_eq!(wanted.len(), 1, "{wanted:?}");
         wanted[0].clone()
     }
 
-    /// Number of running tasks by node id.
+    /// Counts a service's desired tasks per node ID.
     pub(super) fn spread(&self, service: &str) -> BTreeMap<String, usize> {
         let mut spread = BTreeMap::new();
         for task in self.wanted(service) {
@@ -307,11 +307,11 @@ impl World {
     }
 }
 
-/// The state that a well-behaved node reports next.
+/// Returns the state that a well-behaved node reports next.
 fn next_state(task: &Task) -> Option<TaskState> {
     let state = observed_state(task);
     let handed_over = (TaskState::Assigned..=TaskState::Running).contains(&state);
-    // A task of a job runs until a test ends it.
+    // A job task keeps running until a test ends it.
     let next = if crate::objects::tasks::is_wanted(task) {
         task.desired_state().min(TaskState::Running)
     } else {
@@ -327,7 +327,7 @@ fn named(name: &str) -> Option<Annotations> {
     })
 }
 
-/// A replicated service of native tasks.
+/// Returns the spec of a replicated service with native tasks.
 pub(super) fn replicated(name: &str, replicas: u64) -> ServiceSpec {
     ServiceSpec {
         annotations: named(name),
@@ -346,7 +346,7 @@ pub(super) fn replicated(name: &str, replicas: u64) -> ServiceSpec {
     }
 }
 
-/// A global service of native tasks.
+/// Returns the spec of a global service with native tasks.
 pub(super) fn global(name: &str) -> ServiceSpec {
     ServiceSpec {
         mode: Some(Mode::Global(GlobalService {})),
@@ -354,7 +354,7 @@ pub(super) fn global(name: &str) -> ServiceSpec {
     }
 }
 
-/// A replicated job of native tasks.
+/// Returns the spec of a replicated job with native tasks.
 pub(super) fn replicated_job(name: &str, at_a_time: u64, completions: u64) -> ServiceSpec {
     ServiceSpec {
         mode: Some(Mode::ReplicatedJob(ReplicatedJob {
@@ -365,7 +365,7 @@ pub(super) fn replicated_job(name: &str, at_a_time: u64, completions: u64) -> Se
     }
 }
 
-/// A global job of native tasks.
+/// Returns the spec of a global job with native tasks.
 pub(super) fn global_job(name: &str) -> ServiceSpec {
     ServiceSpec {
         mode: Some(Mode::GlobalJob(GlobalJob {})),
@@ -388,7 +388,7 @@ fn plugin(kind: &str, name: &str) -> PluginDescription {
     }
 }
 
-/// A ready worker with the description of a Docker Engine.
+/// Returns a ready worker that describes itself as a Docker Engine.
 pub(super) fn engine_node(id: &str) -> Node {
     Node {
         id: id.to_owned(),
@@ -432,7 +432,7 @@ pub(super) fn engine(node: &mut Node) -> &mut EngineDescription {
     description(node).engine.as_mut().unwrap()
 }
 
-/// A ready native worker that cannot enforce limits.
+/// Returns a ready native worker that can't enforce limits.
 pub(super) fn native_node(id: &str) -> Node {
     let mut node = engine_node(id);
     engine(&mut node).plugins = vec![
@@ -445,7 +445,7 @@ pub(super) fn native_node(id: &str) -> Node {
     node
 }
 
-/// A ready native worker that enforces limits.
+/// Returns a ready native worker that enforces limits.
 pub(super) fn limiting_node(id: &str) -> Node {
     let mut node = native_node(id);
     let plugins = &mut engine(&mut node).plugins;
@@ -456,7 +456,7 @@ pub(super) fn limiting_node(id: &str) -> Node {
     node
 }
 
-/// A ready native worker that expands templates.
+/// Returns a ready native worker that expands templates.
 pub(super) fn expanding_node(id: &str) -> Node {
     let mut node = native_node(id);
     let level = crate::feature_level_plugin(crate::TEMPLATES_LEVEL);

@@ -1,28 +1,28 @@
-//! Times and spans of objects, in the form that plans use.
+//! Converts the timestamps and durations in objects to the types that plans use.
 
 use prost_types::{Duration as ProtoDuration, Timestamp};
 use time::{Duration, OffsetDateTime};
 
 use crate::date_time;
 
-/// A time of an object; `None` if it is missing or invalid.
+/// Converts a timestamp. Returns `None` if it is missing or invalid.
 pub(super) fn moment(at: Option<&Timestamp>) -> Option<OffsetDateTime> {
     at.and_then(date_time)
 }
 
-/// A span of an object; a negative one counts as zero.
+/// Converts a duration, treating a negative value as zero.
 pub(super) fn span(length: &ProtoDuration) -> Duration {
     let length = Duration::seconds(length.seconds)
         .saturating_add(Duration::nanoseconds(i64::from(length.nanos)));
     length.max(Duration::ZERO)
 }
 
-/// `at + length`, limited to the end of time.
+/// Returns `at + length`, saturating at the maximum time.
 pub(super) fn after(at: OffsetDateTime, length: Duration) -> OffsetDateTime {
     at.saturating_add(length)
 }
 
-/// The earlier of two wake-up times.
+/// Returns the earlier of two optional wake-up times.
 pub(super) fn earlier(
     one: Option<OffsetDateTime>,
     other: Option<OffsetDateTime>,

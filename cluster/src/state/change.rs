@@ -8,12 +8,12 @@ use crate::{
     version_of,
 };
 
-/// An object as it was before and is after a command; a missing side means it
-/// was created or removed. Secrets come without their payload.
+/// An object before and after a command. `old` is `None` if the object was created, and `new` is
+/// `None` if it was removed. Secrets don't include their payload.
 ///
-/// `Debug` shows kind, id and versions only.
+/// `Debug` shows only the kind, ID, and versions.
 #[derive(Clone)]
-#[expect(missing_docs, reason = "`old` and `new` are said above")]
+#[expect(missing_docs, reason = "`old` and `new` are documented on the enum")]
 pub enum Change {
     /// The cluster object.
     Cluster {
@@ -50,7 +50,7 @@ pub enum Change {
         old: Option<Arc<Network>>,
         new: Option<Arc<Network>>,
     },
-    /// A certificate's record. It has no version.
+    /// A certificate record, which has no version.
     Certificate {
         old: Option<Arc<Record>>,
         new: Option<Arc<Record>>,
@@ -58,7 +58,7 @@ pub enum Change {
 }
 
 impl Change {
-    /// Combines two successive changes of one secret or config, so that clients see one event.
+    /// Merges two successive changes to the same secret or config, so that clients see one event.
     pub(crate) fn merged(changes: Vec<Change>) -> Vec<Change> {
         match changes.as_slice() {
             [Change::Secret { old, .. }, Change::Secret { new, .. }] => {
@@ -73,7 +73,7 @@ impl Change {
         }
     }
 
-    /// Returns true if the change erases data of a secret or config: all of it, or some versions.
+    /// Returns true if the change erases some or all versions of a secret or config.
     pub fn erases_versions(&self) -> bool {
         match self {
             Change::Secret { new: None, .. } | Change::Config { new: None, .. } => true,
@@ -89,18 +89,18 @@ impl Change {
         }
     }
 
-    /// The kind of object: `cluster`, `node`, `secret`, `config`, `service`, `task`,
-    /// `network`, `certificate`.
+    /// Returns the kind of object: `cluster`, `node`, `secret`, `config`, `service`, `task`,
+    /// `network`, or `certificate`.
     pub fn kind(&self) -> &'static str {
         self.summary().0
     }
 
-    /// The object's id; of a certificate, its node's.
+    /// Returns the object's ID. For a certificate, returns the ID of its node.
     pub fn id(&self) -> &str {
         self.summary().1
     }
 
-    /// Versions before and after; absent where the object was not there.
+    /// Returns the old and new versions. Each is `None` if the object didn't exist at that point.
     pub fn versions(&self) -> (Option<u64>, Option<u64>) {
         self.summary().2
     }
@@ -143,24 +143,24 @@ impl fmt::Debug for Change {
     }
 }
 
-/// A command took effect.
+/// The result of a command that took effect.
 #[derive(Clone, Debug, Default)]
 pub struct Applied {
-    /// The state's version after it.
+    /// The state version after the command.
     pub version: u64,
     /// The changes, in order.
     pub changes: Vec<Change>,
-    /// Number of parts without effect, in commands that have many (task changes, task reports, node
-    /// observations): the part was outdated, a step backwards, or about an object that is gone.
+    /// Number of items that were skipped in a multi-item command (task changes, task reports, or
+    /// node observations) because they were stale, went backward, or referred to a removed object.
     pub skipped: usize,
-    /// For `ChangeVersions`: the current version of each object after the command, in its order.
+    /// For `ChangeVersions`, each object's current version after the command, in command order.
     pub current_versions: Vec<u64>,
 }
 
-/// The changes of one applied command.
+/// The changes made by one applied command.
 #[derive(Clone, Debug)]
 pub struct ChangeRecord {
-    /// The time in the command, by the leader's clock.
+    /// The command's timestamp, from the leader's clock.
     pub time: time::OffsetDateTime,
     /// The changes, in order.
     pub changes: Vec<Change>,

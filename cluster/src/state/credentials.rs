@@ -1,9 +1,9 @@
 //! Registry credentials, sealed in a manager's memory.
 //!
-//! In the log, in snapshots and between managers, credentials are part of the specs of services and
-//! tasks. The state replaces them with handles that are valid in this process only. Equal
-//! credentials of a service have the same handle, so comparing specs still works. Credentials are
-//! dropped with the last service version or task that uses them.
+//! In the log, in snapshots, and between managers, credentials are part of service and task specs.
+//! The state replaces them with handles that are valid only in this process. Within a service,
+//! equal credentials share a handle, so specs can still be compared. Credentials are dropped along
+//! with the last service version or task that uses them.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -28,8 +28,7 @@ use crate::{
     },
 };
 
-/// Longest credentials, in bytes of the `X-Registry-Auth` header: tokens of cloud registries have 2
-/// to 4 KiB.
+/// Maximum size of the `X-Registry-Auth` header in bytes. Cloud registry tokens are 2 to 4 KiB.
 pub const MAX_REGISTRY_AUTH_BYTES: usize = 16 * 1024;
 
 /// The sealed credentials, and the services and tasks that use them.
@@ -37,16 +36,15 @@ pub const MAX_REGISTRY_AUTH_BYTES: usize = 16 * 1024;
 pub(crate) struct Credentials {
     pub(crate) sealed: SealedCredentials,
     users: Users,
-    /// Number of handles made so far.
+    /// Number of handles created so far.
     handles_made: u64,
 }
 
-/// Credentials as sealed by the vault, by handle.
+/// Sealed credentials, by handle.
 #[derive(Clone, Default)]
 pub(crate) struct SealedCredentials(BTreeMap<String, Arc<[u8]>>);
 
 impl SealedCredentials {
-    /// Their total size.
     pub(crate) fn bytes(&self) -> usize {
         self.0.values().map(|sealed| sealed.len()).sum()
     }
@@ -73,8 +71,7 @@ impl SealedCredentials {
 }
 
 impl Credentials {
-    /// Replaces the handles that a service or task uses, and drops credentials that nobody uses any
-    /// longer.
+    /// Updates the handles that a service or task uses, and drops credentials that become unused.
     pub(crate) fn shift(&mut self, user: &User, from: &BTreeSet<&str>, to: &BTreeSet<&str>) {
         self.users.shift(user, from, to);
         for handle in from.union(to) {
@@ -90,14 +87,14 @@ impl Credentials {
 }
 
 impl State {
-    /// The credentials for pulling the image of a spec, opened to be sent to a node or put into a
-    /// command.
+    /// Returns the plaintext credentials for pulling a spec's image, for use in a command or to
+    /// send to a node.
     pub fn registry_auth(&self, spec: &TaskSpec) -> Option<Zeroizing<String>> {
         self.opened(handle_of(Some(spec))?)
     }
 
-    /// A task as it is sent to its node: with credentials only if the node is a Docker Engine that
-    /// has not pulled the image yet.
+    /// Prepares a task to be sent to its node. Credentials are included only if the node has a
+    /// Docker Engine that hasn't pulled the image yet.
     pub fn task_for_node(&self, task: &Task) -> Task {
         let mut task = task.clone();
         if needs_registry_auth(self, &task) {
@@ -130,8 +127,8 @@ impl State {
         }
     }
 
-    /// Takes in the spec of a task that comes from a command or snapshot: its credentials are sealed, and
-    /// it is held once for all tasks of the service's present or previous version.
+    /// Imports the spec of a task from a command or snapshot. Seals its credentials, and shares one
+    /// copy of the spec among all tasks of the service's current or previous version.
     pub(crate) fn take_spec(&mut self, task: &mut Task) {
         let service = self.service(&task.service_id).cloned();
         self.seal_in(task.spec.as_mut(), service.as_deref());
@@ -143,8 +140,8 @@ impl State {
         }
     }
 
-    /// Replaces the credentials in a spec with a handle. If the service has the same credentials
-    /// already, their handle is used.
+    /// Replaces the credentials in a spec with a handle. Reuses the handle if the service already
+    /// has the same credentials.
     pub(crate) fn seal_in(
         &mut self,
         spec: Option<&mut Shared<TaskSpec>>,
@@ -186,7 +183,7 @@ impl State {
     }
 }
 
-/// Returns true if the task's node is a Docker Engine that still has to pull the image.
+/// Returns true if the task's node has a Docker Engine that still needs to pull the image.
 fn needs_registry_auth(state: &State, task: &Task) -> bool {
     let container = task.spec.as_ref().and_then(|spec| spec.container.as_ref());
     let is_pulled = container.is_some_and(|container| !is_host_image(&container.image));
@@ -202,14 +199,14 @@ pub(crate) fn handle_of(spec: Option<&TaskSpec>) -> Option<&str> {
     Some(options.registry_auth.as_str())
 }
 
-/// The handles in the service's spec and in the previous one, which a rollback would restore.
+/// Returns the handles in the service's spec and in the previous spec, which a rollback restores.
 fn handles_of_service(service: &Service) -> BTreeSet<&str> {
     task_specs(service)
         .filter_map(|spec| handle_of(Some(spec)))
         .collect()
 }
 
-/// The container of a spec, if it has credentials. Others are not touched, so that they stay shared.
+/// Returns a spec's container only if it has credentials, so that other specs stay shared.
 fn with_credentials(spec: Option<&mut Shared<TaskSpec>>) -> Option<&mut ContainerSpec> {
     let spec = spec?;
     handle_of(Some(spec))?;
@@ -236,7 +233,7 @@ mod tests {
     };
 
     impl State {
-        /// Number of credentials in the state.
+        /// Returns the number of credentials in the state.
         fn registry_auth_count(&self) -> usize {
             self.credentials.sealed.0.len()
         }
@@ -273,7 +270,7 @@ mod tests {
         run(state, Op::UpdateService(op)).unwrap();
     }
 
-    /// Creates a task as the orchestrator proposes it, with open credentials.
+    /// Creates a task as the orchestrator proposes it, with unsealed credentials.
     fn create_task(state: &mut State, id: &str) {
         let mut task = task_of(state, "svc1", id, "w1");
         state.open_in(task.spec.as_mut());
@@ -324,7 +321,8 @@ mod tests {
         let mut pulled = state.clone();
         run(&mut pulled, report("w1", "t1", TaskState::Ready)).unwrap();
         assert_eq!(sent(&pulled, "t1"), None);
-        // A Waxseal node pulls no images; a node without a description may be one.
+        // A Waxseal node doesn't pull images, and a node without a description may be a Waxseal
+        // node.
         for plugins in [Some([("Waxseal", "host")]), None] {
             let mut other = state.clone();
             let mut node = other.node("w1").unwrap().as_ref().clone();

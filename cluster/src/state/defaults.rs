@@ -1,4 +1,4 @@
-//! The cluster object that a new cluster starts with.
+//! The initial cluster object and its default settings.
 
 use prost_types::Duration;
 
@@ -10,31 +10,31 @@ use crate::{
     state::feature_level::FEATURE_LEVEL,
 };
 
-/// Certificates of nodes are valid for 90 days (swarmkit's default).
+/// Node certificates are valid for 90 days (swarmkit's default).
 const NODE_CERT_EXPIRY_SECS: i64 = 90 * 24 * 60 * 60;
-/// Nodes report every 5 s (swarmkit's default).
+/// Nodes send a heartbeat every 5 seconds (swarmkit's default).
 const HEARTBEAT_SECS: i64 = 5;
-/// Address pool of overlay networks (the Docker Engine's default).
+/// Address pool for overlay networks (Docker Engine's default).
 const DEFAULT_ADDRESS_POOL: &str = "10.0.0.0/8";
-/// Bits of the network part of a subnet from the pool (the Docker Engine's default).
+/// Prefix length of the subnets allocated from the pool (Docker Engine's default).
 const DEFAULT_SUBNET_SIZE: u32 = 24;
-/// VXLAN port (the Docker Engine's default).
+/// VXLAN port (Docker Engine's default).
 const DEFAULT_DATA_PATH_PORT: u32 = 4789;
 
-/// The parts of a new cluster object.
+/// The inputs for a new cluster object.
 #[derive(Debug)]
 pub struct NewCluster {
-    /// The cluster's id, which its certificates name as organisation.
+    /// The cluster ID, which is the organization in the cluster's certificates.
     pub id: String,
-    /// The root certificate, its key and the join tokens.
+    /// The root certificate, its key, and the join tokens.
     pub root_ca: RootCa,
-    /// The user's settings; [`default_cluster_spec`] if there are none.
+    /// The user's settings, or [`default_cluster_spec`] if the user didn't provide any.
     pub spec: ClusterSpec,
-    /// The operator's unlock key. If there is one, managers lock when they restart.
+    /// The operator's unlock key. If set, managers are locked after a restart.
     pub unlock_key: Option<Vec<u8>>,
 }
 
-/// The cluster object of a new cluster, for its first command.
+/// Builds the cluster object for a new cluster's first command.
 pub fn new_cluster(new: NewCluster) -> Cluster {
     let mut spec = new.spec;
     spec.encryption_config = Some(EncryptionConfig {
@@ -54,7 +54,7 @@ pub fn new_cluster(new: NewCluster) -> Cluster {
     }
 }
 
-/// The settings of a cluster whose user gave none (the Docker Engine's defaults).
+/// Returns the default cluster settings, which match Docker Engine's.
 pub fn default_cluster_spec() -> ClusterSpec {
     ClusterSpec {
         annotations: Some(Annotations {

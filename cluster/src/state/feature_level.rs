@@ -1,7 +1,8 @@
-//! Feature levels, and what nodes report about themselves.
+//! Feature levels, and the capabilities that nodes report.
 //!
-//! A cluster's feature level limits what its members may put into the state and the log. It rises
-//! once all managers can read that, and never falls; a binary below it does not start as a manager.
+//! A cluster's feature level limits what its members may write to the state and the log. It rises
+//! once all managers support the new level, and it never falls. A binary with a lower level won't
+//! start as a manager.
 
 use std::sync::Arc;
 
@@ -16,123 +17,119 @@ use crate::{
     state::State,
 };
 
-/// The newest feature level of this binary.
+/// The highest feature level that this binary supports.
 ///
-/// | level | what it added |
+/// | Level | What it added |
 /// |---|---|
-/// | 1 | a cluster with one manager |
-/// | 2 | several managers: roles that change, manager statuses that are removed |
-/// | 3 | rotation of the root, records of certificates, limited join tokens |
-/// | 4 | jobs, start times of tasks, templates; intermediates below the same root |
-/// | 5 | generic resources, as assigned to tasks |
-/// | 6 | more kinds of roots: RSA, P-521, any subject; a record of managers that lead another swarm |
-/// | 7 | overlay networks, virtual IPs, the routing mesh |
-/// | 8 | nodes that run native tasks and, with the Docker Engine of their host, containers |
-/// | 9 | versions of secrets and configs; restored clusters, whose nodes wait for approval; shares of the unlock key, and machines that managers unlock |
-/// | 10 | the rollback history of secrets and configs, and new versions from stack files; peer unlock that follows key rotations |
+/// | 1 | Single-manager clusters |
+/// | 2 | Multiple managers, role changes, and removal of manager statuses |
+/// | 3 | Root rotation, certificate records, and limited join tokens |
+/// | 4 | Jobs, task start times, templates, and intermediate CAs under the same root |
+/// | 5 | Assignment of generic resources to tasks |
+/// | 6 | More kinds of roots (RSA, P-521, any subject), and records of managers that lead another swarm |
+/// | 7 | Overlay networks, virtual IPs, and the routing mesh |
+/// | 8 | Nodes that run both native tasks and, through the host's Docker Engine, containers |
+/// | 9 | Secret and config versions, restored clusters whose nodes wait for approval, unlock key shares, and peer unlock |
+/// | 10 | Rollback history for secrets and configs, new versions from stack files, and peer unlock that follows key rotations |
 pub const FEATURE_LEVEL: u32 = 10;
 
-/// The level from which certificates are recorded and join tokens may have limits.
+/// Minimum level for certificate records and limited join tokens.
 pub const RECORDS_LEVEL: u32 = 3;
 
-/// The level from which roots rotate.
+/// Minimum level for root rotation.
 pub const ROTATION_LEVEL: u32 = 3;
 
-/// The level from which services may be jobs, and tasks record when they began to run.
+/// Minimum level for jobs and for recording when tasks started running.
 pub const SERVICES_LEVEL: u32 = 4;
 
-/// The level from which an intermediate below the trusted root may issue certificates.
+/// Minimum level for issuing certificates from an intermediate CA under the trusted root.
 pub const ISSUERS_LEVEL: u32 = 4;
 
-/// The level from which secrets and configs may be templates, and Waxseal nodes expand those and
-/// the templates in a service's fields.
+/// Minimum level for templated secrets and configs. Waxseal nodes at this level expand them, as
+/// well as templates in service fields.
 pub const TEMPLATES_LEVEL: u32 = 4;
 
-/// The level from which services reserve generic resources, and tasks record those assigned to
-/// them.
+/// Minimum level for reserving generic resources and recording their assignment to tasks.
 pub const GENERIC_LEVEL: u32 = 5;
 
-/// The level from which a cluster may have every kind of root that Docker Engines accept.
+/// Minimum level for using every kind of root that Docker Engine accepts.
 pub const ROOTS_LEVEL: u32 = 6;
 
-/// The level from which the state records managers that `--force-new-cluster` made leaders of a
-/// swarm of their own.
+/// Minimum level for recording managers that started their own swarm with `--force-new-cluster`.
 pub const PARTED_LEVEL: u32 = 6;
 
-/// The level from which the managers allocate networks, virtual IPs and published ports.
+/// Minimum level for allocating networks, virtual IPs, and published ports.
 pub const NETWORKS_LEVEL: u32 = 7;
 
-/// The level from which a container's attachment replaces its earlier one, can be in a node-local
-/// network, and can have a fixed address outside the network's IP range.
+/// Minimum level at which a container's attachment replaces its previous one, can be in a
+/// node-local network, and can have a fixed address outside the network's IP range.
 pub(crate) const ATTACHMENTS_LEVEL: u32 = 10;
 
-/// The level from which an operator can retire all network keys with one command.
+/// Minimum level for retiring all network keys with one command.
 pub(crate) const RETIRED_KEYS_LEVEL: u32 = 10;
 
-/// The level from which Waxseal nodes with a Docker Engine have addresses in overlay networks.
+/// Minimum level at which Waxseal nodes with a Docker Engine get overlay network addresses.
 pub(crate) const ENGINES_LEVEL: u32 = 8;
 
-/// The level from which the data of secrets and configs may change.
+/// Minimum level for changing the data of secrets and configs.
 pub(crate) const VERSIONS_LEVEL: u32 = 9;
 
-/// The level from which the state records which version was current when, what tasks received, and
+/// Minimum level for recording which version was current when, which changes tasks received, and
 /// which file a stack supplied.
 pub(crate) const VERSION_HISTORY_LEVEL: u32 = 10;
 
-/// The level from which the state records when specs changed.
+/// Minimum level for recording when specs changed.
 pub(crate) const SPEC_CHANGES_LEVEL: u32 = 9;
 
-/// The level from which a service records where its client wrote its networks.
+/// Minimum level for recording whether a client listed a service's networks outside its task spec.
 pub(crate) const NETWORKS_BESIDE_LEVEL: u32 = 9;
 
-/// The level from which the state records how managers are unlocked without a human.
+/// Minimum level for recording how managers are unlocked unattended.
 pub const UNLOCK_LEVEL: u32 = 9;
 
-/// The level from which the state records the time of the last backup.
+/// Minimum level for recording the time of the last backup.
 pub(crate) const LAST_BACKUP_LEVEL: u32 = 10;
 
-/// The level from which a new unlock key invalidates peer unlock enrollments, and managers confirm
-/// their unlock key and their presence.
+/// Minimum level at which a new unlock key invalidates peer unlock enrollments, and managers
+/// confirm their unlock key and their presence.
 pub(crate) const UNLOCK_ROTATION_LEVEL: u32 = 10;
 
-/// The level of Waxseal nodes that do not report one.
+/// The level assumed for Waxseal nodes that don't report one.
 const DEFAULT_LEVEL: u32 = 1;
 /// Prefix of the plugin name that reports a node's feature level.
 const LEVEL_PREFIX: &str = "level-";
 
-/// The name of the plugin entry, of type [`PLUGIN_TYPE`], in which a Waxseal node reports its
-/// feature level.
+/// Returns the name of the [`PLUGIN_TYPE`] plugin entry that reports a node's feature level.
 pub fn feature_level_plugin(level: u32) -> String {
     format!("{LEVEL_PREFIX}{level}")
 }
 
-/// Returns true if a node reports that it runs Waxseal, which a Docker Engine does not.
+/// Returns true if a node reports that it runs Waxseal, as opposed to a stock Docker Engine.
 ///
-/// The node itself claims this: it shows what a node can do, and must not decide what the node is
-/// allowed to do.
+/// The node makes this claim itself, so use it to determine capabilities, never permissions.
 pub fn is_ours(node: &Node) -> bool {
     own_plugins(node).any(|name| name == PLUGIN_HOST)
 }
 
-/// Returns true for a Docker Engine, and for a Waxseal node that has one on its host; also for a node
-/// that has not described itself yet.
+/// Returns true for a stock Docker Engine, for a Waxseal node with an engine on its host, and for a
+/// node that hasn't sent its description yet.
 pub fn runs_containers(node: &Node) -> bool {
     !is_ours(node) || own_plugins(node).any(|name| name == PLUGIN_ENGINE)
 }
 
-/// The feature level that a Waxseal node reports; `None` for a Docker Engine and for a node that
-/// has not described itself yet.
+/// Returns the feature level that a Waxseal node reports. Returns `None` for a stock Docker Engine
+/// and for a node that hasn't sent its description yet.
 pub fn described_level(node: &Node) -> Option<u32> {
     let levels = own_plugins(node).filter_map(|name| name.strip_prefix(LEVEL_PREFIX)?.parse().ok());
     is_ours(node).then(|| levels.max().unwrap_or(DEFAULT_LEVEL))
 }
 
 impl Op {
-    /// The feature level at which every manager knows this operation, and a description for errors.
-    /// Returns `None` for the operations of the first release.
+    /// Returns the feature level that this operation requires, and a description for error
+    /// messages. Returns `None` for operations from the first release.
     ///
-    /// A manager stops at an operation that it doesn't know, so rejecting one while applying it is
-    /// too late. It must never be proposed below this level.
+    /// A manager stops when it encounters an unknown operation, so rejecting one while applying it
+    /// is too late. An operation must never be proposed below its level.
     pub fn required_level(&self) -> Option<(u32, &'static str)> {
         Some(match self {
             Op::StartNetworks(_)
@@ -146,7 +143,7 @@ impl Op {
                 (ENGINES_LEVEL, "adopting an engine")
             }
             Op::ChangeVersions(_) | Op::OrderVersions(_) => {
-                (VERSIONS_LEVEL, "new data for a secret or config")
+                (VERSIONS_LEVEL, "changing the data of a secret or config")
             }
             Op::NoteUnlockShares(_) => (UNLOCK_LEVEL, "splitting the unlock key"),
             Op::SetPeerUnlock(_) | Op::EnrolMachine(_) | Op::UnlockMachine(_) => {
@@ -168,15 +165,15 @@ impl State {
         self.cluster().map_or(0, |cluster| cluster.feature_level)
     }
 
-    /// As [`runs_containers`], for decisions that all managers must make alike.
+    /// A variant of [`runs_containers`] for decisions that must be the same on all managers.
     pub(crate) fn connects_to_overlays(&self, node: &Node) -> bool {
         !is_ours(node) || (self.feature_level() >= ENGINES_LEVEL && runs_containers(node))
     }
 
-    /// Checks that the cluster has reached a feature level that `what` requires.
+    /// Checks that the cluster has reached the feature level that `what` requires.
     ///
     /// # Errors
-    /// [`Refusal::Precondition`], which names the managers to upgrade.
+    /// Returns [`Refusal::Precondition`], which names the managers to upgrade.
     pub fn require_level(&self, level: u32, what: &str) -> Result<(), Refusal> {
         let reached = self.feature_level();
         if reached >= level {
@@ -191,10 +188,10 @@ impl State {
             .map(|node| node_name_or_id(node));
         let behind: Vec<_> = behind.collect();
         Err(Refusal::precondition(format!(
-            "{what} needs feature level {level} and the managers of this cluster have {reached}; update \
-         waxseal on {}",
+            "{what} requires feature level {level}, but this cluster is at level {reached}; \
+             upgrade waxseal on {}",
             match behind.is_empty() {
-                true => "all managers and wait until they have reported it".to_owned(),
+                true => "all managers and wait for them to report the new level".to_owned(),
                 false => behind.join(", "),
             }
         )))
@@ -233,8 +230,8 @@ mod tests {
         assert_eq!(level(&[("Network", "level-9"), ("Volume", "host")]), None);
     }
 
-    /// Fails when a new operation has no level. The first release's field numbers end at 89, and
-    /// only a restored cluster proposes 130.
+    /// Fails if a new operation doesn't have a feature level. The first release used field numbers
+    /// up to 89, and only a restored cluster proposes 130.
     #[test]
     fn every_later_operation_requires_a_level() {
         use prost::{Message, encoding};

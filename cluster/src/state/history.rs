@@ -1,4 +1,4 @@
-//! The history of one secret or config: where a rollback leads, and which versions pruning keeps.
+//! The version history of a secret or config, which determines rollback targets and what to prune.
 
 use std::{cmp::Reverse, collections::BTreeSet};
 
@@ -14,7 +14,7 @@ use crate::{
 /// The version that an object is created with.
 pub(crate) const FIRST_VERSION: u64 = 1;
 
-/// The current version of an object with this history.
+/// Returns the current version of an object with this history.
 pub fn present_version(history: Option<&VersionHistory>) -> u64 {
     history.map_or(FIRST_VERSION, |history| history.present)
 }
@@ -60,7 +60,7 @@ impl VersionHistory {
         }
     }
 
-    /// Lifts a version's rejection, if it has one.
+    /// Clears a version's rejection, if it has one.
     pub(crate) fn accept(&mut self, number: u64, at: Option<Timestamp>) {
         let rejected =
             |kept: &&mut VersionRecord| kept.number == number && !kept.problem.is_empty();
@@ -69,7 +69,7 @@ impl VersionHistory {
         }
     }
 
-    /// Records that the current version is the one that was current most recently.
+    /// Marks the outgoing current version as the most recently current one.
     pub(crate) fn record_end_of_current(&mut self) {
         let latest = self.versions.iter().map(|kept| kept.last_current).max();
         let present = self.present;
@@ -78,14 +78,14 @@ impl VersionHistory {
         }
     }
 
-    /// The last version that was current and wasn't rejected, if it is still kept.
+    /// Returns the most recent previously current version that wasn't rejected, if it was retained.
     pub(crate) fn rollback_target(&self) -> Option<u64> {
         let earlier = self.by_usefulness().into_iter().nth(1)?;
         self.is_usable(earlier).then_some(earlier.number)
     }
 
-    /// The versions to erase so that `keep` remain, in addition to those in use. The current
-    /// version always remains.
+    /// Returns the versions to erase so that `keep` versions remain, plus any that are in use. The
+    /// current version is never erased.
     pub(crate) fn surplus(&self, keep: usize, in_use: &BTreeSet<u64>) -> Vec<u64> {
         let rest = self.by_usefulness().into_iter().skip(keep.max(1));
         let rest = rest.map(|version| version.number);
@@ -99,7 +99,7 @@ impl VersionHistory {
         versions.any(|kept| kept.deployed && low < kept.number && kept.number <= high)
     }
 
-    /// The current version, then the targets of successive rollbacks, then the rejected versions.
+    /// Lists the current version, then successive rollback targets, then the rejected versions.
     fn by_usefulness(&self) -> Vec<&VersionRecord> {
         let mut versions: Vec<_> = self.versions.iter().collect();
         versions.sort_by_key(|kept| {
@@ -115,14 +115,14 @@ impl VersionHistory {
     }
 
     fn is_usable(&self, version: &VersionRecord) -> bool {
-        // Before feature level 10, a manual rollback didn't mark the version that it left.
+        // Before feature level 10, a manual rollback didn't mark the version that it replaced.
         let was_rolled_back = version.last_current == 0 && version.number > self.present;
         version.problem.is_empty() && !was_rolled_back
     }
 }
 
 impl State {
-    /// The history of a secret or config, including one that has never changed.
+    /// Returns the history of a secret or config, even if the object has never changed.
     pub fn full_history(&self, kind: Kind, id: &str) -> Option<VersionHistory> {
         if let Some(history) = self.history(kind, id) {
             return Some(history.clone());

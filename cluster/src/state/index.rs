@@ -1,16 +1,15 @@
-//! Indices over the state, so that no command has to scan it.
+//! Indexes over the state, so that commands never have to scan it.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
 };
 
-/// Unique names, compared without regard to case, and the ids of their objects.
+/// Maps unique, case-insensitive names to object IDs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Names(BTreeMap<String, String>);
 
 impl Names {
-    /// The id of the object with this name, in any case.
     pub(crate) fn id_of(&self, name: &str) -> Option<&str> {
         self.0.get(&name.to_ascii_lowercase()).map(String::as_str)
     }
@@ -32,17 +31,17 @@ impl Names {
     }
 }
 
-/// Ids grouped by a key that many objects may share, such as a hostname.
+/// IDs grouped by a key that many objects can share, such as a hostname.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Groups(BTreeMap<String, BTreeSet<String>>);
 
 impl Groups {
-    /// The ids under this key, in order.
+    /// Returns the IDs with this key, in sorted order.
     pub(crate) fn of(&self, key: &str) -> impl Iterator<Item = &str> {
         self.0.get(key).into_iter().flatten().map(String::as_str)
     }
 
-    /// Moves an id from one key to another; an empty key stands for no key.
+    /// Moves an ID from one key to another. An empty key means no key.
     pub(crate) fn shift(&mut self, id: &str, from: &str, to: &str) {
         if from == to {
             return;
@@ -65,23 +64,22 @@ impl Groups {
 /// A service or task that refers to a secret or config.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum User {
-    /// The id of a service that refers to it in its current or previous spec.
+    /// ID of a service that refers to the object in its current or previous spec.
     Service(String),
-    /// The id of a task that has not ended.
+    /// ID of a live task.
     Task(String),
 }
 
-/// The users of secrets or configs, by the object's id.
+/// The users of secrets or configs, by object ID.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Users(BTreeMap<String, BTreeSet<User>>);
 
 impl Users {
-    /// The users of an object.
     pub(crate) fn of(&self, id: &str) -> impl Iterator<Item = &User> {
         self.0.get(id).into_iter().flatten()
     }
 
-    /// Replaces the ids that `user` refers to: those in `from` with those in `to`.
+    /// Changes the set of IDs that `user` refers to from `from` to `to`.
     pub(crate) fn shift(&mut self, user: &User, from: &BTreeSet<&str>, to: &BTreeSet<&str>) {
         for id in from.difference(to) {
             if let Some(users) = self.0.get_mut(*id) {

@@ -1,4 +1,4 @@
-//! When secrets and configs were last in use: one record for each that nobody uses now.
+//! Records when each unused secret or config was last in use.
 
 use std::collections::BTreeMap;
 
@@ -10,22 +10,22 @@ use crate::{
     state::{State, change::Change, feature_level::VERSIONS_LEVEL},
 };
 
-/// The records, by the kind and id of their objects.
+/// Last-use records, by object kind and ID.
 pub(crate) type LastUses = BTreeMap<(Kind, String), LastUse>;
 
 impl State {
-    /// The last use of a secret or config that nobody uses; `None` if none is on record.
+    /// Returns the last use of an unused secret or config, or `None` if none was recorded.
     pub fn last_use(&self, kind: Kind, id: &str) -> Option<&LastUse> {
         self.last_uses.get(&(kind, id.to_owned()))
     }
 
-    /// Returns true if a service or a task that has not ended refers to a secret or config.
+    /// Returns true if a service or a live task refers to a secret or config.
     pub fn is_in_use(&self, kind: Kind, id: &str) -> bool {
         self.users_of(kind, id).next().is_some()
     }
 
-    /// Since when nobody uses a secret or config; one that was never in use counts from its creation.
-    /// `None` while somebody does, or if there is no such object.
+    /// Returns when a secret or config became unused, or its creation time if it was never used.
+    /// Returns `None` if it is in use or doesn't exist.
     pub fn unused_since(&self, kind: Kind, id: &str) -> Option<Timestamp> {
         let meta = self.payload(kind, id)?.meta;
         if self.is_in_use(kind, id) {
@@ -36,7 +36,7 @@ impl State {
         Some(last.or(created).unwrap_or_default())
     }
 
-    /// Records which secrets and configs have lost their last user by these changes.
+    /// Records the last use of each secret or config that lost its last user in these changes.
     pub(crate) fn note_last_uses(&mut self, changes: &[Change], at: Timestamp) {
         if self.feature_level() < VERSIONS_LEVEL {
             return;
@@ -67,7 +67,7 @@ impl State {
     }
 }
 
-/// A service or task before a change.
+/// A service or task as it was before a change.
 struct FormerUser<'a> {
     service: &'a str,
     task_id: &'a str,
@@ -75,7 +75,7 @@ struct FormerUser<'a> {
 }
 
 fn of_task(task: &Task) -> FormerUser<'_> {
-    // A task that had ended before was no user.
+    // A task that had already terminated wasn't using anything.
     let spec = task.spec.as_deref().filter(|_| !references::is_final(task));
     FormerUser {
         service: names::name_of(task.service_annotations.as_ref()),

@@ -1,4 +1,4 @@
-//! Lookup of objects by the id, name or id prefix that a user typed.
+//! Looks up objects by the ID, name, or ID prefix that a user typed.
 
 use std::{collections::BTreeMap, ops::Bound, sync::Arc};
 
@@ -7,22 +7,22 @@ use crate::{
     state::{State, StoredSecret},
 };
 
-/// The outcome of looking an object up by id, name or id prefix.
+/// The result of looking up an object by ID, name, or ID prefix.
 #[derive(Clone, Debug)]
 pub enum Lookup<T> {
-    /// Exactly one matched.
+    /// Exactly one object matched.
     Found(Arc<T>),
-    /// None matched.
+    /// No object matched.
     NotFound,
-    /// Several matched; this is their number.
+    /// This many objects matched.
     Ambiguous(usize),
 }
 
-/// Each lookup has three steps, and the first one with a match decides: full id, full name, id
-/// prefix. A name thus wins over another object's id prefix. Ids are case sensitive; nothing
-/// matches the empty input.
+/// Each lookup tries the full ID, then the full name, then an ID prefix, and stops at the first
+/// match. A name therefore wins over another object's ID prefix. IDs are case-sensitive, and empty
+/// input matches nothing.
 impl State {
-    /// A node by id, hostname or id prefix, in this order.
+    /// Finds a node by ID, hostname, or ID prefix.
     pub fn find_node(&self, input: &str) -> Lookup<Node> {
         if let Some(node) = self.nodes.get(input) {
             return Lookup::Found(Arc::clone(node));
@@ -35,7 +35,7 @@ impl State {
         choose(named).unwrap_or_else(|| by_prefix(&self.nodes, input, |node| node))
     }
 
-    /// A secret by id, name (any case) or id prefix.
+    /// Finds a secret by ID, case-insensitive name, or ID prefix.
     pub fn find_secret(&self, input: &str) -> Lookup<Secret> {
         let named = || self.secret(self.secret_names.id_of(input)?);
         match self.secret(input).or_else(named) {
@@ -44,7 +44,7 @@ impl State {
         }
     }
 
-    /// A config by id, name (any case) or id prefix.
+    /// Finds a config by ID, case-insensitive name, or ID prefix.
     pub fn find_config(&self, input: &str) -> Lookup<Config> {
         let named = || self.config(self.config_names.id_of(input)?);
         match self.config(input).or_else(named) {
@@ -53,7 +53,7 @@ impl State {
         }
     }
 
-    /// A service by id, name (exact) or id prefix.
+    /// Finds a service by ID, exact name, or ID prefix.
     pub fn find_service(&self, input: &str) -> Lookup<Service> {
         let named = || {
             self.service(self.service_names.id_of(input)?)
@@ -65,7 +65,7 @@ impl State {
         }
     }
 
-    /// A network by id, exact name or id prefix.
+    /// Finds a network by ID, exact name, or ID prefix.
     pub fn find_network(&self, input: &str) -> Lookup<Network> {
         let named = || {
             self.network(self.network_names.id_of(input)?)
@@ -83,9 +83,9 @@ impl State {
         }
     }
 
-    /// A task by id, generated name or id prefix.
+    /// Finds a task by ID, generated name, or ID prefix.
     pub fn find_task(&self, input: &str) -> Lookup<Task> {
-        // A generated name ends in the task's id.
+        // A generated name ends with the task ID.
         let named = || {
             let (_, id) = input.rsplit_once('.')?;
             self.task(id).filter(|task| names::task_name(task) == input)
@@ -97,7 +97,7 @@ impl State {
     }
 }
 
-/// The only match, or the number of matches; `None` if there are none.
+/// Returns the only match or the number of matches, or `None` if there are no matches.
 fn choose<'a, T: 'a>(mut matches: impl Iterator<Item = &'a Arc<T>>) -> Option<Lookup<T>> {
     let first = matches.next()?;
     match matches.count() {
@@ -132,7 +132,7 @@ mod tests {
         },
     };
 
-    /// The id found, or the number of matches.
+    /// Returns the ID that was found, or else the number of matches.
     fn outcome<T>(lookup: Lookup<T>, id: impl Fn(&T) -> &str) -> Result<String, usize> {
         match lookup {
             Lookup::Found(object) => Ok(id(&object).to_owned()),
@@ -167,14 +167,14 @@ mod tests {
             run(&mut state, create_secret(id, name, b"x")).unwrap();
         }
         assert_eq!(secret(&state, "nothing"), Err(0));
-        // A full id wins over another one's name.
+        // A full ID takes precedence over another object's name.
         assert_eq!(secret(&state, "abc1"), Ok("abc1".into()));
-        // A name, in any case, wins over prefixes.
+        // A name takes precedence over ID prefixes, and matches case-insensitively.
         assert_eq!(secret(&state, "abc"), Ok("abc2".into()));
         assert_eq!(secret(&state, "AB"), Ok("xyz".into()));
         assert_eq!(secret(&state, "abd"), Ok("abd3".into()));
         assert_eq!(secret(&state, "a"), Err(3));
-        // Ids are case sensitive.
+        // IDs are case-sensitive.
         assert_eq!(secret(&state, "ABD3"), Err(0));
         assert_eq!(secret(&state, "abc11"), Err(0));
     }

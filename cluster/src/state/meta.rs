@@ -1,4 +1,4 @@
-//! Versions and times of objects.
+//! Object versions and timestamps.
 
 use prost_types::Timestamp;
 
@@ -8,17 +8,17 @@ use crate::{
     state::{State, feature_level::SPEC_CHANGES_LEVEL},
 };
 
-/// The version and time that a command gives to every object that it changes.
+/// The version and time that a command stamps on every object that it changes.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Stamp {
-    /// The state's version after the command.
+    /// The state version after the command.
     pub(crate) version: u64,
-    /// The leader's clock when it proposed the command.
+    /// The leader's time when it proposed the command.
     pub(crate) time: Timestamp,
 }
 
 impl Stamp {
-    /// The metadata of a new object.
+    /// Returns the metadata for a new object.
     pub(crate) fn created(&self) -> Option<Meta> {
         Some(Meta {
             version: self.as_version(),
@@ -27,7 +27,7 @@ impl Stamp {
         })
     }
 
-    /// The metadata of a changed object.
+    /// Returns the metadata for a changed object.
     pub(crate) fn updated(&self, old: Option<&Meta>) -> Option<Meta> {
         Some(Meta {
             version: self.as_version(),
@@ -36,7 +36,7 @@ impl Stamp {
         })
     }
 
-    /// The version alone, for specs.
+    /// Returns only the version, for use as a spec version.
     pub(crate) fn as_version(&self) -> Option<Version> {
         Some(Version {
             index: self.version,
@@ -44,13 +44,13 @@ impl Stamp {
     }
 }
 
-/// An object's version; 0 if it has none.
+/// Returns an object's version, or 0 if it has none.
 pub fn version_of(meta: Option<&Meta>) -> u64 {
     meta.and_then(|meta| meta.version.as_ref())
         .map_or(0, |version| version.index)
 }
 
-/// Optimistic concurrency: the version must be exactly the one that the caller read.
+/// Optimistic concurrency check: the version must be exactly the one that the caller read.
 pub(crate) fn check_version(expected: u64, meta: Option<&Meta>) -> Result<(), Refusal> {
     if expected == version_of(meta) {
         Ok(())
@@ -59,7 +59,7 @@ pub(crate) fn check_version(expected: u64, meta: Option<&Meta>) -> Result<(), Re
     }
 }
 
-/// As [`check_version`], but 0 accepts any version.
+/// Like [`check_version`], but 0 accepts any version.
 pub(crate) fn check_version_if_given(expected: u64, meta: Option<&Meta>) -> Result<(), Refusal> {
     match expected {
         0 => Ok(()),
@@ -67,24 +67,24 @@ pub(crate) fn check_version_if_given(expected: u64, meta: Option<&Meta>) -> Resu
     }
 }
 
-/// Clients read an object, change its spec and send that back with the version that they read.
-/// Meanwhile managers change the rest, such as a node's status, which is no reason to refuse the
-/// new spec. These return the present version, or `None` if the spec itself changed since the
-/// client read it: it would undo that.
+/// Clients read an object, change its spec, and send it back with the version that they read. In
+/// the meantime, managers may change other fields, such as a node's status, which shouldn't fail
+/// the update. These methods return the object's current version, or `None` if the spec itself has
+/// changed since the client read it, because the update would overwrite that change.
 impl State {
-    /// For the settings of the cluster.
+    /// Returns the version to use when replacing the cluster's spec.
     pub fn cluster_version_to_replace(&self, read: u64) -> Option<u64> {
         let cluster = self.cluster.as_ref()?;
         self.version_to_replace(cluster.meta.as_ref(), cluster.spec_changed, read)
     }
 
-    /// For a node.
+    /// Returns the version to use when replacing a node's spec.
     pub fn node_version_to_replace(&self, id: &str, read: u64) -> Option<u64> {
         let node = self.node(id)?;
         self.version_to_replace(node.meta.as_ref(), node.spec_changed, read)
     }
 
-    /// For a service.
+    /// Returns the version to use when replacing a service's spec.
     pub fn service_version_to_replace(&self, id: &str, read: u64) -> Option<u64> {
         let service = self.service(id)?;
         self.version_to_replace(service.meta.as_ref(), service.spec_changed, read)
@@ -100,7 +100,7 @@ impl State {
         (read == now || (since..=now).contains(&read)).then_some(now)
     }
 
-    /// What `spec_changed` becomes with a new spec. Managers of earlier releases do not record it.
+    /// Returns the `spec_changed` value for a new spec. Older managers don't record it.
     pub(crate) fn version_of_spec(&self, stamp: &Stamp) -> u64 {
         match self.feature_level() >= SPEC_CHANGES_LEVEL {
             true => stamp.version,
@@ -136,7 +136,7 @@ mod tests {
         for read in [10, 15, 20] {
             assert_eq!(allowed(5, (20, 10), read), Some(20), "{read}");
         }
-        // A spec from before may have changed at any time until then.
+        // A spec that predates change tracking may have changed at any time before tracking began.
         assert_eq!(allowed(5, (20, 0), 4), None);
         assert_eq!(allowed(5, (20, 0), 5), Some(20));
         assert_eq!(allowed(5, (3, 0), 3), Some(3));

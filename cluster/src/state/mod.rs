@@ -1,7 +1,7 @@
-//! The replicated state: what it holds and how it is read.
+//! The replicated state and its accessors.
 //!
-//! Commands change it in `apply/`, objects are put in place and indexed in
-//! `store.rs`, names and prefixes are resolved in `lookup.rs`.
+//! Commands change the state in `apply/`. `store.rs` stores and indexes objects, and `lookup.rs`
+//! resolves names and ID prefixes.
 
 pub(crate) mod address_book;
 pub(crate) mod certificates;
@@ -62,13 +62,13 @@ pub struct State {
     pub(crate) secrets: BTreeMap<String, StoredSecret>,
     pub(crate) configs: BTreeMap<String, Arc<Config>>,
     pub(crate) earlier_versions: EarlierVersions,
-    /// The secrets and configs with a history.
+    /// The secrets and configs that have a version history.
     pub(crate) versioned: BTreeSet<(Kind, String)>,
     pub(crate) services: BTreeMap<String, Arc<Service>>,
     pub(crate) tasks: BTreeMap<String, Arc<Task>>,
-    /// Networks by id, with those that were removed while tasks were in them.
+    /// Networks by ID, including removed networks that still have tasks.
     pub(crate) networks: BTreeMap<String, Arc<Network>>,
-    /// The same in the form that is sent to nodes with each task.
+    /// The same networks, in the form that is sent to nodes with each task.
     pub(crate) outgoing_networks: NetworkTable,
     pub(crate) removed_networks: BTreeSet<String>,
     pub(crate) network_names: Names,
@@ -76,7 +76,7 @@ pub struct State {
     pub(crate) bans: Bans,
     pub(crate) certificates: Certificates,
     pub(crate) join_tokens: BTreeMap<String, Arc<LimitedToken>>,
-    /// Limited tokens with a reserved use, by the node that it is reserved for.
+    /// IDs of limited tokens with a reserved use, by the node that holds the reservation.
     pub(crate) reserving: BTreeMap<String, String>,
     pub(crate) secret_names: Names,
     pub(crate) config_names: Names,
@@ -92,7 +92,7 @@ pub struct State {
     pub(crate) credentials: Credentials,
 }
 
-/// A secret: its object, whose data is empty, and its payload as the vault sealed it.
+/// A secret object with its data stripped, and its sealed payload.
 #[derive(Clone)]
 pub(crate) struct StoredSecret {
     pub(crate) object: Arc<Secret>,
@@ -100,7 +100,7 @@ pub(crate) struct StoredSecret {
 }
 
 impl State {
-    /// An empty state, before the first command.
+    /// Creates the empty state that precedes the first command.
     pub fn new(vault: Arc<dyn Vault>) -> State {
         State {
             vault,
@@ -137,32 +137,32 @@ impl State {
         }
     }
 
-    /// The counter that object versions come from.
+    /// Returns the counter that object versions are taken from.
     pub fn version(&self) -> u64 {
         self.version
     }
 
-    /// The time of the last applied command; absent before the first.
+    /// Returns the time of the last applied command, or `None` if there hasn't been one.
     pub fn last_time(&self) -> Option<&Timestamp> {
         self.last_time.as_ref()
     }
 
-    /// The cluster object; absent before the bootstrap command.
+    /// Returns the cluster object, or `None` before the bootstrap command.
     pub fn cluster(&self) -> Option<&Arc<Cluster>> {
         self.cluster.as_ref()
     }
 
-    /// All nodes, ordered by id.
+    /// Returns all nodes, ordered by ID.
     pub fn nodes(&self) -> impl Iterator<Item = &Arc<Node>> {
         self.nodes.values()
     }
 
-    /// A node by its full id.
+    /// Returns the node with this full ID.
     pub fn node(&self, id: &str) -> Option<&Arc<Node>> {
         self.nodes.get(id)
     }
 
-    /// The node whose latest certificate request contains the key with this digest.
+    /// Returns the node whose latest certificate request contains the key with this digest.
     pub fn node_by_public_key(&self, digest: &[u8]) -> Option<&Arc<Node>> {
         self.node(self.node_keys.of(&names::digest_hex(digest)).next()?)
     }
@@ -172,80 +172,79 @@ impl State {
         self.bans.get(node_id).is_some()
     }
 
-    /// The certificate with a serial, if it is on record.
+    /// Returns the record of the certificate with this serial number.
     pub fn certificate(&self, serial: &[u8]) -> Option<&Arc<Record>> {
         self.certificates.get(&serial_of(serial)?)
     }
 
-    /// All certificates on record, by serial.
+    /// Returns all certificate records, ordered by serial number.
     pub fn certificates(&self) -> impl Iterator<Item = &Arc<Record>> {
         self.certificates.iter()
     }
 
-    /// A node's certificates on record, in the order of their requests.
+    /// Returns a node's certificate records in request order.
     pub fn certificates_of(&self, node_id: &str) -> impl DoubleEndedIterator<Item = &Arc<Record>> {
         self.certificates.of_node(node_id)
     }
 
-    /// The time, in seconds since the Unix epoch, since which the cluster has managers again.
-    /// `None` unless all managers were off recently, for so long that all their certificates
-    /// expired.
+    /// Returns when the cluster regained a manager, in seconds since the Unix epoch. Returns `None`
+    /// unless all managers were recently offline long enough for their certificates to expire.
     pub fn managed_since(&self, now: i64) -> Option<i64> {
         self.certificates.managed_since(now)
     }
 
-    /// All join tokens with limits, by id.
+    /// Returns all limited tokens, ordered by ID.
     pub fn join_tokens(&self) -> impl Iterator<Item = &Arc<LimitedToken>> {
         self.join_tokens.values()
     }
 
-    /// A join token with limits by its full id.
+    /// Returns the limited token with this full ID.
     pub fn join_token(&self, id: &str) -> Option<&Arc<LimitedToken>> {
         self.join_tokens.get(id)
     }
 
-    /// Returns true if limited tokens have reservations that expired or can be deleted at `now`
+    /// Returns true if any limited token has an expired reservation or can be deleted at `now`
     /// (seconds since the Unix epoch).
     pub fn has_overdue_join_tokens(&self, now: i64) -> bool {
         self.join_tokens.values().any(|token| token.is_overdue(now))
     }
 
-    /// Checks whether a limited token admits a join at `now` (seconds since the Unix epoch). The
-    /// same check decides when the join is applied.
+    /// Checks whether a limited token allows a join at `now` (seconds since the Unix epoch). The
+    /// same check runs again when the join is applied.
     ///
     /// # Errors
-    /// [`Refusal`] with the reason for the joiner.
+    /// Returns a [`Refusal`] with the reason to give the joining node.
     pub fn check_join(&self, token_id: &str, address: IpAddr, now: i64) -> Result<(), Refusal> {
         self.admit_join(token_id, Some(address), now).map(drop)
     }
 
-    /// All secrets, without payloads.
+    /// Returns all secrets, without their payloads.
     pub fn secrets(&self) -> impl Iterator<Item = &Arc<Secret>> {
         self.secrets.values().map(|stored| &stored.object)
     }
 
-    /// A secret by its full id, without payload.
+    /// Returns the secret with this full ID, without its payload.
     pub fn secret(&self, id: &str) -> Option<&Arc<Secret>> {
         self.secrets.get(id).map(|stored| &stored.object)
     }
 
-    /// A secret's payload, opened for sending.
+    /// Returns a secret's plaintext payload for sending.
     pub fn secret_payload(&self, id: &str) -> Option<Zeroizing<Vec<u8>>> {
         let stored = self.secrets.get(id)?;
         Some(self.vault.open(&stored.data.sealed))
     }
 
-    /// The size of a secret's payload in bytes, known without opening it.
+    /// Returns the size of a secret's payload in bytes without opening it.
     pub fn secret_payload_bytes(&self, id: &str) -> Option<usize> {
         self.secrets.get(id).map(|stored| stored.data.bytes)
     }
 
-    /// A weakness of the vault that the operator should know about.
+    /// Returns a warning for the operator if the vault's key isn't fully protected.
     pub fn vault_weakness(&self) -> Option<&'static str> {
         self.vault.weakness()
     }
 
-    /// Total size in bytes of the sealed payloads, those of earlier versions included, and credentials.
+    /// Returns the total size in bytes of all sealed payloads, earlier versions, and credentials.
     pub fn sealed_bytes(&self) -> usize {
         let secrets = self.secrets.values().map(|stored| stored.data.sealed.len());
         secrets.sum::<usize>()
@@ -253,64 +252,64 @@ impl State {
             + self.credentials.sealed.bytes()
     }
 
-    /// All configs, with their data.
+    /// Returns all configs, including their data.
     pub fn configs(&self) -> impl Iterator<Item = &Arc<Config>> {
         self.configs.values()
     }
 
-    /// A config by its full id.
+    /// Returns the config with this full ID.
     pub fn config(&self, id: &str) -> Option<&Arc<Config>> {
         self.configs.get(id)
     }
 
-    /// All services.
+    /// Returns all services.
     pub fn services(&self) -> impl Iterator<Item = &Arc<Service>> {
         self.services.values()
     }
 
-    /// A service by its full id.
+    /// Returns the service with this full ID.
     pub fn service(&self, id: &str) -> Option<&Arc<Service>> {
         self.services.get(id)
     }
 
-    /// All networks but the engines' own.
+    /// Returns all networks except the engines' built-in ones.
     pub fn networks(&self) -> impl Iterator<Item = &Arc<Network>> {
         self.networks.values().filter(|network| !network.is_removed)
     }
 
-    /// A network by its full id.
+    /// Returns the network with this full ID.
     pub fn network(&self, id: &str) -> Option<&Arc<Network>> {
         self.networks.get(id).filter(|network| !network.is_removed)
     }
 
-    /// The network of the routing mesh, if there is one.
+    /// Returns the routing mesh network, if there is one.
     pub fn ingress_network(&self) -> Option<&Arc<Network>> {
         self.network(self.address_book.ingress.as_deref()?)
     }
 
-    /// The use of each subnet of a network.
+    /// Returns the address usage of each of a network's subnets.
     pub fn subnet_usage(&self, network: &Network) -> Vec<SubnetUsage> {
         self.address_book.usage(&network.id)
     }
 
-    /// All tasks.
+    /// Returns all tasks.
     pub fn tasks(&self) -> impl Iterator<Item = &Arc<Task>> {
         self.tasks.values()
     }
 
-    /// A task by its full id.
+    /// Returns the task with this full ID.
     pub fn task(&self, id: &str) -> Option<&Arc<Task>> {
         self.tasks.get(id)
     }
 
-    /// The tasks assigned to a node, by id.
+    /// Returns the tasks assigned to a node, ordered by ID.
     pub fn tasks_of_node(&self, node_id: &str) -> impl Iterator<Item = &Arc<Task>> {
         self.tasks_by_node
             .of(node_id)
             .filter_map(|id| self.tasks.get(id))
     }
 
-    /// The tasks of a service, by id.
+    /// Returns a service's tasks, ordered by ID.
     pub fn tasks_of_service(&self, service_id: &str) -> impl Iterator<Item = &Arc<Task>> {
         self.tasks_by_service
             .of(service_id)

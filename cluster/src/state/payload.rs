@@ -44,17 +44,18 @@ impl State {
         })
     }
 
-    /// The versions of a secret or config; `None` if there is only the first one.
+    /// Returns the version history of a secret or config, or `None` if it has only its first
+    /// version.
     pub fn history(&self, kind: Kind, id: &str) -> Option<&VersionHistory> {
         self.payload(kind, id)?.history
     }
 
-    /// The name and labels of a secret or config.
+    /// Returns the name and labels of a secret or config.
     pub fn payload_annotations(&self, kind: Kind, id: &str) -> Option<&Annotations> {
         self.payload(kind, id)?.annotations
     }
 
-    /// The version and times of a secret or config.
+    /// Returns the object version and timestamps of a secret or config.
     pub(crate) fn payload_meta(&self, kind: Kind, id: &str) -> Option<&Meta> {
         self.payload(kind, id)?.meta
     }

@@ -1,5 +1,4 @@
-//! Bans of removed nodes, which must not come back while one of their certificates could still be
-//! valid.
+//! Bans that keep removed nodes out for as long as any of their certificates could still be valid.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,7 +6,7 @@ use prost_types::Timestamp;
 
 use crate::objects::{Ban, timestamps::instant};
 
-/// The bans of a state, indexed by node id and by end.
+/// All bans, indexed by node ID and by expiration time.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Bans {
     by_node: BTreeMap<String, Ban>,
@@ -32,7 +31,7 @@ impl Bans {
         })
     }
 
-    /// Adds a ban. An existing ban can only become longer.
+    /// Adds a ban. An existing ban can be extended but never shortened.
     pub(crate) fn insert(&mut self, mut ban: Ban) {
         if let Some(old) = self.by_node.get(&ban.node_id) {
             ban.expires_at = match (old.expires_at, ban.expires_at) {
@@ -49,7 +48,7 @@ impl Bans {
         self.by_node.insert(ban.node_id.clone(), ban);
     }
 
-    /// Drops the bans that have ended at `now`.
+    /// Drops the bans that have expired at `now`.
     pub(crate) fn expire(&mut self, now: &Timestamp) {
         while self
             .by_end

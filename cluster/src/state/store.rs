@@ -1,4 +1,4 @@
-//! Setters for the objects of the state. Only these touch maps and indices, so that the two agree.
+//! Setters for state objects. Only these modify the maps and indexes, which keeps them consistent.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -19,7 +19,7 @@ use crate::{
 };
 
 /// Each setter replaces an object, or removes it if `new` is `None`, and returns the change. The
-/// caller has checked that names are free.
+/// caller must have checked that the name is available.
 impl State {
     pub(crate) fn set_cluster(&mut self, new: Cluster) -> Change {
         let new = Some(Arc::new(new));
@@ -65,7 +65,7 @@ impl State {
         changes.collect()
     }
 
-    /// Adds a secret, or replaces its object; without `payload` the old payload stays.
+    /// Adds or replaces a secret. If `payload` is `None`, the existing payload is kept.
     pub(crate) fn set_secret(&mut self, new: Secret, payload: Option<&[u8]>) -> Change {
         let id = new.id.clone();
         let old = self.secrets.remove(&id);
@@ -158,8 +158,8 @@ impl State {
         Change::Task { old, new }
     }
 
-    /// Adds, replaces or removes a network. One that is marked as removed is only there for tasks
-    /// that are stopping: to everybody else the mark is its end.
+    /// Adds, replaces, or removes a network. A network that is marked as removed is kept only for
+    /// its stopping tasks, and everything else treats it as deleted.
     pub(crate) fn set_network(&mut self, id: &str, new: Option<Network>) -> Option<Change> {
         let (old, new) = replace(&mut self.networks, id, new);
         match &new {
@@ -199,8 +199,8 @@ impl State {
         (old.is_some() || new.is_some()).then_some(Change::Network { old, new })
     }
 
-    /// A task has its addresses until it is final, and its engine keeps its networks until its
-    /// record is deleted.
+    /// A task holds its addresses until it terminates. Its engine keeps its networks until the
+    /// task's record is deleted.
     fn shift_task_addresses(&mut self, before: Option<&Task>, after: Option<&Task>) {
         fn live(task: Option<&Task>) -> &[NetworkAddress] {
             let task = task.filter(|task| !references::is_final(task));
@@ -215,7 +215,7 @@ impl State {
             return;
         }
         if let Some(task) = after {
-            // Without the engines' own networks.
+            // Skip the engines' built-in networks.
             let networks = references::network_ids(task);
             let networks = networks.filter(|id| self.networks.contains_key(*id));
             self.address_book.add_task(&task.node_id, networks);
@@ -226,7 +226,7 @@ impl State {
         }
     }
 
-    /// A task uses the objects that it refers to until it is final. Its spec never changes.
+    /// A task uses the objects that it refers to until it terminates. Its spec never changes.
     fn shift_task_users(&mut self, id: &str, before: Option<&Task>, after: Option<&Task>) {
         let (before, after) = (live_spec(before), live_spec(after));
         if before.is_some() != after.is_some() {
@@ -277,16 +277,16 @@ fn ports_of(service: Option<&Service>) -> &[PortConfig] {
     endpoint.map_or(&[], |endpoint| &endpoint.ports)
 }
 
-/// The spec of a task that still uses the objects that it refers to. A task that is to be removed
-/// does not: it only stops, with what its node already has, and `docker stack rm` removes secrets
-/// right after the services.
+/// Returns a task's spec if the task still uses the objects that it refers to. A task that is
+/// marked for removal doesn't, because its node already has everything that it needs to stop, and
+/// `docker stack rm` removes secrets right after services.
 fn live_spec(task: Option<&Task>) -> Option<&TaskSpec> {
     task.filter(|task| !references::is_final(task) && task.desired_state() < TaskState::Remove)?
         .spec
         .as_deref()
 }
 
-/// The virtual IPs of a service as addresses.
+/// Returns a service's virtual IPs as network addresses.
 pub(crate) fn addresses_of(service: &Service) -> Vec<NetworkAddress> {
     let ips = service
         .endpoint

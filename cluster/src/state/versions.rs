@@ -1,4 +1,4 @@
-//! Stores the data of secret and config versions, and selects what a task's node is sent.
+//! Stores the data of secret and config versions, and selects which versions to send to a node.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -20,16 +20,16 @@ use crate::{
 /// The digest and its key are sealed and stored like the data of a version with this number.
 pub(crate) const DIGEST_SLOT: u64 = u64::MAX;
 
-/// The data of versions that are not present, by the object's id and the version. Those of configs are
-/// sealed too, as nothing reads them often.
+/// The data of non-current versions, by object ID and version. Config data is sealed too, because
+/// it is rarely read.
 #[derive(Clone, Default)]
 pub(crate) struct EarlierVersions(BTreeMap<String, BTreeMap<u64, SealedData>>);
 
-/// Data as the vault sealed it.
+/// Data sealed by the vault.
 #[derive(Clone)]
 pub(crate) struct SealedData {
     pub(crate) sealed: Arc<[u8]>,
-    /// The size of the data.
+    /// Size of the plaintext.
     pub(crate) bytes: usize,
 }
 
@@ -61,7 +61,7 @@ impl EarlierVersions {
         removed
     }
 
-    /// Keeps only these versions of an object, and the digest of its stack file.
+    /// Drops an object's versions except for those in `kept`. Also keeps its stack file digest.
     pub(crate) fn retain(&mut self, object_id: &str, kept: &BTreeSet<u64>) {
         if let Some(versions) = self.0.get_mut(object_id) {
             versions.retain(|version, _| *version == DIGEST_SLOT || kept.contains(version));
@@ -71,17 +71,16 @@ impl EarlierVersions {
         }
     }
 
-    /// Drops all versions of an object that is removed.
+    /// Drops all versions of a removed object.
     pub(crate) fn forget(&mut self, object_id: &str) {
         self.0.remove(object_id);
     }
 
-    /// The total size of the sealed data.
     pub(crate) fn sealed_bytes(&self) -> usize {
         self.each().map(|(.., content)| content.sealed.len()).sum()
     }
 
-    /// Each version with its data, opened one by one.
+    /// Iterates over all versions, opening the data of one at a time.
     pub(crate) fn opened<'a>(
         &'a self,
         vault: &'a dyn Vault,
@@ -105,12 +104,12 @@ impl EarlierVersions {
 }
 
 impl State {
-    /// The current version of a secret or config.
+    /// Returns the current version of a secret or config.
     pub fn current_version(&self, kind: Kind, id: &str) -> u64 {
         present_version(self.history(kind, id))
     }
 
-    /// The data of a version of a secret or config; `None` if it is not kept.
+    /// Returns the data of one version of a secret or config, or `None` if it wasn't retained.
     pub fn version_data(&self, kind: Kind, id: &str, version: u64) -> Option<Zeroizing<Vec<u8>>> {
         if version != self.current_version(kind, id) {
             let earlier = self.earlier_versions.get(id, version)?;
@@ -125,11 +124,12 @@ impl State {
         }
     }
 
-    /// Checks new data before it is proposed: its size, and whether nodes can expand it if the object is a
-    /// template. All managers apply the command, whatever they know of templates.
+    /// Checks the size of new data, and its syntax if the object is a template. This runs before
+    /// the command is proposed, because all managers must apply it regardless of their template
+    /// support.
     ///
     /// # Errors
-    /// [`Refusal::Invalid`], without the data.
+    /// Returns [`Refusal::Invalid`]. The message never includes the data.
     pub fn check_new_versions(&self, op: &ChangeVersions) -> Result<(), Refusal> {
         for change in &op.changes {
             let Some(Change::Data(data)) = &change.change else {
@@ -143,7 +143,7 @@ impl State {
     /// Checks the data of one new version, like [`State::check_new_versions`].
     ///
     /// # Errors
-    /// [`Refusal::Invalid`], without the data.
+    /// Returns [`Refusal::Invalid`]. The message never includes the data.
     pub fn check_new_data(&self, kind: Kind, id: &str, data: &[u8]) -> Result<(), Refusal> {
         check_payload(kind, data.len())?;
         let templating = self
@@ -152,7 +152,7 @@ impl State {
         check_payload_template(kind, templating, data)
     }
 
-    /// The size of a version's data in bytes, known without opening it; `None` if it is not kept.
+    /// Returns a version's size in bytes without opening it, or `None` if it wasn't retained.
     pub fn version_bytes(&self, kind: Kind, id: &str, version: u64) -> Option<usize> {
         if version != self.current_version(kind, id) {
             return Some(self.earlier_versions.get(id, version)?.bytes);
@@ -163,7 +163,7 @@ impl State {
         }
     }
 
-    /// The tasks that use a secret or config and have not ended.
+    /// Returns the live tasks that use a secret or config.
     pub fn tasks_with(&self, kind: Kind, id: &str) -> impl Iterator<Item = &Arc<Task>> {
         self.users_of(kind, id).filter_map(|user| match user {
             User::Task(id) => self.task(id),
@@ -171,7 +171,7 @@ impl State {
         })
     }
 
-    /// IDs of the services that use a secret or config, in their spec or in a task. IDs can repeat.
+    /// Returns the IDs of services whose spec or tasks use a secret or config. IDs can repeat.
     pub(crate) fn services_with(&self, kind: Kind, id: &str) -> impl Iterator<Item = &str> {
         self.users_of(kind, id).filter_map(|user| match user {
             User::Task(id) => Some(self.task(id)?.service_id.as_str()),
@@ -179,7 +179,7 @@ impl State {
         })
     }
 
-    /// The secrets and configs that have more than their first version.
+    /// Returns the secrets and configs that have a version history.
     pub(crate) fn versioned(&self) -> impl Iterator<Item = (Kind, &str)> {
         self.versioned.iter().map(|(kind, id)| (*kind, id.as_str()))
     }

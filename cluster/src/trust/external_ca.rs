@@ -1,11 +1,11 @@
-//! External CAs: selecting those that sign for a root, and hiding passwords in their URLs.
+//! Selects the external CAs that sign for a root, and redacts passwords in their URLs.
 
 use waxseal_ca::import;
 
 use crate::objects::{ExternalCa, external_ca::Protocol};
 
-/// The URLs of the external CAs that sign for the root `wanted`, in order. A CA without a
-/// certificate of its own signs for the `current` root.
+/// Returns the URLs of the external CAs that sign for the root `wanted`, in order. A CA that has no
+/// certificate configured signs for the `current` root.
 pub fn signer_urls(cas: &[ExternalCa], wanted: &[u8], current: &[u8]) -> Vec<String> {
     let is_for = |ca: &&ExternalCa| {
         let cert = match ca.ca_cert.trim_ascii() {
@@ -17,12 +17,12 @@ pub fn signer_urls(cas: &[ExternalCa], wanted: &[u8], current: &[u8]) -> Vec<Str
     cas.iter().filter(is_for).map(|ca| ca.url.clone()).collect()
 }
 
-/// The URL for logs, errors and `docker info`: `***` replaces a user and password.
+/// Replaces a URL's username and password with `***`, for logs, errors, and `docker info`.
 pub fn url_without_credentials(url: &str) -> String {
     let (scheme, rest) = url.split_once("://").unwrap_or(("", url));
     let end = rest.find(['/', '?', '#']).unwrap_or(rest.len());
-    // An unescaped password may contain one of these characters. The text before it is then not a
-    // host with a port.
+    // An unescaped password may contain one of these characters. In that case, the text before the
+    // character doesn't look like a host and port.
     let is_host = |text: &str| {
         let port = text.rsplit_once(':').map_or("", |(_, port)| port);
         port.bytes().all(|byte| byte.is_ascii_digit()) || text.ends_with(']')

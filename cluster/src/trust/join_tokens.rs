@@ -1,8 +1,8 @@
-//! Join tokens with limits, and the decision whether one admits a join.
+//! Limited join tokens, and the check whether a token allows a join.
 //!
-//! A use is reserved when a certificate is issued for the token, and spent by the node's first
-//! session, because a joiner whose answer was lost asks again with a new key. This is decided when
-//! commands are applied, so that concurrent joins cannot exceed the number of uses.
+//! A use is reserved when a certificate is issued for the token, but is spent only when the node
+//! opens its first session, because a node that missed the response retries with a new key. The
+//! check runs when commands are applied, so concurrent joins can't exceed the number of uses.
 
 use std::net::IpAddr;
 
@@ -13,107 +13,105 @@ use crate::{
 
 /// Lifetime of a reservation for a node that has not opened a session yet.
 pub const RESERVATION_SECS: i64 = 10 * 60;
-/// Most limited tokens of a cluster. The token of each join is compared with all of them.
+/// Maximum number of limited tokens per cluster. Each join's token is compared with all of them.
 pub const MAX_LIMITED_TOKENS: usize = 1000;
-/// Most uses of one token.
+/// Maximum number of uses per token.
 pub const MAX_TOKEN_USES: u32 = 10_000;
-/// Longest life of a limited token: a year.
+/// Maximum lifetime of a limited token (one year).
 pub const MAX_TOKEN_TTL_SECS: i64 = 366 * 24 * 60 * 60;
-/// Most networks of one token.
+/// Maximum number of networks per token.
 pub const MAX_TOKEN_CIDRS: usize = 32;
-/// Time for which a token that no longer admits joins is still listed.
+/// How long a token stays listed after it stops allowing joins.
 pub(crate) const DEAD_TOKEN_SECS: i64 = 7 * 24 * 60 * 60;
 
-/// The reason why a limited token does not admit a join, although its secret is right.
+/// The reason why a limited token doesn't allow a join even though its secret is correct.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum TokenRefusal {
-    /// An operator revoked it.
+    /// An operator revoked the token.
     #[error("the join token {id} was revoked; {CREATE_ANOTHER}")]
     Revoked {
-        /// Its id.
+        /// ID of the token.
         id: String,
     },
-    /// It has expired.
+    /// The token has expired.
     #[error("the join token {id} has expired; {CREATE_ANOTHER}")]
     Expired {
-        /// Its id.
+        /// ID of the token.
         id: String,
     },
-    /// The address is in none of its networks.
+    /// The address is not in any of the token's networks.
     #[error(
-        "the join token {id} does not admit joins from {address}; join from one of its networks \
+        "the join token {id} does not allow joins from {address}; join from one of its networks \
          ({networks}), or {CREATE_ANOTHER}"
     )]
     Address {
-        /// Its id.
+        /// ID of the token.
         id: String,
         /// The address that the join came from.
         address: String,
-        /// The networks that it admits.
+        /// The networks that the token allows.
         networks: String,
     },
-    /// It is for a root that was replaced.
+    /// The token is for a root that has been replaced.
     #[error(
-        "the join token {id} is for a root certificate that was replaced since it was made; \
+        "the join token {id} is for a root certificate that has since been replaced; \
          {CREATE_ANOTHER}"
     )]
     ReplacedRoot {
-        /// Its id.
+        /// ID of the token.
         id: String,
     },
-    /// All its uses are spent.
-    #[error(
-        "the join token {id} is spent: {uses} of {uses} nodes joined over it; {CREATE_ANOTHER}"
-    )]
+    /// The token has no uses left.
+    #[error("the join token {id} has no uses left ({uses} of {uses} used); {CREATE_ANOTHER}")]
     Spent {
-        /// Its id.
+        /// ID of the token.
         id: String,
-        /// Its number of uses.
+        /// The token's total number of uses.
         uses: u32,
     },
-    /// All its remaining uses are reserved for joins in progress.
+    /// All remaining uses are reserved for joins in progress.
     #[error(
-        "the join token {id} is taken by a join that is under way from another address; if that \
-         one fails, the token is free again in {wait_secs} s"
+        "the join token {id} is reserved by a join in progress from another address; if that join \
+         fails, the token becomes available again in {wait_secs} s"
     )]
     Reserved {
-        /// Its id.
+        /// ID of the token.
         id: String,
         /// Time until the first reservation expires, in seconds.
         wait_secs: i64,
     },
 }
 
-/// Advice for a token that does not admit the join.
-const CREATE_ANOTHER: &str = "make another with `waxseal join-token create` on a manager";
+const CREATE_ANOTHER: &str = "create a new token with `waxseal join-token create` on a manager";
 
-/// The way in which a join gets a use of a token.
+/// How a join obtains one of a token's uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Admission {
-    /// A use is free.
+    /// An unreserved use is available.
     Free,
-    /// The join takes over the reservation at this index, because the same address asks again.
+    /// The join takes over the reservation at this index, because it is a retry from the same
+    /// address.
     TakeOver(usize),
 }
 
-/// The state of a token.
+/// The status of a limited token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TokenStanding {
-    /// It admits joins.
+    /// The token allows joins.
     Open,
     /// All remaining uses are reserved.
     Reserved,
     /// All uses are spent.
     Spent,
-    /// It has expired.
+    /// The token has expired.
     Expired,
-    /// It was revoked.
+    /// The token was revoked.
     Revoked,
 }
 
 impl TokenStanding {
-    /// The state in one word.
+    /// Returns the status as a single word.
     pub fn as_str(self) -> &'static str {
         match self {
             TokenStanding::Open => "open",
@@ -124,14 +122,14 @@ impl TokenStanding {
         }
     }
 
-    /// Returns true if it may admit joins, now or later.
+    /// Returns true if the token can allow joins now or in the future.
     pub fn is_live(self) -> bool {
         matches!(self, TokenStanding::Open | TokenStanding::Reserved)
     }
 }
 
 impl LimitedToken {
-    /// The token's state at `now`, in seconds since the Unix epoch.
+    /// Returns the token's status at `now` (seconds since the Unix epoch).
     pub fn standing(&self, now: i64) -> TokenStanding {
         if self.revoked_at.is_some() {
             TokenStanding::Revoked
@@ -159,7 +157,7 @@ impl LimitedToken {
             .saturating_sub(reserved)
     }
 
-    /// The time when it stopped admitting joins, if it has.
+    /// Returns when the token stopped allowing joins, or `None` if it is still live.
     pub(crate) fn dead_since(&self, now: i64) -> Option<i64> {
         let updated = self.meta.as_ref().and_then(|meta| meta.updated_at);
         match self.standing(now) {
@@ -169,15 +167,15 @@ impl LimitedToken {
         }
     }
 
-    /// Returns true if it has reservations that expired or can be deleted.
+    /// Returns true if the token has expired reservations or can be deleted.
     pub(crate) fn is_overdue(&self, now: i64) -> bool {
         let is_old = |since: i64| now.saturating_sub(since) >= DEAD_TOKEN_SECS;
         self.reservations.iter().any(|one| is_over(one, now))
             || self.dead_since(now).is_some_and(is_old)
     }
 
-    /// Checks whether it admits a join from an address. `root_hash` belongs to the root that
-    /// joiners see now.
+    /// Checks whether the token allows a join from an address. `root_hash` is the hash of the root
+    /// that joining nodes currently see.
     pub(crate) fn admits(
         &self,
         address: Option<IpAddr>,
@@ -240,7 +238,7 @@ fn reserved_at(reservation: &crate::objects::Reservation) -> i64 {
     at.map_or(0, |at| at.seconds)
 }
 
-/// Returns true if a reservation was not spent in time.
+/// Returns true if a reservation has expired without being spent.
 pub(crate) fn is_over(reservation: &crate::objects::Reservation, now: i64) -> bool {
     now.saturating_sub(reserved_at(reservation)) >= RESERVATION_SECS
 }

@@ -1,4 +1,4 @@
-//! Trust within the cluster: roots, certificates, join tokens, removed nodes.
+//! Trust within the cluster: roots, certificates, join tokens, and removed nodes.
 
 pub(crate) mod external_ca;
 pub(crate) mod join_tokens;

@@ -1,12 +1,12 @@
-//! Which locked managers the others unlock.
+//! Decides which locked managers their peers will unlock.
 //!
-//! The state has, for each manager, a secret that opens the unlock key on its disk. The policy
-//! decides who gets it; that the caller has the machine's key, and that no other process runs as the
-//! node, is checked before (`waxseal_manager`).
+//! For each manager, the state holds a secret that decrypts the unlock key on that manager's disk.
+//! The policy decides who gets the secret. `waxseal_manager` first checks that the caller has the
+//! machine's key and that no other process is running as the node.
 //!
-//! A new unlock key erases every secret, because a manager that was offline can't be told apart from
-//! a copy of its disk. Running managers then enroll again. They also confirm their presence at
-//! intervals, because nobody records that a node is down while the cluster has no leader.
+//! A new unlock key erases every secret, because a manager that was offline is indistinguishable
+//! from a copy of its disk. Running managers then enroll again. They also confirm their presence
+//! periodically, because nodes aren't recorded as down while the cluster has no leader.
 
 use std::{net::IpAddr, time::Duration};
 
@@ -21,62 +21,63 @@ use crate::{
     trust::{reclaim::is_revoked, unlock_key},
 };
 
-/// A manager enrols its machine again at this interval while it runs.
+/// Interval at which a running manager re-enrolls its machine.
 pub const ENROLMENT_INTERVAL: Duration = Duration::from_secs(DAY_SECS);
-/// Longest absence that a policy may allow.
+/// Maximum offline time that a policy can allow.
 pub const MAX_ABSENCE: Duration = Duration::from_secs(365 * DAY_SECS);
-/// Most unlocks a day that a policy may allow.
+/// Maximum number of unlocks per day that a policy can allow.
 pub const MAX_PER_DAY: u32 = 100;
-/// Most networks in a policy.
+/// Maximum number of networks in a policy.
 pub const MAX_NETWORKS: usize = 32;
 
-/// Confirmations per `max_absence`. An absence is measured from the last confirmation, so it can be
-/// overestimated by this fraction of the limit.
+/// Number of confirmations per `max_absence`. Offline time is measured from the last confirmation,
+/// so it can be overestimated by up to one confirmation interval.
 const CONFIRMATIONS_PER_ABSENCE: u32 = 20;
 const MIN_CONFIRMATION_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_CONFIRMATION_INTERVAL: Duration = Duration::from_secs(60 * 60);
 
 const DAY_SECS: u64 = 24 * 60 * 60;
 
-/// Reasons why the managers do not unlock another one.
+/// Reasons why a manager's peers won't unlock it.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum PeerUnlockRefusal {
-    /// It is off.
+    /// Peer unlock is disabled.
     #[error(
-        "managers do not unlock each other here; `waxseal unlock-key peers --enable` lets them"
+        "peer unlock is disabled in this cluster; enable it with `waxseal unlock-key peers \
+         --enable`"
     )]
     Off,
-    /// The node is no manager, was removed, or never ran under the policy.
-    #[error("this machine is not on record as that of a manager")]
+    /// The node is not a manager, was removed, or never ran while the policy was in effect.
+    #[error("this machine is not enrolled as a manager")]
     Unknown,
     /// The unlock key changed after the manager enrolled.
     #[error(
-        "the unlock key changed while this manager was offline; run `waxseal unlock` here with the \
-         previous unlock key, or leave the cluster and join again"
+        "the unlock key changed while this manager was offline; run `waxseal unlock` here with \
+         the previous unlock key, or leave the cluster and join again"
     )]
     KeyChanged,
-    /// The node is to become a worker.
+    /// The node has been or is being demoted.
     #[error("this node is no longer a manager of the cluster")]
     Demoted,
-    /// An operator revoked its certificate.
-    #[error("the certificate of this node was revoked")]
+    /// An operator revoked the node's certificate.
+    #[error("this node's certificate was revoked")]
     Revoked,
-    /// It was away for too long.
-    #[error("it was away for longer than {}", text(*.0))]
+    /// The manager was offline for too long.
+    #[error("this manager was offline for longer than {}", text(*.0))]
     Away(Duration),
-    /// It was unlocked too often.
-    #[error("it was unlocked {0} times within a day already")]
+    /// The manager has been unlocked too often.
+    #[error("this manager has reached the limit on unlocks per day ({0})")]
     TooOften(u32),
     /// The address is not allowed.
-    #[error("{0} is not an address from which it is unlocked")]
+    #[error("unlock requests from {0} are not allowed for this manager")]
     Address(IpAddr),
 }
 
 /// What a running manager must do so that the others can unlock it after a restart.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum EnrollmentStep {
-    /// Peer unlock is off; the manager removes its machine file.
+    /// Peer unlock is disabled, so the manager removes its machine file.
     Forget,
     /// The manager registers a new secret.
     Enroll,
@@ -86,7 +87,7 @@ pub enum EnrollmentStep {
     Nothing,
 }
 
-/// A running manager's knowledge of its enrollment. The ages come from its monotonic clock, because
+/// A running manager's view of its own enrollment. The ages come from its monotonic clock, because
 /// its wall clock may differ from the leader's.
 #[derive(Clone, Copy, Debug)]
 pub struct OwnEnrollment {
@@ -96,8 +97,8 @@ pub struct OwnEnrollment {
     pub confirmed_ago: Duration,
 }
 
-/// Returns the next step for a running manager. `own` is `None` unless this process enrolled, and the
-/// recorded secret opens the current unlock key on its disk.
+/// Returns the next step for a running manager. `own` is set only if this process enrolled and the
+/// recorded secret decrypts the current unlock key on its disk.
 pub fn next_step(state: &State, node_id: &str, own: Option<OwnEnrollment>) -> EnrollmentStep {
     let Some(policy) = policy(state) else {
         return EnrollmentStep::Forget;
@@ -121,26 +122,26 @@ pub fn next_step(state: &State, node_id: &str, own: Option<OwnEnrollment>) -> En
     }
 }
 
-/// The policy, if managers unlock each other.
+/// Returns the policy if peer unlock is enabled.
 pub fn policy(state: &State) -> Option<&PeerUnlockPolicy> {
     let cluster = state.cluster().filter(|cluster| is_on(cluster))?;
     cluster.peer_unlock.as_ref()
 }
 
-/// The node's machine record, unless a new unlock key invalidated it.
+/// Returns the node's machine record, unless a new unlock key invalidated it.
 pub fn enrollment(node: &Node) -> Option<&MachineRecord> {
     node.machine
         .as_ref()
         .filter(|machine| !machine.secret.is_empty())
 }
 
-/// The interval at which a running manager confirms its presence.
+/// Returns the interval at which a running manager confirms its presence.
 pub fn confirmation_interval(policy: &PeerUnlockPolicy) -> Duration {
     (max_absence(policy) / CONFIRMATIONS_PER_ABSENCE)
         .clamp(MIN_CONFIRMATION_INTERVAL, MAX_CONFIRMATION_INTERVAL)
 }
 
-/// Returns true if the last confirmation is more than `limit` older than the latest command.
+/// Returns true if the last confirmation precedes the latest command by more than `limit`.
 pub(super) fn is_unseen_for(state: &State, machine: &MachineRecord, limit: Duration) -> bool {
     let now = state.last_time();
     now.is_some_and(|now| is_older(machine.seen_at.as_ref(), limit, now))
@@ -152,17 +153,17 @@ pub(super) fn is_outside_networks(policy: &PeerUnlockPolicy, node: &Node) -> boo
         && !known_addresses(node).any(|addr| is_allowed_address(policy, node, addr))
 }
 
-/// Returns true if managers unlock each other.
+/// Returns true if peer unlock is enabled.
 pub fn is_on(cluster: &Cluster) -> bool {
     cluster.feature_level >= UNLOCK_LEVEL
         && cluster.peer_unlock.is_some()
         && unlock_key::is_on(cluster)
 }
 
-/// Checks whether the managers unlock this one at `now`, for a caller with this machine key.
+/// Checks whether a manager's peers will unlock it at `now` for a caller with this machine key.
 ///
 /// # Errors
-/// [`PeerUnlockRefusal`].
+/// Returns a [`PeerUnlockRefusal`] with the reason if they won't.
 pub fn check(
     state: &State,
     node_id: &str,
@@ -202,7 +203,7 @@ pub fn check(
     }
 }
 
-/// The times within the last 24 hours when the machine was unlocked.
+/// Returns the machine's unlocks in the last 24 hours.
 pub fn recent_unlocks<'m>(
     machine: &'m MachineRecord,
     now: &Timestamp,
@@ -229,8 +230,8 @@ fn is_away_longer(
     if machine.seen_at.is_some() {
         return is_older(machine.seen_at.as_ref(), max_absence, now);
     }
-    // Without confirmations, only the node's state and its daily enrollment show an absence. The
-    // enrollment may be a few minutes late.
+    // Without confirmations, the only evidence is the node's state and its daily enrollment, which
+    // may be a few minutes late.
     let is_down = node_state(node) == NodeState::Down;
     let unseen = max_absence + ENROLMENT_INTERVAL + ENROLMENT_INTERVAL / 24;
     (is_down && is_older(node.state_since.as_ref(), max_absence, now))

@@ -1,4 +1,4 @@
-//! Records about nodes whose certificates are no longer valid, and how long these records apply.
+//! Records about nodes whose certificates are no longer valid, and the lifetimes of those records.
 //!
 //! `waxseal_ca::reclaim` decides whether a node may rejoin.
 
@@ -17,38 +17,38 @@ use crate::{
     state::{State, feature_level::is_ours},
 };
 
-/// The cluster's feature level from which nodes that rejoin are on record.
+/// Minimum feature level for recording rejoins.
 pub const RETURNS_LEVEL: u32 = 3;
 
-/// Default time after its certificate became invalid during which a node can rejoin without an
-/// operator: 30 days.
+/// Default rejoin window: a node can rejoin without operator approval for 30 days after its
+/// certificate becomes invalid.
 ///
-/// A certificate that was not renewed had at least a fifth of its 90 days left, so a host has been
-/// away for seven weeks or more when this ends, which is longer than a repair or a holiday. A
-/// discarded disk is useful to its finder for as long, which is the price of a longer window.
+/// A 90-day certificate has at least a fifth of its lifetime left when renewal is due, so a host
+/// has been offline for seven weeks or more when the window closes. That outlasts a repair or a
+/// vacation. The cost of a longer window is that a discarded disk stays usable for just as long.
 pub const DEFAULT_RETURN_WINDOW: Duration = Duration::from_secs(30 * DAY_SECS);
-/// The longest window: a hundred years, the longest validity of a certificate.
+/// Maximum rejoin window: 100 years, which is also the maximum certificate lifetime.
 pub const MAX_RETURN_WINDOW: Duration = Duration::from_secs(100 * 365 * DAY_SECS);
-/// Time after its last request for which a node is shown as waiting for an operator.
+/// How long after its last request a node is still shown as waiting for approval.
 pub const PENDING_RETURN_LIFE: Duration = Duration::from_secs(7 * DAY_SECS);
-/// Time after it was last seen for which a possible clone is shown.
+/// How long a possible clone is shown after it was last seen.
 pub const CLONE_LIFE: Duration = Duration::from_secs(30 * DAY_SECS);
-/// A host that keeps presenting the identity of a node is recorded again within this time.
+/// A host that keeps presenting a node's identity is recorded again within this interval.
 const CLONE_REFRESH_INTERVAL: Duration = Duration::from_secs(20 * 60);
-/// Most nodes that wait for an operator at once: as many as a person can look through.
+/// Maximum number of nodes waiting for approval, chosen so that a person can still review them.
 pub const PENDING_RETURNS: usize = 256;
 /// Lifetime of an operator's approval.
 pub const APPROVAL_LIFE: Duration = Duration::from_secs(DAY_SECS);
 
 const DAY_SECS: u64 = 24 * 60 * 60;
 
-/// Returns true if all managers can store records about nodes that rejoin.
+/// Returns true if all managers can store rejoin records.
 pub fn are_on_record(state: &State) -> bool {
     state.feature_level() >= RETURNS_LEVEL
 }
 
-/// Time after its certificate became invalid during which a node can rejoin without an operator;
-/// zero means never.
+/// Returns how long after its certificate becomes invalid a node can rejoin without operator
+/// approval. Zero means that approval is always required.
 pub fn return_window(cluster: &Cluster) -> Duration {
     let window = cluster.return_window;
     window
@@ -56,7 +56,7 @@ pub fn return_window(cluster: &Cluster) -> Duration {
         .unwrap_or(DEFAULT_RETURN_WINDOW)
 }
 
-/// The request of a node that waits for an operator, unless the last one was too long ago.
+/// Returns the node's pending rejoin request, or `None` if it has none or the request has expired.
 pub fn pending_return<'n>(node: &'n Node, now: &Timestamp) -> Option<&'n PendingReturn> {
     let life = i64::try_from(PENDING_RETURN_LIFE.as_secs()).unwrap_or(i64::MAX);
     let is_live = |pending: &&PendingReturn| {
@@ -66,7 +66,7 @@ pub fn pending_return<'n>(node: &'n Node, now: &Timestamp) -> Option<&'n Pending
     node.pending_return.as_ref().filter(is_live)
 }
 
-/// The host that presented a replaced certificate of the node, unless that was too long ago.
+/// Returns the host that presented one of the node's certificates, unless that record has expired.
 pub fn possible_clone<'n>(node: &'n Node, now: &Timestamp) -> Option<&'n PossibleClone> {
     let life = i64::try_from(CLONE_LIFE.as_secs()).unwrap_or(i64::MAX);
     let is_live = |clone: &&PossibleClone| {
@@ -76,7 +76,7 @@ pub fn possible_clone<'n>(node: &'n Node, now: &Timestamp) -> Option<&'n Possibl
     node.possible_clone.as_ref().filter(is_live)
 }
 
-/// Nodes that may have been copied, because a host presents their identity at present.
+/// Returns the nodes that may have been cloned, because another host is presenting their identity.
 pub fn present_clones<'s>(state: &'s State, now: &Timestamp) -> impl Iterator<Item = &'s Node> {
     let refresh = i64::try_from(CLONE_REFRESH_INTERVAL.as_secs()).unwrap_or(i64::MAX);
     let since = now.seconds.saturating_sub(refresh);
@@ -86,7 +86,7 @@ pub fn present_clones<'s>(state: &'s State, now: &Timestamp) -> impl Iterator<It
     })
 }
 
-/// Returns true if an operator has approved that the holder of this key rejoins as this node.
+/// Returns true if an operator has approved the holder of this key to rejoin as this node.
 pub fn is_approved(node: &Node, public_key_digest: &[u8], now: &Timestamp) -> bool {
     node.return_approval.as_ref().is_some_and(|approval| {
         let counts = |until| instant(until) > instant(now);
@@ -95,8 +95,8 @@ pub fn is_approved(node: &Node, public_key_digest: &[u8], now: &Timestamp) -> bo
     })
 }
 
-/// Returns true if a node may rejoin with this certificate: the newest one, or the one of its
-/// latest session as long as the newest has not been used.
+/// Returns true if a node may rejoin with this certificate. It must be the node's newest
+/// certificate or, if that hasn't been used yet, the certificate from its latest session.
 pub fn may_return_with(node: &Node, serial: &[u8]) -> bool {
     let newest = node.certificate.as_ref().map(|newest| &newest.serial);
     let in_use = node.in_use.as_ref().map(|in_use| &in_use.serial);
@@ -107,16 +107,16 @@ pub fn may_return_with(node: &Node, serial: &[u8]) -> bool {
             .any(|known| known == serial)
 }
 
-/// A message for the operator about a node whose certificate is no longer valid or may have been
-/// copied, with the command that helps; `None` if the node is well.
+/// Returns a message for the operator, including the command to run, if a node's certificate is no
+/// longer valid or may have been copied. Returns `None` if the node is healthy.
 pub fn standing(node: &Node, cluster: &Cluster, now: &Timestamp) -> Option<String> {
     let copied = possible_clone(node, now).map(|clone| {
         let addr = &clone.addr;
         let what = match may_return_with(node, &clone.serial) {
-            true => "its present certificate was presented by another host, at",
-            false => "a certificate of it that was replaced was presented from",
+            true => "its current certificate was presented by another host at",
+            false => "one of its previous certificates was presented from",
         };
-        format!("{what} {addr}, so that it may have been copied: see `waxseal node returns`")
+        format!("{what} {addr}, so the node may have been cloned; see `waxseal node returns`")
     });
     match (copied, certificate_problem(node, cluster, now)) {
         (Some(copied), Some(problem)) => Some(format!("{copied}; {problem}")),
@@ -124,13 +124,14 @@ pub fn standing(node: &Node, cluster: &Cluster, now: &Timestamp) -> Option<Strin
     }
 }
 
-/// The reason why a node cannot open a session, if that is its certificate.
+/// Describes the problem if a node's certificate prevents it from opening a session.
 fn certificate_problem(node: &Node, cluster: &Cluster, now: &Timestamp) -> Option<String> {
     let id = &node.id;
     if let Some(pending) = pending_return(node, now) {
         let (addr, reason) = (&pending.addr, &pending.reason);
         return Some(format!(
-            "asks from {addr} to be let back in ({reason}): run `waxseal node approve {id}`"
+            "waiting for approval to rejoin from {addr} ({reason}); run `waxseal node approve \
+             {id}`"
         ));
     }
     if node_state(node) == NodeState::Ready {
@@ -139,18 +140,22 @@ fn certificate_problem(node: &Node, cluster: &Cluster, now: &Timestamp) -> Optio
     let why = invalidity_reason(node, cluster, now)?;
     Some(match (is_ours(node), return_window(cluster).is_zero()) {
         (false, _) => format!(
-            "{why}, and a Docker Engine cannot rejoin by itself: run `docker swarm leave` on it, \
-             join it with `docker swarm join-token worker`, then remove this record with `docker \
-             node rm {id}`"
+            "{why}, and a Docker Engine cannot rejoin automatically; run `docker swarm leave` on \
+             it, join it again with the command from `docker swarm join-token worker`, then \
+             remove this record with `docker node rm {id}`"
         ),
-        (true, false) => format!("{why}: it rejoins with its key when it is back"),
+        (true, false) => {
+            format!("{why}; it will rejoin with its existing key when it is back online")
+        }
         (true, true) => {
-            format!("{why}: once it is back, it waits for `waxseal node approve {id}`")
+            format!(
+                "{why}; when it is back online, run `waxseal node approve {id}` to let it rejoin"
+            )
         }
     })
 }
 
-/// The reason why a node's certificate is no longer valid.
+/// Returns the reason why a node's certificate is no longer valid.
 fn invalidity_reason(node: &Node, cluster: &Cluster, now: &Timestamp) -> Option<String> {
     let certificate = node.certificate.as_ref();
     let ended = certificate.and_then(|certificate| certificate.not_after.as_ref());
@@ -163,7 +168,7 @@ fn invalidity_reason(node: &Node, cluster: &Cluster, now: &Timestamp) -> Option<
     let missed = !held.trust_root.is_empty()
         && held.trust_root != root.ca_cert
         && root.root_rotation.is_none();
-    missed.then(|| "it was away when the root was rotated".to_owned())
+    missed.then(|| "it was offline when the root was rotated".to_owned())
 }
 
 /// Returns true if a node has no valid certificate because an operator revoked it.

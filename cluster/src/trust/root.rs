@@ -1,4 +1,4 @@
-//! Changes of the cluster's root, as pure functions from one cluster object to the next.
+//! Changes to the cluster's root, as pure functions from one cluster object to the next.
 
 use prost_types::Timestamp;
 use time::OffsetDateTime;
@@ -16,37 +16,37 @@ use crate::{
     trust::reclaim::{DEFAULT_RETURN_WINDOW, return_window},
 };
 
-/// Limit on the recorded past roots, and thus on the length of a chain from one to the present
-/// root.
+/// Maximum number of recorded past roots, which also limits the length of a chain from a past root
+/// to the current root.
 pub const MAX_PAST_ROOTS: usize = 16;
-/// Most former issuers on record below one root. Certificates of an issuer that drops out are
-/// refused, because nodes accept only the issuers on record.
+/// Maximum number of previous issuers recorded under one root. Nodes accept only recorded issuers,
+/// so certificates from an evicted issuer are rejected.
 const MAX_PAST_ISSUERS: usize = 16;
-/// Most roots on record whose rotation was aborted. These are refused by key, so that one that
-/// drops out would be accepted again: the limit is higher than the number of rotations that an
-/// operator starts and aborts.
+/// Maximum number of recorded roots from aborted rotations. These roots are rejected by key, so an
+/// evicted root would be accepted again. The limit is therefore higher than the number of rotations
+/// that an operator would ever abort.
 const MAX_PAST_TARGETS: usize = 64;
-/// Time after which certificates of an issuer with a compromised key are refused, even if nodes
-/// have not renewed, unless the operator sets a deadline. A rotation has the same default.
+/// Default time after which certificates from a compromised issuer are rejected, even if some nodes
+/// haven't renewed. The operator can set a deadline instead. Rotations use the same default.
 pub const COMPROMISED_END: time::Duration = time::Duration::minutes(10);
 
-/// Options of a rotation.
+/// Options for a root rotation.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct RotationOptions {
-    /// The treatment of nodes that have not renewed by the deadline.
+    /// What to do with nodes that haven't renewed by the deadline.
     pub laggards: Laggards,
-    /// `None` means no deadline.
+    /// The deadline for nodes to renew, if any.
     pub deadline: Option<Timestamp>,
-    /// Most nodes that renew at the same time; 0 leaves the number to the leader.
+    /// Maximum number of nodes that renew concurrently, or 0 to let the leader decide.
     pub pace: u32,
-    /// The key of the replaced root is compromised.
+    /// True if the key of the root being replaced is compromised.
     pub compromised: bool,
 }
 
-/// The secrets of the join tokens for a new root: for workers, for managers.
+/// The secrets for a new root's worker and manager join tokens, in that order.
 pub type TokenSecrets = [[u8; TOKEN_SECRET_BYTES]; 2];
 
-/// The root of newly issued certificates: the new root while the root rotates.
+/// Returns the root for newly issued certificates. During a rotation, this is the new root.
 pub fn signing_root(root: &RootCa) -> &[u8] {
     match &root.root_rotation {
         Some(rotation) => &rotation.ca_cert,
@@ -54,8 +54,9 @@ pub fn signing_root(root: &RootCa) -> &[u8] {
     }
 }
 
-/// PEM that begins with the certificate of the CA that signs for nodes: the new root while the root
-/// rotates, else the operator's intermediate, else the root. Empty if there is none.
+/// Returns PEM that starts with the certificate of the CA that signs node certificates. During a
+/// rotation, that is the new root. Otherwise it is the operator's intermediate, if any, or the
+/// root.
 pub fn signing_certificate(cluster: &Cluster) -> &[u8] {
     let Some(root) = &cluster.root_ca else {
         return &[];
@@ -66,8 +67,8 @@ pub fn signing_certificate(cluster: &Cluster) -> &[u8] {
     }
 }
 
-/// Subject and key of the CA that signs for nodes; `None` if that is a root which is not valid at
-/// `now`.
+/// Returns the subject and key of the CA that signs node certificates, or `None` if that CA is a
+/// root that is not valid at `now`.
 pub fn signing_issuer(cluster: &Cluster, now: OffsetDateTime) -> Option<IssuerInfo> {
     let pem = signing_certificate(cluster);
     let is_below = cluster.root_ca.as_ref()?.root_rotation.is_none();
@@ -78,10 +79,11 @@ pub fn signing_issuer(cluster: &Cluster, now: OffsetDateTime) -> Option<IssuerIn
     Some(root.issuer_info().clone())
 }
 
-/// The CA with a key in the state: a root, or the first intermediate of `issuer_chain` below it.
+/// Loads a CA whose key is in the state: the first intermediate in `issuer_chain`, or else the
+/// root.
 ///
 /// # Errors
-/// If key and certificate do not belong together, or the certificate is not valid at `now`.
+/// Fails if the key doesn't match the certificate, or if the certificate is not valid at `now`.
 pub fn local_authority(
     root: &[u8],
     issuer_chain: &[u8],
@@ -94,12 +96,12 @@ pub fn local_authority(
     }
 }
 
-/// Changes the CA that signs for nodes and keeps the root. `chain_pem` leads from the new issuer to
-/// the root; if it is empty, the root itself signs. `key_pem` is the issuer's key, and empty with
-/// an external CA. A running rotation is aborted.
+/// Changes the CA that signs node certificates, keeps the root, and aborts any rotation in
+/// progress. `chain_pem` leads from the new issuer to the root, and is empty if the root itself
+/// signs. `key_pem` is the issuer's key, and is empty for an external CA.
 ///
-/// If the keys of former issuers are `compromised`, their certificates stay valid until the nodes
-/// that are present have renewed, and until the deadline at most.
+/// If the keys of previous issuers are `compromised`, their certificates stay valid only until all
+/// online nodes have renewed or the deadline passes, whichever comes first.
 pub fn change_issuer(
     cluster: &mut Cluster,
     key_pem: &str,
@@ -107,23 +109,23 @@ pub fn change_issuer(
     options: RotationOptions,
     now: Timestamp,
 ) {
-    // 1. Remember who has signed until now. A running rotation is aborted first, which records its
-    // new root.
+    // 1. Remember the outgoing issuer. Abort any rotation first, which records that rotation's new
+    //    root.
     abort_rotation(cluster, now);
     let old = past_issuer(signing_certificate(cluster), now);
     chain_pem.as_bytes().clone_into(&mut cluster.signing_way);
-    // Errors of the former external CA no longer matter.
+    // Errors from the previous external CA no longer matter.
     cluster.signer_trouble = None;
     let root = cluster.root_ca.get_or_insert_default();
     key_pem.as_bytes().clone_into(&mut root.ca_key);
-    // 2. The present issuer must not be listed as a former one.
+    // 2. The current issuer must not be listed as a previous issuer.
     let after = PublicKeyDigest::of_certificate_pem(signing_certificate(cluster));
     if old.key != after.map_or_else(Vec::new, |key| key.as_bytes().to_vec()) {
         record_issuer(cluster, old);
     }
     forget_issuer(cluster, after);
-    // 3. A compromise may be reported later, and applies to all former issuers: nobody knows which
-    // keys leaked.
+    // 3. A compromise can be reported after the fact. It applies to all previous issuers, because
+    //    there is no way to know which keys leaked.
     if options.compromised {
         let end = options.deadline.or_else(|| Some(default_closing_time(now)));
         for past in cluster.past_issuers.iter_mut().filter(|past| !past.closed) {
@@ -141,15 +143,15 @@ fn default_closing_time(now: Timestamp) -> Timestamp {
     Timestamp { seconds, ..now }
 }
 
-/// Aborts a running rotation and keeps the present root. Certificates from the cancelled root stay
-/// valid until their nodes have renewed.
+/// Aborts a rotation in progress and keeps the current root. Certificates from the canceled root
+/// stay valid until their nodes have renewed.
 pub fn abort_rotation(cluster: &mut Cluster, now: Timestamp) {
     let root = cluster.root_ca.as_mut();
     let Some(rotation) = root.and_then(|root| root.root_rotation.take()) else {
         return;
     };
     cluster.signer_trouble = None;
-    // Older managers cannot read this record. They have no other issuers either.
+    // Older managers can't read this record, and they don't support other issuers anyway.
     if cluster.feature_level >= ISSUERS_LEVEL {
         let target = PastIssuer {
             target: true,
@@ -190,7 +192,7 @@ fn record_issuer(cluster: &mut Cluster, issuer: PastIssuer) {
     }
 }
 
-/// Removes a key from the former issuers, because it signs again.
+/// Removes a key from the previous issuers because it is signing again.
 fn forget_issuer(cluster: &mut Cluster, key: Option<PublicKeyDigest>) {
     let is_it = |past: &PastIssuer| key.is_some() && key_of(past) == key;
     cluster.past_issuers.retain(|past| !is_it(past));
@@ -203,20 +205,19 @@ fn key_of(past: &PastIssuer) -> Option<PublicKeyDigest> {
     }
 }
 
-/// Progress of nodes in renewing their certificates with the present issuer.
+/// How many nodes have renewed their certificates with the current issuer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Renewed {
-    /// Some of the present nodes have not renewed.
+    /// Some online nodes have not renewed.
     Some,
-    /// All present nodes have renewed.
+    /// All online nodes have renewed.
     Present,
     /// All nodes have renewed.
     All,
 }
 
-/// Closes former issuers below the root whose certificates no node needs any longer, and those
-/// whose closing time has come at `now`; without `now` the latter wait. `None` if there are none to
-/// close.
+/// Stops accepting previous issuers whose certificates are no longer needed and, if `now` is given,
+/// those whose closing time has passed. Returns `None` if there are no issuers to close.
 pub fn close_issuers(
     cluster: &Cluster,
     renewed: Renewed,
@@ -241,14 +242,14 @@ pub fn close_issuers(
     Some(new)
 }
 
-/// The time when a former issuer closes even if nodes have not renewed, if there is one.
+/// Returns the deadline, if any, at which a previous issuer closes even if nodes haven't renewed.
 pub fn closing_time(past: &PastIssuer) -> Option<OffsetDateTime> {
     let time = |at: &Option<_>| at.as_ref().and_then(date_time);
     let retired = time(&past.retired_at).filter(|_| past.compromised);
     time(&past.closes_at).or_else(|| retired.map(|at| at + COMPROMISED_END))
 }
 
-/// The rules for accepting issuers in this cluster.
+/// Returns this cluster's rules for accepting issuers.
 pub fn issuer_rules(cluster: &Cluster) -> IssuerRules {
     IssuerRules {
         only: pinned_issuers(cluster),
@@ -256,12 +257,12 @@ pub fn issuer_rules(cluster: &Cluster) -> IssuerRules {
     }
 }
 
-/// The only issuer keys that are accepted, if other CAs below the trusted root could sign too:
-/// those of the operator's intermediate, of former issuers below the same root, and of the new root
+/// Returns the allowlist of issuer keys, for when other CAs under the trusted root could also sign.
+/// It contains the operator's intermediate, previous issuers under the same root, and the new root
 /// during a rotation.
 ///
-/// `None` if the root itself signs and always has. A node that is away during a rotation does not
-/// know the new root yet, so it must not be told to accept only the former issuers.
+/// Returns `None` if only the root has ever signed. A node that is offline during a rotation
+/// doesn't have the new root yet, so it must not be restricted to the previous issuers.
 fn pinned_issuers(cluster: &Cluster) -> Option<Vec<PublicKeyDigest>> {
     let has_others = cluster.past_issuers.iter().any(|past| !past.target);
     if cluster.signing_way.is_empty() && !has_others {
@@ -279,9 +280,9 @@ fn pinned_issuers(cluster: &Cluster) -> Option<Vec<PublicKeyDigest>> {
     Some(keys)
 }
 
-/// Keys that the trusted root has cross-signed, but that must not issue certificates: those of
-/// aborted rotations and, if the cluster returned to an earlier root, those of the roots in
-/// between.
+/// Returns the keys that the trusted root has cross-signed but that must not issue certificates.
+/// These are the roots of aborted rotations and, if the cluster went back to an earlier root, the
+/// roots in between.
 fn refused_issuers(cluster: &Cluster) -> Vec<PublicKeyDigest> {
     let Some(root) = &cluster.root_ca else {
         return Vec::new();
@@ -306,14 +307,14 @@ fn refused_issuers(cluster: &Cluster) -> Vec<PublicKeyDigest> {
     keys
 }
 
-/// Returns true if certificates of a former issuer are no longer accepted.
+/// Returns true if certificates from a previous issuer are no longer accepted.
 pub fn is_closed_issuer(cluster: &Cluster, key: &PublicKeyDigest) -> bool {
     let past = |past: &PastIssuer| past.closed && key_of(past).as_ref() == Some(key);
     cluster.past_issuers.iter().any(past)
 }
 
-/// Returns true if certificates of a former issuer are accepted only if they are on record, because
-/// the cluster no longer controls its key.
+/// Returns true if only recorded certificates are accepted from a previous issuer, because the
+/// cluster no longer controls its key.
 pub fn signs_on_record_only(cluster: &Cluster, key: &PublicKeyDigest) -> bool {
     let past = |past: &PastIssuer| {
         (past.closed || past.target || past.compromised) && key_of(past).as_ref() == Some(key)
@@ -321,8 +322,8 @@ pub fn signs_on_record_only(cluster: &Cluster, key: &PublicKeyDigest) -> bool {
     cluster.past_issuers.iter().any(past)
 }
 
-/// Starts a rotation, in place of a running one. The issuer changes now; trust and join tokens
-/// change when the rotation finishes.
+/// Starts a rotation, replacing any in progress. The issuer changes immediately. The trusted root
+/// and the join tokens change when the rotation finishes.
 pub fn start_rotation(
     cluster: &mut Cluster,
     new: &NewRoot,
@@ -345,17 +346,17 @@ pub fn start_rotation(
     });
 }
 
-/// Returns true if the cross-signed certificate that leads from a former root to its successor is
-/// still kept: for the return window, but at least for the default one. A shorter window only lets
-/// an operator decide earlier.
+/// Returns true if the cross-signed certificate that links a previous root to its successor should
+/// still be kept. It is kept for the rejoin window, but at least for the default window, because a
+/// shorter window only means that operator approval is needed sooner.
 pub fn leads_on(past: &PastRoot, cluster: &Cluster, now: OffsetDateTime) -> bool {
     let window = return_window(cluster).max(DEFAULT_RETURN_WINDOW);
     let retired_at = past.retired_at.as_ref().and_then(date_time);
     retired_at.is_none_or(|at| (now - at).max(time::Duration::ZERO).unsigned_abs() <= window)
 }
 
-/// Drops cross-signed certificates that are no longer kept, as [`leads_on`] decides. `None` if
-/// there are none to drop.
+/// Drops the cross-signed certificates that [`leads_on`] no longer keeps. Returns `None` if there
+/// are none to drop.
 pub fn forget_ways(cluster: &Cluster, now: OffsetDateTime) -> Option<Cluster> {
     let is_over = |past: &PastRoot| !past.cross_signed.is_empty() && !leads_on(past, cluster, now);
     if !cluster.past_roots.iter().any(is_over) {
@@ -368,7 +369,8 @@ pub fn forget_ways(cluster: &Cluster, now: OffsetDateTime) -> Option<Cluster> {
     Some(new)
 }
 
-/// Finishes a rotation: trust and join tokens change too. `None` if no rotation runs.
+/// Finishes a rotation by switching the trusted root and the join tokens. Returns `None` if no
+/// rotation is in progress.
 pub fn finish_rotation(
     cluster: &Cluster,
     secrets: &TokenSecrets,
@@ -395,14 +397,15 @@ pub fn finish_rotation(
         compromised: rotation.compromised,
     });
     if rotation.compromised {
-        // The holder of that root's key could have signed other chains up to it, too.
+        // Anyone with the compromised key could also have signed other chains that lead to that
+        // root.
         for past in &mut new.past_roots {
             past.cross_signed.clear();
         }
     }
     new.signer_trouble = None;
-    // Issuers below the replaced root are no longer accepted anyway. Roots that it cross-signed
-    // stay on record, because it may become the cluster's root again.
+    // Issuers under the replaced root are no longer accepted anyway. Keep the records of roots that
+    // it cross-signed, because it may become the cluster's root again.
     new.past_issuers.retain(|past| past.target);
     for past in &mut new.past_issuers {
         past.closed = true;

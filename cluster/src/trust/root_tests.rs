@@ -96,7 +96,7 @@ fn former_issuers_below_the_same_root_stay_accepted() {
     });
     let issuer = |cluster: &Cluster| signing_issuer(cluster, now);
     assert_eq!(pinned_issuers(&cluster), None);
-    // Setting the root's own key again adds no other issuer.
+    // Setting the root's own key again doesn't add an issuer.
     change_issuer(&mut cluster, "again", "", COMPROMISED, at(1));
     assert_eq!(pinned_issuers(&cluster), None);
 
@@ -110,11 +110,11 @@ fn former_issuers_below_the_same_root_stay_accepted() {
     let all = vec![key(&second), key(&trusted), key(&first)];
     assert_eq!(pinned_issuers(&cluster), Some(all));
     assert_eq!(cluster.root_ca.as_ref().unwrap().ca_key, b"two");
-    // Back to the root itself: other CAs below it still cannot admit members.
+    // After switching back to the root itself, other CAs under it still can't admit members.
     change_issuer(&mut cluster, "root", "", INTACT, at(4));
     assert_eq!(issuer(&cluster).as_ref(), Some(trusted.issuer_info()));
     assert!(pinned_issuers(&cluster).unwrap().contains(&key(&second)));
-    // An issuer that returns is listed once.
+    // An issuer that is used again is listed only once.
     change_issuer(&mut cluster, "two", second.cert_pem(), INTACT, at(5));
     change_issuer(&mut cluster, "root", "", INTACT, at(6));
     assert_eq!(cluster.past_issuers.len(), 2);
@@ -145,7 +145,7 @@ fn former_issuers_close_once_nodes_have_renewed() {
     let after = close_issuers(&cluster, Renewed::All).unwrap();
     assert_eq!(pinned_issuers(&after), Some(vec![key(&below)]));
     assert_eq!(close_issuers(&after, Renewed::All), None);
-    // An issuer with a leaked key does not wait for nodes that are away, even if the leak is
+    // Closing an issuer with a leaked key doesn't wait for offline nodes, even if the leak is
     // reported later.
     change_issuer(&mut cluster, "one", below.cert_pem(), COMPROMISED, at(3));
     assert_eq!(close_issuers(&cluster, Renewed::Some), None);
@@ -154,7 +154,7 @@ fn former_issuers_close_once_nodes_have_renewed() {
     assert!(after.past_issuers[0].compromised);
 }
 
-/// A cluster with a real root certificate, and rotations of it.
+/// A cluster with a real root certificate, and helpers to rotate it.
 struct Rooted {
     now: OffsetDateTime,
     cluster: Cluster,
@@ -218,7 +218,7 @@ fn an_aborted_root_is_accepted_until_its_nodes_have_renewed() {
     abort_rotation(&mut rooted.cluster, at(3));
     let cluster = &rooted.cluster;
     assert!(cluster.root_ca.as_ref().unwrap().root_rotation.is_none());
-    // Certificates that it signed are accepted only if they are on record.
+    // Certificates from the aborted root are accepted only if they are recorded.
     assert_eq!(rooted.refused(), []);
     assert!(signs_on_record_only(cluster, &key(&aborted)));
     assert!(!is_closed_issuer(cluster, &key(&aborted)));
@@ -228,14 +228,14 @@ fn an_aborted_root_is_accepted_until_its_nodes_have_renewed() {
     rooted.close();
     assert_eq!(rooted.refused(), [key(&aborted)]);
     assert!(is_closed_issuer(&rooted.cluster, &key(&aborted)));
-    // The same holds for a new root that another one replaces; the latest one is accepted.
+    // The same applies to a new root that is replaced mid-rotation. The latest root is accepted.
     rooted.rotate(&replaced, 4);
     rooted.rotate(&last, 5);
     assert!(signs_on_record_only(&rooted.cluster, &key(&replaced)));
     assert!(!signs_on_record_only(&rooted.cluster, &key(&last)));
     rooted.close();
     assert_eq!(rooted.refused(), [key(&aborted), key(&replaced)]);
-    // The record outlives the next root, from which the cluster may come back.
+    // The record outlives the next root, because the cluster may rotate back from that root.
     rooted.rotate(&replaced, 6);
     assert_eq!(
         rooted.refused(),
@@ -343,12 +343,12 @@ fn a_compromised_issuer_closes_at_its_deadline() {
         close_issuers(cluster, Renewed::Some, Some(after(seconds)))
     };
     assert_eq!(close(&rooted.cluster, 1_000 + end - 1), None);
-    // It stays open while the managers themselves have no other certificates.
+    // The issuer stays open while the managers themselves still depend on its certificates.
     assert_eq!(close_issuers(&rooted.cluster, Renewed::Some, None), None);
     let closed = close(&rooted.cluster, 1_000 + end).unwrap();
     assert_eq!(issuer_rules(&closed).only, Some(vec![key(&below)]));
     assert!(is_closed_issuer(&closed, &key(&root)));
-    // The operator's deadline applies, and a later report does not postpone it.
+    // The operator's deadline applies, and a later report doesn't postpone it.
     let mut sooner = rooted.cluster.clone();
     let options = |seconds| RotationOptions {
         deadline: Some(at(seconds)),
@@ -366,7 +366,7 @@ fn a_compromised_issuer_closes_at_its_deadline() {
     again(&mut sooner, 1_005);
     again(&mut sooner, 9_999);
     assert_eq!(closing_time(&sooner.past_issuers[0]), Some(after(1_005)));
-    // Without a closing time on record, it closes after its retirement.
+    // Without a recorded closing time, the deadline is measured from the issuer's retirement.
     sooner.past_issuers[0].closes_at = None;
     assert_eq!(close(&sooner, 1_000 + end - 1), None);
     assert!(close(&sooner, 1_000 + end).is_some());

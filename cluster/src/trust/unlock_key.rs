@@ -1,4 +1,4 @@
-//! Which managers have caught up with the unlock key, and what an operator must know after it changed.
+//! Tracks which managers have the current unlock key, and warns the operator after it changes.
 
 use std::sync::Arc;
 
@@ -15,15 +15,15 @@ const MIN_MANAGERS_FOR_PEER_UNLOCK: usize = 3;
 /// The reason why a manager that restarts now would not be unlocked as configured.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Pending {
-    /// It confirmed an earlier unlock key, but not the current one.
+    /// The manager confirmed an earlier unlock key, but not the current one.
     PreviousKey,
-    /// Peer unlock is on, and the manager is not enrolled.
+    /// Peer unlock is enabled, but the manager is not enrolled.
     Enrollment,
-    /// It has not confirmed any unlock key, or has not confirmed its presence recently.
+    /// The manager hasn't confirmed any unlock key, or hasn't confirmed its presence recently.
     Confirmation,
 }
 
-/// The epoch of the unlock key; 0 if autolock was never on.
+/// Returns the unlock key's epoch, or 0 if autolock was never enabled.
 pub fn epoch(cluster: &Cluster) -> u64 {
     cluster.unlock_key.as_ref().map_or(0, |record| record.epoch)
 }
@@ -33,13 +33,13 @@ pub fn is_tracked(cluster: &Cluster) -> bool {
     cluster.feature_level >= UNLOCK_ROTATION_LEVEL
 }
 
-/// Returns true if autolock is on.
+/// Returns true if autolock is enabled.
 pub fn is_on(cluster: &Cluster) -> bool {
     let key = cluster.unlock_key.as_ref();
     key.is_some_and(|record| !record.key.is_empty())
 }
 
-/// The managers in the Raft group.
+/// Returns the managers in the Raft group.
 pub fn managers(state: &State) -> impl Iterator<Item = &Arc<Node>> {
     let nodes = state.nodes();
     nodes.filter(|node| node.role() == NodeRole::Manager && node.manager_status.is_some())
@@ -80,7 +80,7 @@ pub fn others_need_older_keys(state: &State, node_id: &str, held_epoch: u64) -> 
         .all(is_covered)
 }
 
-/// The shares that open the current unlock key, if it was split.
+/// Returns the shares for the current unlock key, if it was split.
 pub fn valid_shares(cluster: &Cluster) -> Option<&UnlockShares> {
     // A restore generates a new key, whose epoch can repeat an earlier one.
     let restored_at = cluster
@@ -112,7 +112,7 @@ pub fn warnings(state: &State) -> Vec<String> {
     warnings.map(|(_, message)| message).collect()
 }
 
-/// Warnings about shares and managers that can't be used or unlocked as an operator would expect.
+/// Returns warnings about invalid shares and about managers that won't be unlocked as expected.
 pub fn warnings_with_kinds(state: &State) -> Vec<(WarningKind, String)> {
     let Some(cluster) = state.cluster() else {
         return Vec::new();
@@ -145,7 +145,7 @@ pub fn warnings_with_kinds(state: &State) -> Vec<(WarningKind, String)> {
     warnings
 }
 
-/// The name of a manager in messages.
+/// Returns the name to use for a manager in messages.
 pub fn name_or_id(node: &Node) -> &str {
     match node_name(node) {
         "" => &node.id,
@@ -161,23 +161,25 @@ fn manager_warning(state: &State, node: &Node) -> Option<(WarningKind, String)> 
         Some(Pending::PreviousKey) => WarningKind::PreviousKey,
         _ => WarningKind::NoPeerUnlock,
     };
-    let message = match pending { Some(Pending::PreviousKey) => Some(format!(
-            "manager {name} has not caught up with the last change of the unlock key{}; keep the \
-             previous key until it has, because you may need that key to unlock it",
+    let message = match pending {
+        Some(Pending::PreviousKey) => Some(format!(
+            "manager {name} has not received the new unlock key yet{}; keep the previous key \
+             until it does, because you may need that key to unlock it",
             policy.map_or("", |_| ", so the other managers won't unlock it")
         )),
         Some(Pending::Enrollment) => Some(format!(
-            "manager {name} is not yet enrolled for peer unlock; it enrolls when it is unlocked \
-             and reaches the leader"
+            "manager {name} is not yet enrolled for peer unlock; it will enroll once it is \
+             unlocked and can reach the leader"
         )),
         Some(Pending::Confirmation) | None => {
             peer_unlock::is_outside_networks(policy?, node).then(|| {
                 format!(
-                    "the other managers won't unlock manager {name}, because its address is outside \
-                     the allowed networks; pass each network to `waxseal unlock-key peers --enable \
-                     --network`")
-})
-}
-};
+                    "the other managers won't unlock manager {name}, because its address is \
+                     outside the allowed networks; pass each network to `waxseal unlock-key peers \
+                     --enable --network`"
+                )
+            })
+        }
+    };
     Some((kind, message?))
 }

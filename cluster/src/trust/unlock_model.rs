@@ -1,8 +1,9 @@
-//! Checks peer unlock against a model, over random sequences of rotations, outages, and disk copies.
+//! Checks peer unlock against a model, over random sequences of rotations, outages, and disk
+//! copies.
 //!
-//! The model knows what the cluster can't see: when each disk was last used by a running manager,
-//! and which unlock key it holds. After every event, each stopped disk and each copy asks to be
-//! unlocked.
+//! The model tracks what the cluster can't see: when each disk was last used by a running manager,
+//! and which unlock key it holds. After every event, each stopped disk and each copy requests an
+//! unlock.
 
 use std::time::Duration;
 
@@ -32,7 +33,7 @@ use crate::{
 
 const IDS: [&str; 3] = [MANAGER, "manager2", "manager3"];
 const ADDRESS: &str = "192.0.2.1";
-/// Seconds between two rounds of the running managers.
+/// Seconds between rounds of the running managers.
 const TICK: i64 = 5;
 
 #[derive(Clone, Debug)]
@@ -46,7 +47,7 @@ enum Event {
     Start(usize),
     CopyDisk(usize),
     Rotate,
-    /// The key is rotated while this manager's enrollment is on its way, and the manager crashes.
+    /// The key is rotated while this manager's enrollment is in flight, and the manager crashes.
     RotateDuringEnrollment(usize),
     AutolockOff,
     /// Sets `max_absence` in seconds, or disables peer unlock.
@@ -83,11 +84,11 @@ struct Disk {
 struct Host {
     disk: Disk,
     is_running: bool,
-    /// When this process enrolled, and when it last confirmed its presence.
+    /// The times at which this process enrolled and last confirmed its presence.
     enrolled: Option<(i64, i64)>,
-    /// When it last ran as part of a quorum.
+    /// The last time that this host ran as part of a quorum.
     present_at: i64,
-    /// True if, at that time, its enrollment was complete, and nothing has invalidated it since.
+    /// True if its enrollment was complete at `present_at`, and nothing has invalidated it since.
     is_promised: bool,
 }
 
@@ -213,7 +214,7 @@ impl World {
         peer_unlock::next_step(&self.state, IDS[index], own)
     }
 
-    /// Lets every running manager do what is due.
+    /// Lets every running manager take its next due step.
     fn run_managers(&mut self) {
         if !self.has_quorum() {
             return;

@@ -1,4 +1,4 @@
-//! Rules of a cluster's settings.
+//! Validation of cluster settings.
 
 use prost_types::Duration;
 
@@ -8,19 +8,19 @@ use crate::{
     validate::labels_of,
 };
 
-/// Shortest validity of a node's certificate, in seconds (swarmkit's limit of one hour).
+/// Minimum lifetime of a node certificate (swarmkit's limit of one hour).
 const MIN_NODE_CERT_EXPIRY_SECS: i64 = 60 * 60;
-/// Longest, in seconds: 100 years, what the CA issues at most.
+/// Maximum lifetime of a node certificate (the CA's limit of 100 years).
 const MAX_NODE_CERT_EXPIRY_SECS: i64 = 100 * 365 * 24 * 60 * 60;
-/// Shortest heartbeat period: with a shorter one, a brief delay would cost a node three heartbeats.
+/// Minimum heartbeat period. Below this, a brief delay would make a node miss three heartbeats.
 const MIN_HEARTBEAT_NANOS: i32 = 100_000_000;
-/// The one name that a cluster may have.
+/// The only name that a cluster can have.
 const CLUSTER_NAME: &str = "default";
 
-/// Checks the settings of a cluster.
+/// Validates a cluster's settings.
 ///
 /// # Errors
-/// [`Refusal::Invalid`].
+/// Returns [`Refusal::Invalid`] for the first invalid setting.
 pub fn validate_cluster_spec(spec: &ClusterSpec) -> Result<(), Refusal> {
     let annotations = spec.annotations.as_ref();
     if name_of(annotations) != CLUSTER_NAME {
@@ -28,7 +28,7 @@ pub fn validate_cluster_spec(spec: &ClusterSpec) -> Result<(), Refusal> {
     }
     waxseal_secrets::check_labels(labels_of(annotations))?;
     if let Some(ca) = &spec.ca_config {
-        // Zero is what clients send for "not set".
+        // Clients send zero to mean "not set".
         let too_short = ca.node_cert_expiry.as_ref().is_some_and(|expiry| {
             let unset = expiry.seconds == 0 && expiry.nanos == 0;
             !unset && expiry.seconds < MIN_NODE_CERT_EXPIRY_SECS

@@ -1,32 +1,31 @@
 //! Image references.
 //!
-//! The grammar is that of the distribution project's references, which Docker Engines parse before
-//! they take a service: `[DOMAIN/]PATH[:TAG][@DIGEST]`, the path in lower case.
+//! This follows the distribution project's grammar, which Docker Engine checks before it accepts a
+//! service: `[DOMAIN/]PATH[:TAG][@DIGEST]`, with a lowercase path.
 
-/// Longest name, domain included (the distribution project's bound).
+/// Maximum length of a name, including the domain (the distribution project's limit).
 const MAX_NAME_BYTES: usize = 255;
-/// Longest tag.
 const MAX_TAG_BYTES: usize = 128;
-/// Fewest hexadecimal digits of a digest.
+/// Minimum number of hex digits in a digest.
 const MIN_DIGEST_DIGITS: usize = 32;
-/// Length of an image's id, which is not accepted as a reference.
+/// Length of an image ID, which is not accepted as a reference.
 const ID_DIGITS: usize = 64;
 
-/// The parts of an image's name, as Docker Engines read them.
+/// The parts of an image reference, as Docker Engine parses them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ImageReference<'a> {
-    /// `host[:port]` of its registry; `None` means Docker Hub.
+    /// The registry's `host[:port]`, or `None` for Docker Hub.
     pub domain: Option<&'a str>,
-    /// Its repository there, as written.
+    /// The repository path, as written.
     pub path: &'a str,
-    /// Its tag; `None` means `latest` unless there is a digest.
+    /// The tag. `None` means `latest`, unless there is a digest.
     pub tag: Option<&'a str>,
-    /// Its digest, `algorithm:hex`.
+    /// The digest, as `algorithm:hex`.
     pub digest: Option<&'a str>,
 }
 
 impl ImageReference<'_> {
-    /// Parses a reference; `None` if a Docker Engine would refuse it.
+    /// Parses a reference. Returns `None` if Docker Engine would reject it.
     #[must_use]
     pub fn parse(text: &str) -> Option<ImageReference<'_>> {
         let is_id = text.len() == ID_DIGITS && text.bytes().all(is_hex);
@@ -57,8 +56,8 @@ impl ImageReference<'_> {
         })
     }
 
-    /// The same reference with this digest, so that every node runs the same image. The tag
-    /// stays, for people.
+    /// Returns the reference pinned to a digest, so that every node runs the same image. The tag is
+    /// kept for readability.
     #[must_use]
     pub fn pinned(&self, digest: &str) -> String {
         let domain = self.domain.map(|domain| format!("{domain}/"));
@@ -77,7 +76,7 @@ fn names_domain(first: &str) -> bool {
     first.contains(['.', ':']) || first == "localhost" || has_upper()
 }
 
-/// A host name, or an IPv6 address in brackets, with an optional port.
+/// Accepts a hostname or a bracketed IPv6 address, with an optional port.
 fn is_domain(domain: &str) -> bool {
     if let Some((address, after)) = domain
         .strip_prefix('[')
@@ -105,8 +104,8 @@ fn is_number(text: &str) -> bool {
     !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit())
 }
 
-/// Lower-case letters and digits, separated by one dot, one or two underscores, or any number of
-/// dashes.
+/// Accepts lowercase letters and digits separated by one dot, one or two underscores, or any number
+/// of dashes.
 fn is_component(component: &str) -> bool {
     let is_plain = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
     let is_between =

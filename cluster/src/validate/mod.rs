@@ -1,4 +1,4 @@
-//! Rules for specs that users send. Error texts are the Docker Engine's where it has the same rule.
+//! Validation of user-supplied specs. Messages match Docker Engine's where it has the same rule.
 
 mod cluster;
 mod image;
@@ -20,20 +20,20 @@ use crate::{
     },
 };
 
-/// Checks the name and labels of a secret or config.
+/// Validates the name and labels of a secret or config.
 ///
 /// # Errors
-/// [`Refusal::Invalid`].
+/// Returns [`Refusal::Invalid`] for the first problem found.
 pub fn validate_annotations(annotations: Option<&Annotations>) -> Result<(), Refusal> {
     check_name(name_of(annotations))?;
     check_labels(labels_of(annotations))?;
     Ok(())
 }
 
-/// Checks the spec of a new secret.
+/// Validates the spec of a new secret.
 ///
 /// # Errors
-/// [`Refusal::Invalid`].
+/// Returns [`Refusal::Invalid`] for the first problem found.
 pub fn validate_secret_spec(spec: &SecretSpec) -> Result<(), Refusal> {
     let (annotations, templating) = (spec.annotations.as_ref(), spec.templating.as_ref());
     let driver = spec.driver.as_ref();
@@ -41,10 +41,10 @@ pub fn validate_secret_spec(spec: &SecretSpec) -> Result<(), Refusal> {
     check_payload_template(Kind::Secret, templating, &spec.data)
 }
 
-/// Checks the spec of a new config.
+/// Validates the spec of a new config.
 ///
 /// # Errors
-/// [`Refusal::Invalid`].
+/// Returns [`Refusal::Invalid`] for the first problem found.
 pub fn validate_config_spec(spec: &ConfigSpec) -> Result<(), Refusal> {
     let (annotations, templating) = (spec.annotations.as_ref(), spec.templating.as_ref());
     validate_payload(Kind::Config, annotations, None, templating, &spec.data)?;
@@ -84,7 +84,7 @@ mod tests {
     #[test]
     fn secrets_need_a_name_data_and_a_named_driver() {
         let texts = |spec: &SecretSpec| validate_secret_spec(spec).unwrap_err().to_string();
-        // The name's error comes first, as in the Docker Engine.
+        // The name error comes first, as in Docker Engine.
         assert_eq!(texts(&SecretSpec::default()), "name must be provided");
         let mut spec = SecretSpec {
             annotations: annotations("db"),
@@ -125,11 +125,12 @@ mod tests {
         let text = validate_secret_spec(&secret).unwrap_err().to_string();
         assert!(text.contains("line 1: no such function"), "{text}");
         assert!(!text.contains("hunter2"), "{text}");
-        // Newer versions may support more, so an accepted template is always applied.
+        // Newer versions may support more syntax, so a template that was accepted is always
+        // applied.
         let (name, templating) = (secret.annotations.as_ref(), secret.templating.as_ref());
         let applied = validate_payload(Kind::Secret, name, None, templating, &secret.data);
         assert_eq!(applied, Ok(()));
-        // Braces in data without a template driver are just data.
+        // Without a template driver, braces are just data.
         secret.templating = None;
         assert_eq!(validate_secret_spec(&secret), Ok(()));
         let good = spec("{{ .Task.Slot }}", "golang");

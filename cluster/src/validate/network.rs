@@ -1,4 +1,4 @@
-//! Rules of a network's spec.
+//! Validation of network specs.
 
 use std::net::Ipv4Addr;
 
@@ -15,15 +15,14 @@ use crate::{
     },
 };
 
-/// Label of networks that exist without having been created.
+/// Label that marks built-in networks.
 const LABEL_PREDEFINED: &str = "com.docker.swarm.predefined";
-/// Most subnets of one network.
 const MAX_SUBNETS: usize = 64;
 
-/// Checks the spec of a network. Creating it checks that its subnets are free.
+/// Validates a network spec. Subnet conflicts are checked later, when the network is created.
 ///
 /// # Errors
-/// [`Refusal::Invalid`].
+/// Returns [`Refusal::Invalid`] for the first problem found.
 pub fn validate_network_spec(spec: &NetworkSpec) -> Result<(), Refusal> {
     check_name(name_of(spec.annotations.as_ref()))?;
     let labels = || labels_of(spec.annotations.as_ref());
@@ -36,8 +35,8 @@ pub fn validate_network_spec(spec: &NetworkSpec) -> Result<(), Refusal> {
     }
     if spec.ipv6_enabled {
         return Err(Refusal::invalid(
-            "overlay networks have no IPv6: Docker Engines do not carry it from one node to \
-             another; leave --ipv6 out",
+            "overlay networks don't support IPv6, because Docker Engine doesn't carry it between \
+             nodes; omit --ipv6",
         ));
     }
     if spec.ingress && spec.attachable {
@@ -45,7 +44,7 @@ pub fn validate_network_spec(spec: &NetworkSpec) -> Result<(), Refusal> {
     }
     if spec.ingress && driver_of(spec) != OVERLAY {
         return Err(Refusal::invalid(
-            "an ingress network needs the driver overlay",
+            "an ingress network must use the overlay driver",
         ));
     }
     let ipam = spec.ipam.as_ref();
@@ -59,7 +58,7 @@ pub fn validate_network_spec(spec: &NetworkSpec) -> Result<(), Refusal> {
     let configs = ipam.map_or(&[][..], |ipam| &ipam.configs);
     if configs.len() > MAX_SUBNETS {
         return Err(Refusal::invalid(format!(
-            "{} subnets, at most {MAX_SUBNETS} are allowed",
+            "too many subnets ({}); the maximum is {MAX_SUBNETS}",
             configs.len()
         )));
     }
@@ -71,7 +70,7 @@ fn check_ipam(config: &IpamConfig) -> Result<(), Refusal> {
     if config.subnet.is_empty() {
         return match config.range.is_empty() && config.gateway.is_empty() {
             true => Ok(()),
-            false => Err(invalid("a range or gateway needs its subnet".to_owned())),
+            false => Err(invalid("a range or gateway requires a subnet".to_owned())),
         };
     }
     let subnet = &config.subnet;

@@ -1,4 +1,4 @@
-//! Rules of a service's spec.
+//! Validation of service specs.
 
 use prost_types::Duration;
 use waxseal_secrets::{Kind, Reference, Target, TargetFiles, check_labels};
@@ -16,24 +16,23 @@ use crate::{
     validate::{image::ImageReference, labels_of},
 };
 
-/// Longest name of a service: a DNS label (RFC 1035 section 2.3.4).
+/// Maximum length of a service name, which is a DNS label (RFC 1035 section 2.3.4).
 const MAX_NAME_BYTES: usize = 63;
-/// Most secrets or configs of one service, which limits what a node has to fetch for a task.
+/// Maximum number of secrets or configs per service. This bounds what a node fetches for a task.
 const MAX_REFERENCES: usize = 500;
-/// Most ports of one service that the managers choose the number of.
+/// Maximum number of ports per service for which the managers pick the published port.
 const MAX_OPEN_PORTS: usize = 500;
-/// Least memory that a limit or reservation may name, in bytes (swarmkit's 4 MiB).
+/// Minimum memory limit or reservation (swarmkit's 4 MiB).
 const MIN_MEMORY_BYTES: i64 = 4 * 1024 * 1024;
-/// Least share of a processor, in billionths (swarmkit's 0.001).
+/// Minimum CPU limit or reservation, in billionths of a CPU (swarmkit's 0.001).
 const MIN_NANO_CPUS: i64 = 1_000_000;
-/// Shortest interval of a health check other than "unset", in nanoseconds (the
-/// Docker Engine's one millisecond).
+/// Minimum nonzero duration in a health check (Docker Engine's one millisecond).
 const MIN_HEALTH_NANOS: i128 = 1_000_000;
 
-/// Checks the spec of a service. Applying the command checks that its secrets and configs exist.
+/// Validates a service spec. Whether its secrets and configs exist is checked when it is applied.
 ///
 /// # Errors
-/// [`Refusal::Invalid`].
+/// Returns [`Refusal::Invalid`] for the first problem found.
 pub fn validate_service_spec(spec: &ServiceSpec) -> Result<(), Refusal> {
     check_name(name_of(spec.annotations.as_ref()))?;
     check_labels(labels_of(spec.annotations.as_ref()))?;
@@ -47,7 +46,7 @@ pub fn validate_service_spec(spec: &ServiceSpec) -> Result<(), Refusal> {
     spec.endpoint.as_ref().map_or(Ok(()), check_endpoint)
 }
 
-/// A name has letters, digits, `-` and `_`; the first and last character is a letter or digit.
+/// A name consists of letters, digits, `-`, and `_`, and must start and end with a letter or digit.
 pub(super) fn check_name(name: &str) -> Result<(), Refusal> {
     let bytes = name.as_bytes();
     let (Some(first), Some(last)) = (bytes.first(), bytes.last()) else {
@@ -105,8 +104,8 @@ fn check_resources(resources: &Resources) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// Refuses negative numbers. Named resources are accepted as the Docker Engine does, though no node
-/// ever assigns them.
+/// Rejects negative counts. Like Docker Engine, accepts named resources, although they are never
+/// assigned.
 fn check_generic(resource: &GenericResource) -> Result<(), Refusal> {
     match &resource.resource {
         Some(Resource::DiscreteResourceSpec(wanted)) if wanted.value < 0 => {
@@ -212,7 +211,7 @@ fn check_configs(container: &ContainerSpec, files: &mut TargetFiles) -> Result<(
     check_credential_config(container)
 }
 
-/// A credential spec's config must be among the references, with a runtime target.
+/// Checks that a credential spec's config is among the references and has a runtime target.
 fn check_credential_config(container: &ContainerSpec) -> Result<(), Refusal> {
     let credential = container
         .privileges
@@ -239,7 +238,8 @@ fn check_credential_config(container: &ContainerSpec) -> Result<(), Refusal> {
 fn check_count(kind: Kind, count: usize) -> Result<(), Refusal> {
     if count > MAX_REFERENCES {
         return Err(Refusal::invalid(format!(
-            "{count} {kind} references, at most {MAX_REFERENCES} are allowed; split the service"
+            "too many {kind} references ({count}); the maximum is {MAX_REFERENCES}, so split the \
+             service"
         )));
     }
     Ok(())
@@ -254,13 +254,13 @@ fn file_target(file: &FileTarget) -> Target<'_> {
     }
 }
 
-/// Refuses templates that nodes cannot expand. The error names the field but not its value, which
+/// Rejects templates that nodes can't expand. The error names the field but omits its value, which
 /// may be secret.
 fn check_templates(container: &ContainerSpec) -> Result<(), Refusal> {
     match faulty_field(container) {
         None => Ok(()),
         Some((field, error)) => Err(Refusal::invalid(format!(
-            "{field} is no template that can be expanded: {error}"
+            "{field} is not a valid template: {error}"
         ))),
     }
 }
@@ -271,7 +271,7 @@ fn check_mode(spec: &ServiceSpec) -> Result<(), Refusal> {
         Some(Mode::Replicated(replicated)) => check_replica_limit("replicas", replicated.replicas),
         Some(Mode::Global(_)) => Ok(()),
         Some(Mode::ReplicatedJob(job)) => {
-            check_replica_limit("tasks at a time", job.max_concurrent)?;
+            check_replica_limit("concurrent tasks", job.max_concurrent)?;
             check_replica_limit("completions", job.total_completions)?;
             check_job(spec)
         }
@@ -282,14 +282,14 @@ fn check_mode(spec: &ServiceSpec) -> Result<(), Refusal> {
 fn check_replica_limit(what: &str, count: u64) -> Result<(), Refusal> {
     if count > plan::MAX_REPLICAS {
         return Err(Refusal::invalid(format!(
-            "{count} {what}, at most {} are allowed",
+            "too many {what} ({count}); the maximum is {}",
             plan::MAX_REPLICAS
         )));
     }
     Ok(())
 }
 
-/// Jobs have no rolling updates: a changed job runs again, all at once.
+/// Jobs don't have rolling updates. Changing a job runs the entire job again.
 fn check_job(spec: &ServiceSpec) -> Result<(), Refusal> {
     for (config, what) in [(&spec.update, "an update"), (&spec.rollback, "a rollback")] {
         if config.is_some() {
@@ -316,8 +316,8 @@ fn check_endpoint(endpoint: &EndpointSpec) -> Result<(), Refusal> {
     let open = open.filter(|port| port.published_port == 0).count();
     if open > MAX_OPEN_PORTS {
         return Err(Refusal::invalid(format!(
-            "EndpointSpec: {open} ports without a published number, at most {MAX_OPEN_PORTS} are \
-             allowed"
+            "EndpointSpec: too many ports without a published port number ({open}); the maximum \
+             is {MAX_OPEN_PORTS}"
         )));
     }
     if endpoint.ports.iter().any(|port| ingress(&port)) && endpoint.mode() == ResolutionMode::Dnsrr

@@ -1,4 +1,5 @@
-//! Gaps in the history. After a restore, running tasks may hold the only copy of newer data.
+//! Gaps in the version history. After a restore, running tasks may hold the only copy of newer
+//! data.
 
 use prost_types::Timestamp;
 use waxseal_secrets::Kind;
@@ -15,10 +16,10 @@ use crate::{
     state::feature_level::VERSION_HISTORY_LEVEL,
 };
 
-/// Limit on the version numbers that are skipped because a task holds a higher one.
+/// Maximum number of version numbers to skip because a task holds a higher version.
 const MAX_LOST_VERSIONS: u64 = 1_000_000;
 
-/// Why the managers must not overwrite one of a task's files.
+/// The reason why the managers must not overwrite one of a task's files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Doubt {
     /// The task's node hasn't compared the file with the managers' data yet.
@@ -27,11 +28,11 @@ pub enum Doubt {
     Newer,
 }
 
-/// The first version number after a gap: its UTC time as `YYMMDDhhmmss`, followed by `01`.
+/// Returns the first version number after a gap: its UTC time as `YYMMDDhhmmss`, followed by `01`.
 ///
-/// Nobody knows which numbers were used after the backup was created, or after another restore of
-/// the same backup. Those numbers are lower than this one, unless an object averaged more than 100
-/// versions per second.
+/// There is no record of which numbers were used after the backup was created, or after another
+/// restore of the same backup. Those numbers are all lower than this one, unless an object averaged
+/// more than 100 versions per second.
 fn first_number_after(gap: &Timestamp) -> u64 {
     let Some(time) = date_time(gap) else { return 0 };
     let year = u64::try_from(time.year() - 2000).unwrap_or(0);
@@ -53,26 +54,27 @@ impl State {
         self.cluster()?.history_gap
     }
 
-    /// The time to record for a new gap. It is after every known change, even if the clock is slow.
+    /// Returns the time for a new gap, which is never before a known change, even if the clock is
+    /// slow.
     pub(crate) fn next_history_gap(&self, now: Timestamp) -> Timestamp {
         let known = [self.last_time, self.history_gap()].into_iter().flatten();
         known.fold(now, later)
     }
 
-    /// The number for an object's next version, given the highest that the managers know.
+    /// Returns an object's next version number, given the highest number known to the managers.
     pub(crate) fn next_version(&self, kind: Kind, id: &str, last: u64) -> u64 {
         let is_older = self.is_older_than_gap(self.payload_meta(kind, id));
         let gap = self
             .history_gap()
             .filter(|_| is_older && self.records_version_history());
-        // After a gap that nobody recorded, only the tasks know of higher numbers. A node's report
-        // must not be able to use up all numbers.
+        // After an unrecorded gap, only tasks reveal the higher numbers. The range is capped so
+        // that a node's report can't exhaust all numbers.
         let in_use = self.versions_in_use(kind, id);
         let highest = in_use.range(last..last + MAX_LOST_VERSIONS).next_back();
         (highest.unwrap_or(&last) + 1).max(gap.as_ref().map_or(0, first_number_after))
     }
 
-    /// The number of the check that follows the latest gap; 0 if there is no gap.
+    /// Returns the number of the check that follows the latest gap, or 0 if there is no gap.
     pub(super) fn check_number(&self) -> u64 {
         self.history_gap().as_ref().map_or(0, micros)
     }
@@ -88,7 +90,7 @@ impl State {
         order_number(task) < self.check_number() && self.is_older_than_gap(task.meta.as_ref())
     }
 
-    /// The numbers of the order and the check that a task's node is sent; 0 means none.
+    /// Returns the order number and check number to send to a task's node, where 0 means none.
     ///
     /// An order from before a gap is never sent, because a node could apply it over newer data.
     pub fn order_for_node(&self, task: &Task) -> (u64, u64) {
@@ -103,7 +105,7 @@ impl State {
         }
     }
 
-    /// Prepares the order in a task that is sent to its node.
+    /// Fills in the order of a task that is about to be sent to its node.
     pub(crate) fn insert_order(&self, task: &mut Task) {
         let (changed, check) = self.order_for_node(task);
         if task.contents.is_some() || check != 0 {
@@ -123,12 +125,13 @@ impl State {
             && can_change(self, task)
     }
 
-    /// The objects that may have newer data in a task's files, until an operator decides.
+    /// Returns the objects for which a task's files may have newer data, pending an operator's
+    /// decision.
     pub fn doubts<'t>(&self, task: &'t Task) -> Vec<(Kind, &'t str, Doubt)> {
         let completed = report_of(task).map_or(0, |report| report.changed);
         let is_unchecked = self.is_unchecked(task);
-        // A node that completed an unknown order reveals a gap that nobody recorded, for example
-        // after a manager's data directory was replaced with a copy.
+        // If a node has completed an unknown order, there was an unrecorded gap, for example
+        // because a manager's data directory was replaced with a copy.
         let is_ahead = completed > order_number(task);
         let gap = if self.predates_gap(task) {
             self.check_number()
@@ -180,7 +183,7 @@ impl State {
             .collect()
     }
 
-    /// Returns true if a task keeps its data for this object until an operator decides.
+    /// Returns true if any task is keeping its data for this object until an operator decides.
     pub(crate) fn awaits_decision(&self, kind: Kind, id: &str) -> bool {
         let mut tasks = self.tasks_with(kind, id);
         tasks.any(|task| {

@@ -1,27 +1,28 @@
-//! The model behind the versions of secrets and configs.
+//! The model behind secret and config versions.
 //!
 //! The state records five kinds of facts, and everything else is derived from them:
 //!
 //! | Fact | Recorded in | Written by |
 //! |---|---|---|
-//! | Which version is current, and the order in which others were | `VersionHistory` | `ChangeVersions`, a deploy |
-//! | Why a version was rejected | `VersionRecord.problem` | a task failure, a rollback |
-//! | What a task was *ordered* to have | `TaskVersions.versions` | its creation, `OrderVersions` |
-//! | What its node *confirmed* | `VersionReport` | the node |
-//! | Which changes the task *received* | `TaskVersions.received` | its creation, a confirmation |
+//! | The current version, and the order of the previous ones | `VersionHistory` | `ChangeVersions` or a deploy |
+//! | Why a version was rejected | `VersionRecord.problem` | A task failure or a rollback |
+//! | What a task was *ordered* to have | `TaskVersions.versions` | Task creation or `OrderVersions` |
+//! | What its node *confirmed* | `VersionReport` | The node |
+//! | Which changes the task *received* | `TaskVersions.received` | Task creation or a confirmation |
 //!
-//! A task *holds* what its node confirmed, or what it started with. Status output, pruning, and
-//! blame for failures all use what a task holds, never what it was ordered to have.
+//! A task *holds* the versions that its node confirmed, or those that it started with. Status
+//! output, pruning, and blame for failures all use what a task holds, never what it was ordered to
+//! have.
 //!
-//! Orders are numbered by time, and a node ignores an order that is older than the last one it
+//! Orders are numbered by time, and a node ignores any order that is older than the last one it
 //! completed. Managers that have lost changes therefore can't revert a task's files.
 //!
-//! A restore leaves a *gap* in the history: tasks may hold versions that the managers don't know.
-//! After a gap, version numbers continue from the time of the gap, so that no number is used
-//! twice. Nodes compare the files of older tasks with the managers' data. A task with different
-//! data is left alone until an operator *decides* which data is right.
+//! A restore leaves a *gap* in the history: tasks may hold versions that the managers don't have.
+//! After a gap, version numbers continue from the time of the gap, so that no number is used twice.
+//! Nodes compare the files of older tasks with the managers' data. A task with different data is
+//! left alone until an operator *decides* which data is right.
 //!
-//! This module has the facts. [`crate::plan::plan_versions`] acts on them, and its model test
+//! This module records the facts. [`crate::plan::plan_versions`] acts on them, and its model test
 //! checks the invariants.
 
 mod gap;

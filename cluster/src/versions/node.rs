@@ -1,22 +1,22 @@
-//! A node's side of an order: what is due for a task's files, and what the node reports.
+//! The node's side of an order: the work that is due on a task's files, and the resulting report.
 
 use prost_types::Timestamp;
 
 use super::{order_number, orders::list_versions, wanted_version};
 use crate::objects::{HeldVersions, Task, VersionReport, tasks::is_wanted};
 
-/// What a node has to do with a task's files.
+/// The work that a node must do on a task's files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FileWork {
-    /// Compare them with the ordered versions.
+    /// Compare the files with the ordered versions.
     Check,
     /// Write the ordered versions, and then send the signal.
     Write,
 }
 
-/// The report is also the node's memory of a task. Each method takes the task as it was sent.
+/// The report is also the node's own record of a task. Each method takes the task as it was sent.
 impl VersionReport {
-    /// The work that the task's order still requires.
+    /// Returns the work that the task's order still requires.
     pub fn due(&self, task: &Task) -> Option<FileWork> {
         let order = task.contents.as_ref().filter(|_| is_wanted(task))?;
         if order.check != 0 && order.check != self.checked {
@@ -26,7 +26,7 @@ impl VersionReport {
         (order.changed > self.changed && !has_given_up).then_some(FileWork::Write)
     }
 
-    /// Records that the program can see the ordered versions from now on.
+    /// Records that the ordered versions may be visible to the program from now on.
     pub fn begin(&mut self, task: &Task) {
         self.fail(task, String::new(), false);
         self.arriving = Some(ordered(task));
@@ -45,7 +45,7 @@ impl VersionReport {
         (self.impossible, self.arriving) = (impossible, None);
     }
 
-    /// Records the result of a check. `found` gives the version in an object's file, which is
+    /// Records the result of a check. `found` returns the version in an object's file, or
     /// [`UNKNOWN_VERSION`](super::UNKNOWN_VERSION) if it matches none that the node was sent.
     pub fn record_check(&mut self, task: &Task, found: impl Fn(&str) -> u64) {
         self.fail(task, String::new(), false);

@@ -1,4 +1,4 @@
-//! What a task was ordered to have, what it holds, and which changes it received.
+//! Tracks what a task was ordered to have, what it holds, and which changes it received.
 
 use std::collections::BTreeSet;
 
@@ -14,33 +14,33 @@ use crate::{
     state::{history::FIRST_VERSION, meta::Stamp},
 };
 
-/// The version of data that a task holds and the managers don't have.
+/// The version number used for data that a task holds but the managers don't have.
 pub const UNKNOWN_VERSION: u64 = 0;
 
 /// A version of a secret or config as it is sent to a task's node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SentVersion<'a> {
-    /// The object's id.
+    /// ID of the secret or config.
     pub object_id: &'a str,
-    /// The id there: that of the object, with the task's after a dot if it is for this task alone. Its
-    /// node prefers it.
+    /// The ID that the node sees. This is the object ID, followed by a dot and the task ID if the
+    /// version is only for this task. Nodes prefer the task-specific ID.
     pub sent_id: String,
-    /// The version.
+    /// The version number.
     pub version: u64,
 }
 
-/// The secrets and configs that a task uses. An object with several targets is repeated.
+/// Returns the secrets and configs that a task uses, once for each target.
 pub fn objects_of(task: &Task) -> impl Iterator<Item = (Kind, &str)> {
     task.spec.as_deref().into_iter().flat_map(payloads_of)
 }
 
-/// The version of a secret or config that a task was ordered to have.
+/// Returns the version of a secret or config that a task was ordered to have.
 pub fn wanted_version(task: &Task, object_id: &str) -> u64 {
     let contents = task.contents.as_ref();
     version_in(contents.map_or(&[], |order| &order.versions), object_id)
 }
 
-/// The version of a secret or config in a task's files, according to its node.
+/// Returns the version of a secret or config in a task's files, according to its node.
 pub fn held_version(task: &Task, object_id: &str) -> u64 {
     let (order, report) = (order_number(task), report_of(task));
     // A program can exit because of new data before its node has confirmed the order.
@@ -67,20 +67,20 @@ pub fn is_confirmed(task: &Task) -> bool {
     order_number(task) == report_of(task).map_or(0, |report| report.changed)
 }
 
-/// The node's report if it says why the task's latest order isn't complete.
+/// Returns the node's report if it explains why the task's latest order isn't complete.
 pub fn order_problem(task: &Task) -> Option<&VersionReport> {
-    // Nodes below feature level 10 don't say which order they attempted.
+    // Nodes below feature level 10 don't report which order they attempted.
     let is_latest = |attempt| attempt == 0 || attempt == order_number(task);
     let report = report_of(task).filter(|_| !is_confirmed(task));
     report.filter(|report| !report.problem.is_empty() && is_latest(report.attempt))
 }
 
-/// The latest report about a task's files.
+/// Returns the latest report about a task's files.
 pub fn report_of(task: &Task) -> Option<&VersionReport> {
     task.status.as_ref()?.contents.as_deref()
 }
 
-/// The number of a task's latest order; 0 if it has none.
+/// Returns the number of a task's latest order, or 0 if it has none.
 pub(crate) fn order_number(task: &Task) -> u64 {
     task.contents.as_ref().map_or(0, |order| order.changed)
 }
@@ -90,7 +90,7 @@ fn version_in(versions: &[ObjectVersion], object_id: &str) -> u64 {
     found.map_or(FIRST_VERSION, |found| found.version)
 }
 
-/// Lists a version for each of a task's objects, sorted by ID and without first versions.
+/// Lists the version of each of a task's objects, sorted by ID. First versions are omitted.
 pub(super) fn list_versions(
     task: &Task,
     version: impl Fn(Kind, &str) -> u64,
@@ -105,8 +105,9 @@ pub(super) fn list_versions(
 }
 
 impl State {
-    /// What a task's node is sent of its secrets or configs: the present versions, and others for this
-    /// task alone if it is to have them. Engines look for configs by the object's id only.
+    /// Returns the secrets or configs to send to a task's node: the current versions, plus a
+    /// task-specific copy of any other version that the task needs. Docker Engines look up configs
+    /// only by object ID.
     pub fn versions_of_task<'a>(
         &'a self,
         task: &'a Task,
@@ -130,8 +131,8 @@ impl State {
         })
     }
 
-    /// The secrets and configs that a node needs, by the ids under which they are sent: those that
-    /// the non-final tasks assigned to it refer to.
+    /// Returns the secrets and configs that a node's live tasks refer to, identified by the IDs
+    /// that they are sent under.
     pub fn assignment_set(&self, node_id: &str) -> AssignmentSet {
         AssignmentSet::of_tasks(self.tasks_of_node(node_id).map(|task| {
             let ids = |kind| {
@@ -160,7 +161,7 @@ impl State {
             .all(|(kind, id)| wanted_version(task, id) == self.current_version(kind, id))
     }
 
-    /// Returns true if a task gets the current versions only through a new order, and may get one.
+    /// Returns true if a task needs a new order to get the current versions, and can be given one.
     pub(crate) fn needs_order(&self, task: &Task) -> bool {
         if !self.records_version_history() {
             return !self.has_current_order(task);
@@ -174,7 +175,7 @@ impl State {
         is_due && self.doubts(task).is_empty()
     }
 
-    /// The versions of a secret or config that tasks hold or were ordered to have.
+    /// Returns the versions of a secret or config that tasks hold or were ordered to have.
     pub(crate) fn versions_in_use(&self, kind: Kind, id: &str) -> BTreeSet<u64> {
         let tasks = || self.tasks_with(kind, id);
         let held = tasks().filter(|_| self.records_version_history());
@@ -185,7 +186,7 @@ impl State {
             .collect()
     }
 
-    /// The number of live tasks that don't hold the current versions of their secrets and configs.
+    /// Counts the live tasks that don't hold the current versions of their secrets and configs.
     pub fn tasks_with_earlier_versions(&self) -> usize {
         let tasks = self
             .versioned()
@@ -197,7 +198,8 @@ impl State {
             .len()
     }
 
-    /// What a new task starts with. The plan has put in `received` what its predecessor held.
+    /// Returns a new task's initial order. The plan has set `received` to what its predecessor
+    /// held.
     pub(crate) fn first_order(&self, task: &Task) -> Option<Box<TaskVersions>> {
         let versions = list_versions(task, |kind, id| self.current_version(kind, id));
         let planned = task
@@ -238,7 +240,7 @@ impl State {
         order
     }
 
-    /// Removes from a node's report what doesn't belong to the task or to the feature level.
+    /// Strips anything from a node's report that doesn't apply to the task or the feature level.
     pub(crate) fn sanitize_report(&self, task: &Task, status: &mut TaskStatus) {
         let Some(report) = &mut status.contents else {
             return;

@@ -1,8 +1,8 @@
-//! Remembers the file that `docker stack deploy` supplied last for a secret or config.
+//! Remembers the last file that `docker stack deploy` supplied for a secret or config.
 //!
-//! Every deploy sends the file again. It creates a version only if the file itself has changed;
-//! otherwise it would undo a manual rotation or a rollback. The original file is version 1. Once
-//! that is pruned or another file is deployed, a keyed digest takes its place.
+//! Every deploy sends the file again, but creates a version only if the file itself has changed.
+//! Otherwise, a deploy would undo a manual rotation or a rollback. The original file is version 1.
+//! Once that version is pruned or another file is deployed, a keyed digest takes its place.
 
 use hmac::{Hmac, KeyInit, Mac};
 use sha2::Sha256;
@@ -19,24 +19,22 @@ use crate::{
     },
 };
 
-/// The label that the Docker CLI puts on every object of a stack.
+/// The label that the Docker CLI puts on every object in a stack.
 pub const STACK_LABEL: &str = "com.docker.stack.namespace";
 
 /// Length of an HMAC-SHA-256 digest, which precedes its key in the slot.
 const DIGEST_BYTES: usize = 32;
 
-/// How a deployed file compares with the one that was deployed before.
+/// How a deployed file compares with the previously deployed file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum StackFile {
-    /// It has the same data.
     Unchanged,
-    /// It has different data.
     Changed,
     /// The original file was pruned before digests were recorded.
     Unknown,
 }
 
-/// The stack that an object belongs to.
+/// Returns the name of the stack that an object belongs to.
 pub(crate) fn stack_of(annotations: Option<&Annotations>) -> Option<&String> {
     annotations?.labels.get(STACK_LABEL)
 }
@@ -47,11 +45,11 @@ fn digest(key: &[u8], data: &[u8]) -> [u8; DIGEST_BYTES] {
 }
 
 impl State {
-    /// Checks a deployed file before its command is proposed. An unchanged file is left out, so that
-    /// data that was pruned doesn't return to the log with every deploy.
+    /// Checks a deployed file before its command is proposed. An unchanged file is stripped from
+    /// the command, so that pruned data isn't written to the log again with every deploy.
     ///
     /// # Errors
-    /// [`Refusal::Invalid`] if the file can't become a version.
+    /// Returns [`Refusal::Invalid`] if the file can't become a version.
     pub fn prepare_deployment(&self, op: &mut Op) -> Result<(), Refusal> {
         let (kind, id, key, spec) = match op {
             Op::UpdateSecret(op) => {
@@ -72,7 +70,7 @@ impl State {
         if key.is_empty() || data.is_empty() {
             return Ok(());
         }
-        // A second stack can use the same name, but it doesn't take the object over.
+        // A second stack can use the same name, but it doesn't take ownership of the object.
         if let (Some(owner), Some(annotations)) =
             (stack_of(self.payload_annotations(kind, id)), annotations)
             && annotations
@@ -95,7 +93,7 @@ impl State {
         self.check_new_data(kind, id, data)
     }
 
-    /// Compares a file with the one that was deployed last for this object.
+    /// Compares a file with the last file that was deployed for this object.
     pub(crate) fn compare_stack_file(&self, kind: Kind, id: &str, data: &[u8]) -> StackFile {
         let is_same = if let Some(stored) = self.version_data(kind, id, DIGEST_SLOT) {
             let Some((known, key)) = stored.split_at_checked(DIGEST_BYTES) else {

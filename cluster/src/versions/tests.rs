@@ -1,5 +1,5 @@
-//! Cases that the model test doesn't reach: data and managers from before feature level 10, gaps
-//! without a restore, and files of other stacks.
+//! Tests cases that the model test doesn't reach: data and managers from before feature level 10,
+//! gaps without a restore, and files from other stacks.
 
 use waxseal_secrets::Kind;
 

@@ -1,7 +1,7 @@
-//! The server's listener: TLS, HTTP/2 and the caller's identity.
+//! The server's listener, which handles TLS, HTTP/2, and the caller's identity.
 //!
-//! Owns the connections from accept to close, and their limits. The services decide what a caller
-//! may do, from the [`Peer`] in each request.
+//! It owns connections from accept to close and enforces their limits. The services authorize each
+//! call based on the [`Peer`] in the request.
 
 mod body;
 mod connection_limit;
@@ -60,7 +60,7 @@ use crate::{
     },
 };
 
-/// Pause after `accept` failed for lack of descriptors or memory.
+/// Delay before retrying after `accept` runs out of file descriptors or memory.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 const ANONYMOUS: Bounds = Bounds {
@@ -70,23 +70,23 @@ const ANONYMOUS: Bounds = Bounds {
     min_idle: limits::ANONYMOUS_IDLE_AFTER,
 };
 
-/// Services and settings of a listener.
+/// A listener's services and settings.
 #[derive(Clone)]
 pub struct Acceptor {
-    /// The services.
+    /// The gRPC services to serve.
     pub routes: Routes,
-    /// TLS settings of new connections. The identity and trust in them are replaced while the
-    /// listener runs.
+    /// TLS settings for new connections. Their identity and trust roots can change while the
+    /// listener is running.
     pub tls: Arc<ServerConfig>,
-    /// Detects that the certificate of an open connection has expired.
+    /// The clock used to detect that an open connection's certificate has expired.
     pub clock: Arc<dyn Clock>,
-    /// Registry of members' connections.
+    /// The registry of member connections.
     pub connections: Connections,
     /// Relays calls to the leader.
     pub relay: Relay,
 }
 
-/// A running listener. Dropping it closes its connections at once.
+/// A running listener. Dropping it closes its connections immediately.
 #[derive(Debug)]
 pub struct Listening {
     address: SocketAddr,
@@ -97,16 +97,16 @@ pub struct Listening {
 }
 
 impl Listening {
-    /// The listener's own address.
+    /// Returns the listener's local address.
     pub fn address(&self) -> SocketAddr {
         self.address
     }
 
-    /// Accepts no more connections, lets running calls finish until `deadline` and closes the rest.
-    /// Session streams do not end by themselves; their service should end them first.
+    /// Stops accepting connections, gives calls in progress until `deadline` to finish, and closes
+    /// the rest. Session streams never end on their own, so their service should end them first.
     pub async fn shutdown(mut self, deadline: Duration) {
         self.draining.cancel();
-        // Aborted only by `drop`.
+        // Only `drop` aborts this task.
         let _ = (&mut self.accepting).await;
         self.connections.close();
         if time::timeout(deadline, self.connections.wait())
@@ -126,12 +126,12 @@ impl Drop for Listening {
     }
 }
 
-/// Listens on an address, with a queue for many that connect at once. An unspecified address of
-/// either family, `0.0.0.0` or `[::]`, means every address of this host, as for a Docker Engine, or
-/// only the IPv4 ones if there is no IPv6.
+/// Listens on an address, with a large backlog for bursts of connections. As in Docker Engine,
+/// either unspecified address (`0.0.0.0` or `[::]`) means all of this host's addresses, or only its
+/// IPv4 addresses if IPv6 is unavailable.
 ///
 /// # Errors
-/// The system's error, for example if the address is in use.
+/// Returns the OS error, for example if the address is already in use.
 pub fn listen(address: SocketAddr) -> io::Result<TcpListener> {
     if !address.ip().is_unspecified() {
         return listen_on(address);
@@ -141,7 +141,7 @@ pub fn listen(address: SocketAddr) -> io::Result<TcpListener> {
         Ok(listener) => Ok(listener),
         Err(error) => {
             let listener = listen_on(SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), port))?;
-            warn!(port, %error, "port is served over IPv4 only");
+            warn!(port, %error, "cannot listen on IPv6; listening on IPv4 only");
             Ok(listener)
         }
     }
@@ -156,13 +156,13 @@ fn listen_on(address: SocketAddr) -> io::Result<TcpListener> {
         // Overrides the host's default (net.ipv6.bindv6only).
         rustix::net::sockopt::set_ipv6_v6only(&socket, false)?;
     }
-    // After a restart, connections of the previous process may still occupy the address.
+    // After a restart, the previous process's connections may still occupy the address.
     socket.set_reuseaddr(true)?;
     socket.bind(address)?;
     socket.listen(limits::LISTEN_BACKLOG)
 }
 
-/// The caller's address, as IPv4 if it is an IPv4-mapped IPv6 address.
+/// Converts an IPv4-mapped IPv6 address to plain IPv4.
 fn canonical(address: SocketAddr) -> SocketAddr {
     match address.ip().to_canonical() {
         IpAddr::V4(ip) => SocketAddr::new(ip.into(), address.port()),
@@ -171,10 +171,10 @@ fn canonical(address: SocketAddr) -> SocketAddr {
 }
 
 impl Acceptor {
-    /// Serves the connections of `listener`.
+    /// Starts serving connections from `listener`.
     ///
     /// # Errors
-    /// If the listener's own address cannot be read.
+    /// Fails if the listener's local address can't be read.
     pub fn serve(self, listener: TcpListener) -> io::Result<Listening> {
         let address = listener.local_addr()?;
         let draining = CancellationToken::new();
@@ -210,9 +210,9 @@ impl Acceptor {
 struct Server {
     context: Arc<ListenerContext>,
     tls: TlsAcceptor,
-    /// Connections whose handshake is not finished.
+    /// Connections with a handshake in progress.
     handshakes: Handshakes,
-    /// Connections of callers that are not members.
+    /// Connections from callers that are not members.
     anonymous: Arc<ConnectionLimit>,
     draining: CancellationToken,
     ended: CancellationToken,
@@ -222,7 +222,7 @@ struct Server {
 /// The HTTP/2 stream, boxed because it moves from one future to the next.
 type Stream = Box<Prefaced<TlsStream<TcpStream>>>;
 
-/// A connection after its handshake.
+/// A connection that has completed its handshake.
 struct Established {
     stream: Stream,
     peer: Arc<Peer>,
@@ -241,8 +241,8 @@ impl Server {
                     else {
                         continue;
                     };
-                    // Boxed, here and below: a future that drives another holds it twice, and a
-                    // task stays as large as the largest future that it ever held.
+                    // Futures are boxed here and below, because a future that drives another stores
+                    // it twice, and a task is always as large as its largest state.
                     let connection = Box::pin(Arc::clone(&self).connection(stream, address, slot));
                     let ended = self.ended.clone();
                     self.tasks.spawn(async move {
@@ -250,15 +250,15 @@ impl Server {
                     });
                 }
                 Err(error) => {
-                    // Most errors concern one connection; the pause is for the others.
-                    warn!(%error, "cannot take a connection");
+                    // Most errors affect only one connection. The delay is for those that don't.
+                    warn!(%error, "failed to accept a connection");
                     time::sleep(ACCEPT_RETRY_DELAY).await;
                 }
             }
         }
     }
 
-    /// Serves a connection from its first byte to its end.
+    /// Serves one connection until it closes.
     async fn connection(self: Arc<Self>, stream: TcpStream, address: SocketAddr, slot: Arc<Slot>) {
         let handshake = Box::pin(self.handshake(stream, address));
         let handshake = time::timeout(limits::HANDSHAKE_TIMEOUT, handshake);
@@ -270,11 +270,11 @@ impl Server {
                 return;
             }
             Some(Err(_)) => {
-                debug!(%address, "handshake took too long");
+                debug!(%address, "handshake timed out");
                 return;
             }
             None => {
-                debug!(%address, "handshake evicted for newer ones");
+                debug!(%address, "handshake evicted by newer connections");
                 return;
             }
         };
@@ -292,9 +292,9 @@ impl Server {
     }
 
     async fn handshake(&self, stream: TcpStream, address: SocketAddr) -> io::Result<Established> {
-        // Without it, small calls wait for delayed acknowledgements.
+        // Otherwise, small calls stall on delayed ACKs.
         stream.set_nodelay(true)?;
-        // Until it sends something, a caller costs only a descriptor.
+        // Until it sends something, a caller costs only a file descriptor.
         time::timeout(limits::FIRST_BYTE_TIMEOUT, stream.peek(&mut [0])).await??;
         let stream = self.tls.accept(stream).await?;
         let chain: Arc<[CertificateDer<'static>]> = stream
@@ -348,8 +348,8 @@ impl Server {
         drop(registration);
     }
 
-    /// Serves a caller without a certificate, or with one that is no longer admitted; the services
-    /// tell the latter why. While it waits for a connection slot it keeps its handshake slot.
+    /// Serves a caller that has no certificate or is no longer admitted, so that the services can
+    /// return the reason. The caller keeps its handshake slot while it waits for a connection slot.
     async fn serve_anonymous(&self, stream: Stream, peer: Arc<Peer>, waiting_slot: Arc<Slot>) {
         let address = peer.address;
         let turn = self.anonymous.acquire(address.ip());
@@ -362,13 +362,13 @@ impl Server {
         let quota = Quota::Anonymous(Arc::clone(&slot));
         tokio::select! {
             () = self.serve(stream, peer, quota, &slot.closed, None) => {}
-            () = slot.idle_too_long() => debug!(%address, "connection without a call; closing it"),
+            () = slot.idle_too_long() => debug!(%address, "closing idle connection"),
             () = time::sleep(limits::ANONYMOUS_CONNECTION_TIMEOUT) => {}
         }
     }
 
-    /// Speaks HTTP/2 until the peer disconnects, `closed` is cancelled or the listener ends.
-    /// Accepts no further calls once `calls_end` is cancelled.
+    /// Serves HTTP/2 until the peer disconnects, `closed` is canceled, or the listener stops. Stops
+    /// accepting new calls once `calls_end` is canceled.
     async fn serve(
         &self,
         stream: Stream,
@@ -387,7 +387,7 @@ impl Server {
             quota,
         };
         let service = hyper::service::service_fn(move |request| {
-            // The box is freed when the answer begins.
+            // The box is freed when the response begins.
             Box::pin(service.clone().answer(request))
         });
         // Streams run in their own tasks, which end with the connection.
@@ -405,7 +405,7 @@ impl Server {
                 outcome = connection.as_mut() => break outcome,
                 () = closed.cancelled() => break Ok(()),
                 () = resets.exceeded.cancelled(), if !draining => {
-                    warn!(%address, "connection resets too many streams; closing it");
+                    warn!(%address, "closing connection after too many stream resets");
                     draining = true;
                     connection.as_mut().graceful_shutdown();
                 }
@@ -426,12 +426,12 @@ impl Server {
     }
 }
 
-/// Kind of caller, which decides the HTTP/2 limits of its connection.
+/// The kind of caller, which determines the connection's HTTP/2 limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Caller {
     Anonymous,
     Node,
-    /// Makes calls for the clients of its API and for the nodes that it relays.
+    /// Managers also make calls on behalf of their API clients and the nodes that they relay.
     Manager,
 }
 
@@ -450,7 +450,7 @@ fn http2_builder(streams: StreamTasks, caller: Caller) -> http2::Builder<StreamT
     let mut builder = http2::Builder::new(streams);
     builder
         .timer(TokioTimer::new())
-        // Each date would add an entry to the HPACK table, and gRPC does not need them.
+        // Each date would add an entry to the HPACK table, and gRPC doesn't need the header.
         .auto_date_header(false)
         .max_header_list_size(limits::HEADER_LIST_LIMIT)
         .max_concurrent_streams(limits::STREAMS_PER_NODE)
@@ -483,7 +483,7 @@ fn http2_builder(streams: StreamTasks, caller: Caller) -> http2::Builder<StreamT
     builder
 }
 
-/// Runs the streams of one connection, and ends them with it.
+/// Runs a connection's streams and cancels them when the connection closes.
 #[derive(Clone)]
 struct StreamTasks {
     ended: CancellationToken,

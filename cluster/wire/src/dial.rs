@@ -1,7 +1,7 @@
 //! Client connections to a manager.
 //!
-//! A connection does not reconnect by itself: its owner learns that it has ended, and decides when
-//! and to which manager to connect again.
+//! A connection doesn't reconnect automatically. Its owner is notified when it closes, and decides
+//! when to reconnect and to which manager.
 
 mod error;
 mod first_byte;
@@ -52,23 +52,23 @@ use crate::{
     },
 };
 
-/// Purpose of a connection, which decides how the manager is verified.
+/// The purpose of a connection, which determines how the manager is verified.
 pub enum Credentials<'a> {
-    /// Fetch the root without verifying the manager; the caller checks the root against the digest
+    /// Fetch the root without verifying the manager. The caller checks the root against the digest
     /// in the join token.
     FetchRoot,
-    /// Request a first certificate: verify the manager, present no certificate.
+    /// Request a first certificate. Verifies the manager but presents no client certificate.
     Join {
-        /// The roots, fetched and checked.
+        /// The root certificates, already fetched and checked.
         trust: &'a Arc<TrustBundle>,
-        /// Checks the validity period of the manager's certificate.
+        /// The clock used to check the validity period of the manager's certificate.
         clock: &'a Arc<dyn Clock>,
     },
-    /// Act as a node: verify the manager, present the node's current certificate.
+    /// Connect as a member. Verifies the manager and presents the node's current certificate.
     Member(&'a Arc<LiveTls>),
 }
 
-/// A connection to one manager; clones share it.
+/// A connection to one manager. Clones share the connection.
 #[derive(Clone)]
 pub struct ManagerChannel {
     requests: http2::SendRequest<Body>,
@@ -82,14 +82,14 @@ pub struct ManagerChannel {
 }
 
 impl ManagerChannel {
-    /// Connects to the manager at `address` (`host:port`), over the first of the host's addresses
-    /// that answers.
+    /// Connects to the manager at `address` (`host:port`), using the first of the host's addresses
+    /// that responds.
     ///
-    /// Returns once the manager has completed the handshake, including the client certificate, and
-    /// answered in HTTP/2.
+    /// Returns once the manager has completed the handshake, accepted any client certificate, and
+    /// responded over HTTP/2.
     ///
     /// # Errors
-    /// [`DialError`] with the cause, after at most 5 s.
+    /// Returns a [`DialError`] with the cause within 5 seconds.
     pub fn dial<'a>(
         address: &'a str,
         credentials: Credentials<'a>,
@@ -116,94 +116,94 @@ impl ManagerChannel {
         })
     }
 
-    /// The manager's address that answered.
+    /// Returns the manager address that responded.
     pub fn peer_address(&self) -> SocketAddr {
         self.peer
     }
 
-    /// Completes when the connection has ended.
+    /// Completes when the connection closes.
     pub async fn closed(&self) {
         self.closed.cancelled().await;
     }
 
-    /// Returns true if the connection has ended.
+    /// Returns true if the connection is closed.
     pub fn is_closed(&self) -> bool {
         self.closed.is_cancelled() || self.requests.is_closed()
     }
 
-    /// The manager's identity from its certificate; `None` if it was not verified.
+    /// Returns the identity in the manager's certificate, or `None` if it wasn't verified.
     pub fn server(&self) -> Option<&NodeIdentity> {
         self.server.as_deref()
     }
 
-    /// Exporter value that binds the proof of a node that reclaims its identity. Present if the
-    /// connection was made without a client certificate, in TLS 1.3.
+    /// Returns the exporter value that a rejoining node's proof of identity is bound to. It is
+    /// available on TLS 1.3 connections without a client certificate.
     pub fn binding(&self) -> Option<&ChannelBinding> {
         self.binding.as_ref()
     }
 
-    /// Waxseal's `RootPath`: the certificates from an earlier root to the current one.
+    /// Returns a client for `RootPath`, which links an earlier root to the current root.
     pub fn root_path(&self) -> RootPathClient<ManagerChannel> {
         RootPathClient::new(self.clone()).max_decoding_message_size(limits::SERVER_MESSAGE_LIMIT)
     }
 
-    /// Waxseal's `Reclaim`: a new certificate by proof of the old key.
+    /// Returns a client for `Reclaim`, which issues a new certificate on proof of the old key.
     pub fn reclaim(&self) -> ReclaimClient<ManagerChannel> {
         ReclaimClient::new(self.clone()).max_decoding_message_size(limits::SERVER_MESSAGE_LIMIT)
     }
 
-    /// Waxseal's `Machines`: what unlocks a manager that restarted.
+    /// Returns a client for `Machines`, which unlocks a manager after a restart.
     pub fn machines(&self) -> MachinesClient<ManagerChannel> {
         MachinesClient::new(self.clone()).max_decoding_message_size(limits::SERVER_MESSAGE_LIMIT)
     }
 
-    /// Seals content for the manager at the other end.
+    /// Returns the keys that seal content for the manager at the other end.
     pub fn sealing(&self) -> &Sealing {
         &self.sealing
     }
 
-    /// swarmkit's `CA`.
+    /// Returns a client for swarmkit's `CA`.
     pub fn ca(&self) -> CaClient<ManagerChannel> {
         CaClient::new(self.clone()).max_decoding_message_size(limits::SERVER_MESSAGE_LIMIT)
     }
 
-    /// swarmkit's `NodeCA`.
+    /// Returns a client for swarmkit's `NodeCA`.
     pub fn node_ca(&self) -> NodeCaClient<ManagerChannel> {
         NodeCaClient::new(self.clone()).max_decoding_message_size(limits::SERVER_MESSAGE_LIMIT)
     }
 
-    /// swarmkit's `Dispatcher`.
+    /// Returns a client for swarmkit's `Dispatcher`.
     pub fn dispatcher(&self) -> DispatcherClient<ManagerChannel> {
         DispatcherClient::new(self.clone()).max_decoding_message_size(limits::CLIENT_MESSAGE_LIMIT)
     }
 
-    /// swarmkit's `LogBroker`.
+    /// Returns a client for swarmkit's `LogBroker`.
     pub fn log_broker(&self) -> LogBrokerClient<ManagerChannel> {
         LogBrokerClient::new(self.clone()).max_decoding_message_size(limits::CLIENT_MESSAGE_LIMIT)
     }
 
-    /// swarmkit's `ResourceAllocator`: places of single containers in networks.
+    /// Returns a client for swarmkit's `ResourceAllocator`, which attaches containers to networks.
     pub fn resource_allocator(&self) -> ResourceAllocatorClient<ManagerChannel> {
         ResourceAllocatorClient::new(self.clone())
             .max_decoding_message_size(limits::SERVER_MESSAGE_LIMIT)
     }
 
-    /// Waxseal's `Engines`: the Docker Engines of other nodes.
+    /// Returns a client for `Engines`, which finds and adopts Docker Engines.
     pub fn engines(&self) -> EnginesClient<ManagerChannel> {
         EnginesClient::new(self.clone()).max_decoding_message_size(limits::SERVER_MESSAGE_LIMIT)
     }
 
-    /// Waxseal's `Raft`: consensus between managers.
+    /// Returns a client for `Raft`, which runs consensus between managers.
     pub fn raft(&self) -> RaftClient<ManagerChannel> {
         RaftClient::new(self.clone()).max_decoding_message_size(limits::SERVER_MESSAGE_LIMIT)
     }
 
-    /// Waxseal's `Control`: other calls between managers.
+    /// Returns a client for `Control`, which handles all other calls between managers.
     pub fn control(&self) -> ControlClient<ManagerChannel> {
         ControlClient::new(self.clone()).max_decoding_message_size(limits::CLIENT_MESSAGE_LIMIT)
     }
 
-    /// Waxseal's `Hello`: versions, features and the manager's time.
+    /// Returns a client for `Hello`, which reports versions, features, and the manager's time.
     pub fn hello(&self) -> HelloClient<ManagerChannel> {
         HelloClient::new(self.clone()).max_decoding_message_size(limits::SERVER_MESSAGE_LIMIT)
     }
@@ -228,7 +228,7 @@ async fn connect(
     let is_verified = name.is_some();
     let (name, authority) = match name {
         Some(name) => (server_name(name)?, Authority::from_static(name)),
-        // An IP address as server name sends no SNI, like the engine for this call.
+        // Using an IP address as the server name omits SNI, as Docker Engine does for this call.
         None => (
             ServerName::IpAddress(peer.ip().into()),
             Authority::from_static("swarm"),
@@ -268,7 +268,7 @@ async fn connect(
         }
     });
     let driver = Arc::new(AbortOnDropHandle::new(driver));
-    // With TLS 1.3 the manager refuses a client certificate only after the handshake.
+    // In TLS 1.3, the manager rejects a client certificate only after the handshake completes.
     match first_byte.await {
         Ok(Ok(())) => {}
         Ok(Err(error)) => return Err(failed(Unreachable::tls(error))),
@@ -290,10 +290,10 @@ async fn connect(
     })
 }
 
-/// Receive window of a stream, in bytes: a large assignment set fits without window updates.
+/// Per-stream receive window in bytes. A large assignment set fits without window updates.
 const STREAM_WINDOW: u32 = 1024 * 1024;
-/// Receive window of a connection, many times that of a stream: a relayed call that its node does
-/// not read must leave room for others.
+/// Per-connection receive window. It is many times the stream window, so that a relayed call that
+/// its node isn't reading doesn't block the others.
 const CONNECTION_WINDOW: u32 = limits::MANAGER_WINDOW;
 
 fn server_name(name: &'static str) -> Result<ServerName<'static>, DialError> {

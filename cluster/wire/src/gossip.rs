@@ -1,7 +1,7 @@
-//! Introduces Docker Engines to each other, by passing the first exchange of their gossip on.
+//! Introduces Docker Engines to each other by proxying their initial gossip exchange.
 //!
-//! The only addresses that an engine tries by itself are those of its managers. Once another engine
-//! has answered, they talk directly. Whoever passes the exchange on sees ciphertext only.
+//! On its own, an engine tries only the addresses of its managers. Once another engine has
+//! responded, the two communicate directly. The proxy sees only ciphertext.
 
 use std::{io, net::IpAddr, time::Duration};
 
@@ -11,18 +11,18 @@ use tokio::{
     time::timeout,
 };
 
-/// The port of the engines' gossip.
+/// Docker Engine's gossip port.
 pub const GOSSIP_PORT: u16 = 7946;
-/// Timeout for a connection to another engine.
+/// Timeout for connecting to another engine.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// Timeout for an exchange: engines give up after 10 s.
+/// Timeout for an exchange. Engines give up after 10 seconds.
 const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(15);
-/// Largest number of bytes in one direction; an exchange has some hundred for each node.
+/// Maximum bytes in each direction. An exchange takes a few hundred bytes per node.
 const MAX_BYTES: u64 = 8 * 1024 * 1024;
-/// Largest number of engines that are tried for one newcomer.
+/// Maximum number of engines to try for each new engine.
 pub const MAX_INTRODUCTIONS: usize = 5;
 
-/// Connects to the first of these engines that answers; `None` if none does.
+/// Connects to the first of these engines that responds. Returns `None` if none does.
 pub async fn connect_engine(engines: impl IntoIterator<Item = IpAddr>) -> Option<TcpStream> {
     for address in engines.into_iter().take(MAX_INTRODUCTIONS) {
         let connecting = TcpStream::connect((address, GOSSIP_PORT));
@@ -33,10 +33,10 @@ pub async fn connect_engine(engines: impl IntoIterator<Item = IpAddr>) -> Option
     None
 }
 
-/// Passes the exchange of a newcomer on to another engine.
+/// Proxies a new engine's gossip exchange to another engine.
 ///
 /// # Errors
-/// If it ends early, or takes too long.
+/// Fails if the exchange is interrupted or times out.
 pub async fn introduce(newcomer: TcpStream, other: TcpStream) -> io::Result<()> {
     timeout(EXCHANGE_TIMEOUT, pass_on(newcomer, other)).await?
 }

@@ -1,7 +1,7 @@
-//! gRPC between nodes and managers, swarmkit's services and Waxseal's own: messages, conversion,
-//! client connections and the server's listener.
+//! gRPC between nodes and managers, for both swarmkit's services and Waxseal's own. This crate has
+//! the messages, conversions, client connections, and the server's listener.
 
-/// swarmkit's services and messages. The objects in them are those of the cluster state.
+/// swarmkit's services and messages. They use the same object types as the cluster state.
 #[expect(missing_docs, reason = "the fields are documented in proto/")]
 #[allow(clippy::all, unreachable_pub, reason = "generated")]
 pub mod swarmkit {

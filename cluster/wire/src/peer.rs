@@ -1,4 +1,4 @@
-//! The caller of a request: address, identity and certificates.
+//! The address, identity, and certificates of a request's caller.
 
 use std::{net::SocketAddr, sync::Arc};
 
@@ -8,35 +8,35 @@ use waxseal_ca::{NodeIdentity, reclaim::ChannelBinding};
 
 use crate::tls::sealing::Sealing;
 
-/// The caller of a request, found in the request's extensions.
+/// The caller of a request, stored in the request's extensions.
 ///
-/// For a relayed call this is the original caller, not the relaying manager.
+/// For a relayed call, this is the original caller, not the relaying manager.
 ///
-/// `identity` comes from the verified certificate. The callee must look up in its node table
-/// whether that node is still a member, and in which role.
+/// `identity` comes from the verified certificate. The service must check its node table to see
+/// whether the node is still a member, and in which role.
 #[derive(Clone, Debug)]
 pub struct Peer {
     /// Remote address of the connection.
     pub address: SocketAddr,
-    /// From the client certificate; absent when none was presented.
+    /// The identity in the client certificate, or `None` if the caller presented none.
     pub identity: Option<NodeIdentity>,
-    /// The certificates presented, leaf first; empty when there were none.
+    /// The caller's certificates, leaf first. Empty if it presented none.
     pub chain: Arc<[CertificateDer<'static>]>,
-    /// Node id of the manager that relayed the call, if one did.
+    /// Node ID of the manager that relayed the call, if any.
     pub relayed_by: Option<String>,
-    /// Exporter value that binds the proof of a node that reclaims its identity. Present for TLS
-    /// 1.3 connections without a client certificate. For a relayed call the relaying manager, whose
-    /// certificate is verified, supplies it.
+    /// The exporter value that a rejoining node's proof of identity is bound to. It is set for TLS
+    /// 1.3 connections without a client certificate. For a relayed call, it comes from the relaying
+    /// manager, whose certificate has been verified.
     pub binding: Option<ChannelBinding>,
-    /// Seals content for the caller; present on a manager's own connection.
+    /// The keys that seal content for the caller. Set only on a direct connection from a manager.
     pub sealing: Option<Arc<Sealing>>,
 }
 
 impl Peer {
-    /// The caller of `request`.
+    /// Returns the caller of `request`.
     ///
     /// # Errors
-    /// `Internal` if the request did not come through an [`Acceptor`](crate::Acceptor).
+    /// Returns `Internal` if the request didn't come through an [`Acceptor`](crate::Acceptor).
     pub fn of<T>(request: &Request<T>) -> Result<&Peer, Status> {
         request
             .extensions()
@@ -45,20 +45,20 @@ impl Peer {
             .ok_or_else(|| Status::internal("the request has no peer"))
     }
 
-    /// Seals content for the caller, which must be a manager.
+    /// Returns the keys that seal content for the caller, which must be a manager.
     ///
     /// # Errors
-    /// `PermissionDenied` if the connection is not a manager's.
+    /// Returns `PermissionDenied` if the connection is not from a manager.
     pub fn sealing(&self) -> Result<&Sealing, Status> {
         self.sealing.as_deref().ok_or_else(|| {
-            Status::permission_denied("Permission denied: this call is for managers")
+            Status::permission_denied("Permission denied: only managers can make this call")
         })
     }
 
-    /// The caller's identity.
+    /// Returns the caller's identity.
     ///
     /// # Errors
-    /// `Unauthenticated` if the caller presented no certificate.
+    /// Returns `Unauthenticated` if the caller presented no certificate.
     pub fn member(&self) -> Result<&NodeIdentity, Status> {
         self.identity.as_ref().ok_or_else(|| {
             Status::unauthenticated("this call needs a node certificate; join the cluster first")

@@ -1,13 +1,13 @@
-//! Cleans text from peers for logs, errors and tables.
+//! Sanitizes text from peers for use in logs, errors, and tables.
 
 use waxseal_cluster::is_harmless;
 
-/// Limit on the bytes of a peer's text that are shown.
+/// Maximum number of bytes of a peer's text to display.
 pub const PEER_TEXT_LIMIT: usize = 256;
 
-/// `text` with control characters escaped, cut at [`PEER_TEXT_LIMIT`] bytes.
+/// Escapes control characters in `text` and truncates it to [`PEER_TEXT_LIMIT`] bytes.
 ///
-/// A final `…`, which does not count towards the limit, shows that text was cut.
+/// Truncated text ends with `…`, which isn't included in the limit.
 pub fn peer_text(text: &str) -> String {
     let mut shown = String::with_capacity(text.len().min(PEER_TEXT_LIMIT));
     for character in text.chars() {
@@ -31,7 +31,7 @@ pub fn clean_name(name: &mut String) {
     clean(name, is_harmless);
 }
 
-/// Like [`clean_name`], for text that may have several lines.
+/// Like [`clean_name`], but allows line breaks and tabs.
 pub fn clean_text(text: &mut String) {
     clean(text, |character| {
         is_harmless(character) || matches!(character, '\n' | '\r' | '\t')
@@ -69,7 +69,7 @@ mod tests {
     fn long_text_is_cut_between_characters() {
         let shown = peer_text(&"é".repeat(1000));
         assert_eq!(shown, format!("{}…", "é".repeat(128)));
-        // An escape is shown whole or not at all.
+        // An escape sequence is never cut in the middle.
         let shown = peer_text(&"\n".repeat(1000));
         assert_eq!(shown, format!("{}…", "\\n".repeat(128)));
     }

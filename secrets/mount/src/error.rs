@@ -1,4 +1,4 @@
-//! Errors while a task's view of the file system is set up.
+//! Errors from setting up a task's view of the file system.
 
 use std::io;
 use std::path::PathBuf;
@@ -7,16 +7,16 @@ use std::path::PathBuf;
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum MountError {
-    /// Two files of a task have the same path.
-    #[error("two files have the target `{path}`; give each its own")]
+    /// Two of a task's files have the same path.
+    #[error("two files have the same target `{path}`; give each file a unique target")]
     Duplicate {
-        /// The place.
+        /// The mount target.
         path: PathBuf,
     },
-    /// A file is to be mounted on a directory, or a directory on a file.
-    #[error("`{path}` is a {found}, and a {wanted} is to be mounted there")]
+    /// A file would be mounted on a directory, or a directory on a file.
+    #[error("cannot mount a {wanted} at `{path}`, which is a {found}")]
     WrongType {
-        /// The place.
+        /// The mount target.
         path: PathBuf,
         /// The type of the existing entry.
         found: &'static str,
@@ -24,31 +24,31 @@ pub enum MountError {
         wanted: &'static str,
     },
     /// A component of a file's path is not a directory.
-    #[error("nothing can be mounted at `{path}`: `{at}` is not a directory")]
+    #[error("cannot mount at `{path}`: `{at}` is not a directory")]
     NotADirectory {
-        /// The place.
+        /// The mount target.
         path: PathBuf,
         /// The component that is not a directory.
         at: PathBuf,
     },
     /// A component of a file's path is a dangling symbolic link.
-    #[error("nothing can be mounted at `{path}`: the symbolic link `{at}` leads nowhere")]
+    #[error("cannot mount at `{path}`: `{at}` is a dangling symbolic link")]
     Dangling {
-        /// The place.
+        /// The mount target.
         path: PathBuf,
-        /// The link.
+        /// The dangling link.
         at: PathBuf,
     },
-    /// The path is in one of the kernel's file systems.
-    #[error("nothing can be mounted at `{path}`: /proc and /sys are the kernel's")]
+    /// The path is under `/proc` or `/sys`.
+    #[error("cannot mount at `{path}`: /proc and /sys are reserved for the kernel")]
     Reserved {
-        /// The place.
+        /// The mount target.
         path: PathBuf,
     },
     /// A directory has too many entries to be mirrored.
     #[error(
-        "`{path}` has more than {limit} entries and cannot be mirrored for the file in it; choose \
-         a smaller directory for that"
+        "cannot add a file to `{path}` because the directory has more than {limit} entries and is \
+         too large to mirror; choose a target in a smaller directory"
     )]
     TooManyEntries {
         /// The directory.
@@ -57,7 +57,7 @@ pub enum MountError {
         limit: usize,
     },
     /// The task has too many files.
-    #[error("a task may have {limit} files, and this one has {count}")]
+    #[error("the task has {count} files, which exceeds the limit of {limit}")]
     TooManyFiles {
         /// The number of files.
         count: usize,
@@ -65,9 +65,9 @@ pub enum MountError {
         limit: usize,
     },
     /// The task's files are too large.
-    #[error("the files of a task may have {limit} bytes together, and these have {bytes}")]
+    #[error("the task's files total {bytes} bytes, which exceeds the limit of {limit} bytes")]
     TooManyBytes {
-        /// Their total size.
+        /// The total size of the files.
         bytes: u64,
         /// [`MAX_TASK_BYTES`](waxseal_secrets::MAX_TASK_BYTES).
         limit: u64,
@@ -75,35 +75,35 @@ pub enum MountError {
     /// The source of a bind mount does not exist.
     #[error("the bind source `{path}` does not exist on this node; create it or change the mount")]
     SourceMissing {
-        /// The source.
+        /// The bind source.
         path: PathBuf,
     },
-    /// The source of a bind mount belongs to the daemon, or contains hidden files of the daemon.
+    /// The source of a bind mount belongs to the daemon, or would expose the daemon's hidden files.
     #[error(
-        "the bind source `{path}` is, or shows without its mounts, what belongs to this node's \
-         daemon; choose another source"
+        "the bind source `{path}` would expose files that belong to this node's daemon; choose \
+         another source"
     )]
     Hidden {
-        /// The source.
+        /// The bind source.
         path: PathBuf,
     },
     /// The user namespace has no mapping for the owner.
     #[error(
-        "`{path}` cannot belong to {uid}:{gid}: without root this node has one uid, which tasks \
-         see as 0"
+        "cannot set the owner of `{path}` to {uid}:{gid}: this node runs without root, so it has \
+         only one UID, which tasks see as 0"
     )]
     Owner {
         /// The file's path.
         path: PathBuf,
-        /// The uid asked for.
+        /// The requested UID.
         uid: u32,
-        /// The gid asked for.
+        /// The requested GID.
         gid: u32,
     },
-    /// The kernel refused to mount a new `/proc`, as it does where parts of `/proc` are hidden.
-    #[error("the kernel refuses a fresh /proc")]
+    /// The kernel denied a new `/proc` mount, which happens if parts of `/proc` are masked.
+    #[error("the kernel does not allow mounting a new /proc")]
     ProcRefused {
-        /// The kernel's answer.
+        /// The OS error.
         #[source]
         source: io::Error,
     },
@@ -112,16 +112,16 @@ pub enum MountError {
     Step {
         /// The failed step.
         doing: &'static str,
-        /// The path that it concerned.
+        /// The path involved.
         path: PathBuf,
-        /// The kernel's answer.
+        /// The OS error.
         #[source]
         source: io::Error,
     },
 }
 
 impl MountError {
-    /// Returns true if the request itself is invalid on this node, so that a retry fails too.
+    /// Returns true if the request itself is invalid on this node, so retrying won't help.
     pub fn is_refusal(&self) -> bool {
         !matches!(self, Self::Step { .. } | Self::ProcRefused { .. })
     }

@@ -1,13 +1,12 @@
-//! A native task's view of the file system, and hardening of processes that hold secrets.
+//! A native task's view of the file system, and hardening for processes that hold secrets.
 //!
-//! Linux only. This crate owns the system calls that start a task: namespaces, the tmpfs with a
-//! task's files, mirrored directories, forking a process of one thread, capabilities, signals,
-//! locked pages. It makes no decisions about tasks. It needs `unsafe` for these calls; each block
-//! states why it is sound.
+//! Linux only. This crate makes the system calls that start a task: namespaces, the tmpfs with a
+//! task's files, mirrored directories, forking, capabilities, signals, and page locking. It makes
+//! no decisions about tasks. These calls need `unsafe`, and each block explains why it is sound.
 //!
-//! The order of use, in a process of one thread: [`fork`] (with a pid namespace), in the child
-//! [`View::enter`], then the view's own methods. Each of them changes the view of this process and
-//! its descendants, and nothing on the host.
+//! From a single-threaded process, call [`fork`] with a PID namespace. In the child, call
+//! [`View::enter`] and then the view's methods. Each method affects only this process and its
+//! descendants, never the host.
 
 mod change;
 mod error;

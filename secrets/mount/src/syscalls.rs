@@ -1,4 +1,4 @@
-//! Thin wrappers of the mount system calls: detached trees that are attached by descriptor.
+//! Thin wrappers around the system calls that create detached mounts and attach them by descriptor.
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
@@ -11,27 +11,25 @@ use rustix::mount::{
     open_tree, unmount,
 };
 
-/// The source of each tmpfs of this crate, as `mount` shows it.
+/// The source name of every tmpfs that this crate creates, as shown by `mount`.
 pub(crate) const SOURCE: &str = "waxseal";
 
-/// Options of a new tmpfs.
 pub(crate) struct TmpfsOptions {
-    /// Size limit in bytes, rounded up to pages by the kernel; 0 is the kernel's default.
+    /// Size limit in bytes, which the kernel rounds up to pages. 0 uses the kernel's default.
     pub(crate) bytes: u64,
-    /// Limit on inodes, including its root; `None` is the kernel's default.
+    /// Maximum number of inodes, including the root. `None` uses the kernel's default.
     pub(crate) inodes: Option<u64>,
-    /// Permission bits of its root.
+    /// Permission bits of the root directory.
     pub(crate) mode: u32,
-    /// Owner and group of its root.
+    /// Owner and group of the root directory.
     pub(crate) owner: Option<(u32, u32)>,
-    /// Requests that its pages are never swapped out.
+    /// Requests that the pages never be swapped out.
     pub(crate) noswap: bool,
-    /// Restrictions of the mount.
     pub(crate) flags: MountAttrFlags,
 }
 
-/// Creates a detached tmpfs. Also returns whether the kernel accepted `noswap`, which needs version
-/// 6.4 and fails with EINVAL in a user namespace.
+/// Creates a detached tmpfs. Also returns whether the kernel accepted `noswap`, which requires
+/// Linux 6.4 and fails with EINVAL in a user namespace.
 pub(crate) fn new_tmpfs(options: &TmpfsOptions) -> io::Result<(OwnedFd, bool)> {
     let fs = fsopen("tmpfs", FsOpenFlags::FSOPEN_CLOEXEC)?;
     let set = |key: &str, value: String| fsconfig_set_string(fs.as_fd(), key, value);
@@ -80,7 +78,7 @@ pub(crate) fn attach_over(tree: BorrowedFd<'_>, target: BorrowedFd<'_>) -> io::R
     Ok(move_mount(tree, "", target, "", flags)?)
 }
 
-/// Attaches a detached tree at `path`, relative to `dir`; links are not followed.
+/// Attaches a detached tree at `path`, relative to `dir`, without following symbolic links.
 pub(crate) fn attach(tree: BorrowedFd<'_>, dir: BorrowedFd<'_>, path: &Path) -> io::Result<()> {
     Ok(move_mount(
         tree,
@@ -96,7 +94,7 @@ pub(crate) fn attach_at(tree: BorrowedFd<'_>, path: &Path) -> io::Result<()> {
     attach(tree, CWD, path)
 }
 
-/// Detaches a mount; copies of it stay. Leaves the process in `/`.
+/// Detaches a mount without affecting its clones. Changes the working directory to `/`.
 pub(crate) fn detach(mount: BorrowedFd<'_>) -> io::Result<()> {
     rustix::process::fchdir(mount)?;
     unmount(".", UnmountFlags::DETACH)?;
@@ -129,8 +127,8 @@ fn set_attributes(mount: BorrowedFd<'_>, set: u64, clear: u64, recursive: bool) 
     if recursive {
         at |= libc::AT_RECURSIVE;
     }
-    // SAFETY: the path is a NUL-terminated literal, the attributes live through the call, and
-    // their size is passed along.
+    // SAFETY: the path is a NUL-terminated literal, the attributes outlive the call, and their size
+    // is passed with them.
     let answer = unsafe {
         libc::syscall(
             libc::SYS_mount_setattr,
@@ -148,7 +146,7 @@ fn set_attributes(mount: BorrowedFd<'_>, set: u64, clear: u64, recursive: bool) 
     }
 }
 
-/// Restrictions for mounts that only hold data.
+/// Returns the restrictions for mounts that hold only data.
 pub(crate) fn data_mount_flags() -> MountAttrFlags {
     MountAttrFlags::MOUNT_ATTR_NOSUID
         | MountAttrFlags::MOUNT_ATTR_NODEV

@@ -1,4 +1,4 @@
-//! A reload signal reaches every program that expects it, and no other program.
+//! Tests that a reload signal reaches every program that expects it, and no other program.
 
 #![expect(clippy::unwrap_used, reason = "a test")]
 
@@ -30,7 +30,7 @@ const POLLING: &str = "block(SIGHUP); ready()
 while SIGHUP not in signal.sigpending(): time.sleep(0.05)
 reloaded()";
 
-/// Python programs that SIGHUP would end.
+/// Python programs that SIGHUP would kill.
 const PLAIN: &str = "ready(); time.sleep(60)";
 const WAITS_FOR_ANOTHER: &str = "block(SIGTERM); ready(); signal.sigwait([SIGTERM])";
 const BLOCKS_IN_ONE_THREAD: &str = "
@@ -55,7 +55,7 @@ impl Program {
         Self::start(Command::new("python3").args(["-c", &format!("{PRELUDE}{code}")]))
     }
 
-    /// Runs Python code under a copy of tini with this name.
+    /// Runs Python code under tini, which is started with the program name `name`.
     fn under_init(name: &str, code: &str) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let init = dir.path().join(name);

@@ -1,6 +1,6 @@
-//! Tests what a task sees of the file system. Each case runs in a forked process with its own
-//! namespaces: as root, and again without root in a user namespace. Forking needs a process of one
-//! thread, so this binary has its own `main`.
+//! Tests a task's view of the file system. Each case runs in a forked process with its own
+//! namespaces, first as root and then as an unprivileged user in a user namespace. Forking requires
+//! a single-threaded process, so this binary has its own `main`.
 
 #![expect(clippy::unwrap_used, reason = "a test")]
 
@@ -92,7 +92,7 @@ fn run_unprivileged(name: &str) -> bool {
     again.status().is_ok_and(|status| status.success())
 }
 
-/// Runs a case as pid 1 of a new pid namespace and compares the host's mounts before and after.
+/// Runs a case as PID 1 of a new PID namespace, and compares the host's mounts before and after.
 fn run(case: fn(&Host<'_>), root: bool) -> bool {
     let dir = tempfile::tempdir().unwrap();
     let dir_path = dir.path().canonicalize().unwrap();
@@ -136,7 +136,7 @@ fn secret(name: &str, data: &str) -> TaskFile {
     file("/run/secrets", name, 0o400, data)
 }
 
-/// Returns the options of the mount at exactly `path`, and of its file system.
+/// Returns the mount options and file system options of the mount at exactly `path`.
 fn mount_options(path: &str) -> Option<(String, String)> {
     let table = fs::read_to_string("/proc/thread-self/mountinfo").unwrap();
     let found = table
@@ -186,7 +186,7 @@ fn default_secret(host: &Host<'_>) {
     assert_eq!(report.mirrored, [Path::new("/run")]);
     assert_eq!(report.needs_locking, !tmpfs.noswap());
     assert_eq!(report.lock_failure, None);
-    // The host's own entries are still there and the same.
+    // The host's own entries are still there, unchanged.
     for entry in fs::read_dir("/run").unwrap() {
         entry.unwrap().metadata().unwrap();
     }
@@ -252,7 +252,7 @@ fn one_directory(host: &Host<'_>) {
     assert_eq!([read("link"), read("sub/inner")], ["3", "inner"]);
     assert_eq!(fs::read_link(at("link")).unwrap(), Path::new("old"));
     assert_eq!(fs::metadata(host.dir).unwrap().mode() & 0o7777, 0o751);
-    // Bound entries are the host's own.
+    // Bind-mounted entries are the host's actual files.
     fs::write(at("sub/inner"), "changed").unwrap();
     let mut mirrored = view.report().mirrored.clone();
     mirrored.sort();
@@ -276,7 +276,7 @@ fn nested(host: &Host<'_>) {
     }])
     .unwrap();
     fs::write(at("scratch/pad/file"), "x").unwrap();
-    // Without a size it has the kernel's default limit, and shows it.
+    // Without a size, the tmpfs gets and reports the kernel's default limit.
     view.tmpfs(&[TmpfsMount {
         target: at("scratch/wide").into(),
         bytes: 0,
@@ -457,7 +457,7 @@ fn hidden(host: &Host<'_>) {
     assert_sealed(at("socket").to_str().unwrap());
     assert_eq!(connect(&at("socket")), Some(libc::ECONNREFUSED));
     assert!(view.report().mirrored.is_empty());
-    // A file created there afterwards does not reveal anything.
+    // Creating a file there afterward doesn't reveal anything.
     view.files(&[secret(at("beside/a").to_str().unwrap(), MARKER)])
         .unwrap();
     view.files(&[secret(at("b").to_str().unwrap(), MARKER)])
@@ -467,7 +467,7 @@ fn hidden(host: &Host<'_>) {
     assert_eq!(view.report().mirrored, [at("beside"), host.dir.to_owned()]);
 }
 
-/// A restarted daemon creates its socket again.
+/// A restarted daemon recreates its socket.
 fn covers_outlive(host: &Host<'_>) {
     let paths = daemon(host);
     let socket = host.dir.join("socket");

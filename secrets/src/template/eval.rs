@@ -1,5 +1,5 @@
-//! Evaluates a template. Each action is evaluated at most once, so evaluation ends, and everything
-//! that functions read and write is counted.
+//! Evaluates a template. Each action is evaluated at most once, so evaluation always terminates.
+//! All bytes that functions read and write are counted against a limit.
 
 use zeroize::Zeroizing;
 
@@ -25,7 +25,7 @@ pub(super) fn expand<'v>(
         work: 0,
     };
     evaluator.nodes(nodes)?;
-    // Allocated once: a growing buffer leaves copies behind.
+    // Allocate once, because a growing buffer leaves copies behind.
     let mut whole = Zeroizing::new(Vec::with_capacity(evaluator.bytes));
     for part in &evaluator.parts {
         whole.extend_from_slice(part.as_slice());
@@ -79,7 +79,7 @@ impl<'v> Evaluator<'v> {
         self.bytes = self.bytes.saturating_add(part.as_slice().len());
         if self.bytes > self.limit {
             let fault = TemplateFault::TooMuch {
-                what: "too many bytes after expansion",
+                what: "too many bytes in the expanded template",
                 most: self.limit,
             };
             return Err(TemplateError {
@@ -158,7 +158,7 @@ impl<'v> Evaluator<'v> {
         self.count(read, line)?;
         let value = match function {
             Function::Secret | Function::Config | Function::Env => {
-                // Errors only name a target that is written in the template.
+                // Errors name a target only if it is a literal in the template.
                 let written = match call.arguments.first() {
                     Some(Operand::Text(text)) => str::from_utf8(text).ok(),
                     _ => None,
@@ -174,7 +174,8 @@ impl<'v> Evaluator<'v> {
         Ok(value)
     }
 
-    /// `and` returns the first empty argument, `or` the first non-empty one, else the last.
+    /// `and` returns the first empty argument and `or` the first non-empty one. Both default to the
+    /// last.
     fn short_circuit(
         &mut self,
         call: &'v Call<'_>,
@@ -209,7 +210,7 @@ impl<'v> Evaluator<'v> {
         let content = match function {
             Function::Secret => self.files.secret(name),
             Function::Config => self.files.config(name),
-            // As in the engine, a missing variable is empty.
+            // As in Docker Engine, a missing variable is empty.
             _ => Some(self.files.env(name).unwrap_or_default()),
         };
         let content = content.ok_or_else(|| TemplateFault::NoTarget {
@@ -223,7 +224,7 @@ impl<'v> Evaluator<'v> {
         self.work = self.work.saturating_add(bytes);
         if self.work > MAX_TEMPLATE_WORK_BYTES {
             let fault = TemplateFault::TooMuch {
-                what: "too many bytes read and written by functions",
+                what: "too many bytes read and written by template functions",
                 most: MAX_TEMPLATE_WORK_BYTES,
             };
             return Err(TemplateError { line, fault });

@@ -9,7 +9,7 @@ use super::{
     value::{Bytes, Value},
 };
 
-/// A function, with Go's name for it.
+/// A template function, named as in Go.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Function {
     Secret,
@@ -34,7 +34,7 @@ pub(super) enum Function {
     Urlquery,
 }
 
-/// All functions with their names, and their least and greatest number of arguments.
+/// Each function with its name and its minimum and maximum number of arguments.
 const FUNCTIONS: [(&str, Function, usize, usize); 20] = [
     ("secret", Function::Secret, 1, 1),
     ("config", Function::Config, 1, 1),
@@ -58,7 +58,7 @@ const FUNCTIONS: [(&str, Function, usize, usize); 20] = [
     ("urlquery", Function::Urlquery, 1, usize::MAX),
 ];
 
-/// The names of all functions, for messages.
+/// Returns the names of all functions, for error messages.
 pub(super) fn names() -> String {
     FUNCTIONS.map(|(name, ..)| name).join(", ")
 }
@@ -78,14 +78,14 @@ impl Function {
         matches!(self, Function::Secret | Function::Config | Function::Env)
     }
 
-    /// Least and greatest number of arguments.
+    /// Returns the minimum and maximum number of arguments.
     pub(super) fn arity(self) -> (usize, usize) {
         let (_, _, least, most) = self.entry();
         (least, most)
     }
 
     fn entry(self) -> (&'static str, Function, usize, usize) {
-        // The table is in the order of the variants; a test checks it.
+        // The table is in the same order as the variants, which a test verifies.
         FUNCTIONS[self as usize]
     }
 
@@ -96,8 +96,8 @@ impl Function {
         }
     }
 
-    /// Calls the function. The evaluator handles `secret`, `config` and `env`, which need the task,
-    /// and `and` and `or`, which do not evaluate all arguments.
+    /// Calls the function. The evaluator itself handles `secret`, `config`, and `env`, which need
+    /// the task, as well as `and` and `or`, which short-circuit.
     pub(super) fn call<'v>(self, arguments: &[Value<'v>]) -> Result<Value<'v>, TemplateFault> {
         match self {
             Function::Join => self.join(arguments),
@@ -116,7 +116,7 @@ impl Function {
             Function::Html => Ok(made(escape_html(&print(arguments)))),
             Function::Urlquery => Ok(made(escape_query(&print(arguments)))),
             Function::Secret | Function::Config | Function::Env | Function::And | Function::Or => {
-                Err(self.fault("is not called like this"))
+                Err(self.fault("cannot be called this way"))
             }
         }
     }
@@ -124,7 +124,7 @@ impl Function {
     pub(super) fn text<'a>(self, value: &'a Value<'_>) -> Result<&'a [u8], TemplateFault> {
         match value {
             Value::Text(text) => Ok(text.as_slice()),
-            _ => Err(self.fault("takes strings only")),
+            _ => Err(self.fault("accepts only strings")),
         }
     }
 
@@ -155,7 +155,7 @@ impl Function {
             (Value::Text(one), Value::Text(other)) => Ok(one.as_slice().cmp(other.as_slice())),
             (Value::Number(one), Value::Number(other)) => Ok(one.cmp(other)),
             (Value::Bool(one), Value::Bool(other)) => Ok(one.cmp(other)),
-            _ => Err(self.fault("compares strings with strings and numbers with numbers only")),
+            _ => Err(self.fault("can compare only two strings or two numbers")),
         }
     }
 
@@ -165,7 +165,7 @@ impl Function {
         holds: impl Fn(Ordering) -> bool,
     ) -> Result<Value<'v>, TemplateFault> {
         if matches!(arguments[0], Value::Bool(_)) {
-            return Err(self.fault("compares strings with strings and numbers with numbers only"));
+            return Err(self.fault("can compare only two strings or two numbers"));
         }
         self.compared(&arguments[0], &arguments[1])
             .map(|order| Value::Bool(holds(order)))
@@ -176,19 +176,19 @@ impl Function {
             Value::Text(text) => text.as_slice().len(),
             Value::Labels(labels) => labels.len(),
             Value::Number(_) | Value::Bool(_) => {
-                return Err(self.fault("takes strings and .Service.Labels only"));
+                return Err(self.fault("accepts only a string or .Service.Labels"));
             }
         };
         i64::try_from(length)
             .map(Value::Number)
-            .map_err(|_| self.fault("takes strings and .Service.Labels only"))
+            .map_err(|_| self.fault("accepts only a string or .Service.Labels"))
     }
 
-    /// Returns the label, or an empty string if it is absent, as in Go. `.Service.Labels.KEY` is an
-    /// error in that case.
+    /// Returns the label, or an empty string if it is missing, as in Go. In contrast,
+    /// `.Service.Labels.KEY` fails for a missing label.
     fn label<'v>(self, arguments: &[Value<'v>]) -> Result<Value<'v>, TemplateFault> {
         let [Value::Labels(labels), Value::Text(key)] = arguments else {
-            return Err(self.fault("takes .Service.Labels and the key of a label only"));
+            return Err(self.fault("accepts only .Service.Labels and a label key"));
         };
         let value = str::from_utf8(key.as_slice())
             .ok()
@@ -212,7 +212,9 @@ impl Function {
                         Value::Bool(_) | Value::Labels(_) => kind == b'v',
                     };
                     if !fits {
-                        return Err(self.fault("has a verb of another kind than its value"));
+                        return Err(
+                            self.fault("has a verb that doesn't match the type of its value")
+                        );
                     }
                     value.printed().into_owned()
                 }
@@ -227,7 +229,7 @@ impl Function {
         Ok(made(concat(&parts)))
     }
 
-    /// Checks that a format has supported verbs only, and as many as there are values.
+    /// Checks that a format string has only supported verbs, and exactly one for each value.
     pub(super) fn check_format(self, format: &[u8], values: usize) -> Result<(), TemplateFault> {
         let mut count = 0;
         for verb in verbs(format) {
@@ -245,14 +247,14 @@ impl Function {
     }
 }
 
-const MISCOUNTED: &str = "has not as many values as verbs";
-const NO_SUCH_VERB: &str = "knows the verbs %s, %v, %d and %% only, without flags and widths";
+const MISCOUNTED: &str = "needs exactly one value for each verb";
+const NO_SUCH_VERB: &str = "supports only the verbs %s, %v, %d, and %%, without flags or widths";
 
-/// A part of a format of `printf`.
+/// A segment of a `printf` format string.
 enum Verb<'f> {
     Text(&'f [u8]),
     Percent,
-    /// `s`, `v` or `d`.
+    /// `s`, `v`, or `d`.
     Value(u8),
     NotOffered,
 }
@@ -281,7 +283,7 @@ fn made<'v>(bytes: Zeroizing<Vec<u8>>) -> Value<'v> {
     Value::Text(Bytes::Made(bytes))
 }
 
-/// Allocated once: a growing buffer leaves copies behind.
+/// Allocates once, because a growing buffer leaves copies behind.
 fn concat(parts: &[&[u8]]) -> Zeroizing<Vec<u8>> {
     let length = parts.iter().map(|part| part.len()).sum();
     let mut whole = Zeroizing::new(Vec::with_capacity(length));
@@ -291,7 +293,7 @@ fn concat(parts: &[&[u8]]) -> Zeroizing<Vec<u8>> {
     whole
 }
 
-/// Go's `print`: adds a blank between two values that are both not strings.
+/// Implements Go's `print`, which adds a space between two values if neither is a string.
 fn print(values: &[Value<'_>]) -> Zeroizing<Vec<u8>> {
     let printed: Vec<_> = values.iter().map(Value::printed).collect();
     let is_text = |index: usize| matches!(values[index], Value::Text(_));
@@ -305,7 +307,7 @@ fn print(values: &[Value<'_>]) -> Zeroizing<Vec<u8>> {
     concat(&parts)
 }
 
-/// Go's `println`: adds blanks between all values, and a newline.
+/// Implements Go's `println`, which adds spaces between all values and appends a newline.
 fn println(values: &[Value<'_>]) -> Zeroizing<Vec<u8>> {
     let printed: Vec<_> = values.iter().map(Value::printed).collect();
     let mut parts: Vec<&[u8]> = Vec::with_capacity(2 * values.len() + 1);
@@ -339,10 +341,10 @@ fn escape_html(text: &[u8]) -> Zeroizing<Vec<u8>> {
     whole
 }
 
-/// Escapes text for the query of a URL; a blank becomes a plus sign.
+/// Escapes text for a URL query. A space becomes a plus sign.
 fn escape_query(text: &[u8]) -> Zeroizing<Vec<u8>> {
     const HEXADECIMAL: &[u8; 16] = b"0123456789ABCDEF";
-    // Each byte has at most three characters.
+    // Each byte expands to at most three characters.
     let mut escaped = Zeroizing::new(Vec::with_capacity(3 * text.len()));
     for byte in text {
         match byte {

@@ -8,16 +8,15 @@ const CLOSING: &[u8] = b"}}";
 const COMMENT_OPENING: &[u8] = b"/*";
 const COMMENT_CLOSING: &[u8] = b"*/";
 
-/// A part of a template.
 pub(super) enum Item<'t> {
     Text(&'t [u8]),
     Action { line: usize, tokens: Vec<Token<'t>> },
 }
 
-/// A token of an action. Blanks are tokens too, since Go requires them between arguments.
+/// A token in an action. Whitespace is a token too, because Go requires it between arguments.
 pub(super) enum Token<'t> {
     Blank,
-    /// With the dot: `.ID`.
+    /// A field name including its dot, such as `.ID`.
     Field(&'t str),
     Name(&'t str),
     Text(Zeroizing<Vec<u8>>),
@@ -27,13 +26,12 @@ pub(super) enum Token<'t> {
     Pipe,
 }
 
-/// Splits a template into its parts.
 pub(super) struct Lexer<'t> {
     rest: &'t [u8],
     line: usize,
-    /// Set if the previous action ended with a trim marker.
+    /// True if the previous action ended with a trim marker.
     trims: bool,
-    /// Set if the next part is an action whose opening delimiter was read.
+    /// True if the opening delimiter of the next action has already been consumed.
     is_action_next: bool,
 }
 
@@ -49,7 +47,7 @@ impl<'t> Lexer<'t> {
         }
     }
 
-    /// Returns the next part; skips comments.
+    /// Returns the next item, skipping comments.
     pub(super) fn next(&mut self) -> Lexed<Option<Item<'t>>> {
         loop {
             if !self.is_action_next {
@@ -85,7 +83,7 @@ impl<'t> Lexer<'t> {
         self.error(TemplateFault::NotOffered { construct })
     }
 
-    /// Consumes bytes and counts their lines.
+    /// Consumes bytes and updates the line number.
     fn take(&mut self, count: usize) -> &'t [u8] {
         let (taken, rest) = self.rest.split_at(count.min(self.rest.len()));
         self.rest = rest;
@@ -115,11 +113,11 @@ impl<'t> Lexer<'t> {
 
     fn comment(&mut self) -> Lexed<()> {
         self.take(COMMENT_OPENING.len());
-        let end = find(self.rest, COMMENT_CLOSING)
-            .ok_or_else(|| self.malformed("a comment without its end"))?;
+        let end =
+            find(self.rest, COMMENT_CLOSING).ok_or_else(|| self.malformed("unclosed comment"))?;
         self.take(end + COMMENT_CLOSING.len());
         if !self.closing() {
-            return Err(self.malformed("a comment does not end the action"));
+            return Err(self.malformed("comment ends before the closing delimiter"));
         }
         Ok(())
     }
@@ -151,11 +149,11 @@ impl<'t> Lexer<'t> {
 
     fn token(&mut self) -> Lexed<Token<'t>> {
         let Some(first) = self.rest.first().copied() else {
-            return Err(self.malformed("an action without its end"));
+            return Err(self.malformed("unclosed action"));
         };
         match first {
             blank if is_blank(blank) => {
-                // One blank at a time: the last may belong to a trim marker.
+                // Consume one space at a time, because the last one may belong to a trim marker.
                 self.take(1);
                 Ok(Token::Blank)
             }
@@ -181,12 +179,12 @@ impl<'t> Lexer<'t> {
                 let name = self.word(0)?;
                 Ok(Token::Name(name))
             }
-            _ => Err(self.malformed("a character that cannot stand in an action")),
+            _ => Err(self.malformed("unexpected character in action")),
         }
     }
 
-    /// Consumes letters, digits and underscores after `skip` bytes. A character that may end a word
-    /// must follow.
+    /// Consumes letters, digits, and underscores after `skip` bytes. The next character must be a
+    /// valid word terminator.
     fn word(&mut self, skip: usize) -> Lexed<&'t str> {
         let after = self.rest.get(skip..).unwrap_or_default();
         let length = after
@@ -199,16 +197,16 @@ impl<'t> Lexer<'t> {
             Some(byte) => is_blank(*byte) || b".,|:()".contains(byte) || end.starts_with(CLOSING),
         };
         if !ends {
-            return Err(self.malformed("a character that cannot stand in a name"));
+            return Err(self.malformed("unexpected character in name"));
         }
         let word = self.take(skip + length);
-        str::from_utf8(word).map_err(|_| self.malformed("a name that is not text"))
+        str::from_utf8(word).map_err(|_| self.malformed("name is not valid UTF-8"))
     }
 
     fn field(&mut self) -> Lexed<Token<'t>> {
         let field = self.word(1)?;
         match field {
-            "." => Err(self.not_offered(". alone")),
+            "." => Err(self.not_offered("a bare dot")),
             _ if field.as_bytes()[1].is_ascii_digit() => {
                 Err(self.not_offered("numbers other than decimal integers"))
             }
@@ -222,7 +220,7 @@ impl<'t> Lexer<'t> {
         let digits = &word[sign..];
         let is_decimal = !digits.is_empty()
             && digits.bytes().all(|byte| byte.is_ascii_digit())
-            // Leading zeros make it octal.
+            // A leading zero means octal.
             && (digits == "0" || !digits.starts_with('0'))
             && !self.rest.starts_with(b".");
         match word.parse() {
@@ -231,11 +229,10 @@ impl<'t> Lexer<'t> {
         }
     }
 
-    /// Consumes a string between backquotes. It has no escapes, and carriage returns are dropped,
-    /// as in Go.
+    /// Consumes a backquoted string. As in Go, it has no escapes, and carriage returns are dropped.
     fn raw(&mut self) -> Lexed<Zeroizing<Vec<u8>>> {
         let length = self.rest[1..].iter().position(|byte| *byte == b'`');
-        let length = length.ok_or_else(|| self.malformed("a string without its end"))?;
+        let length = length.ok_or_else(|| self.malformed("unterminated string"))?;
         let raw = self.take(length + 2);
         let mut text = Zeroizing::new(Vec::with_capacity(length));
         text.extend(raw[1..=length].iter().filter(|byte| **byte != b'\r'));
@@ -246,7 +243,7 @@ impl<'t> Lexer<'t> {
         let mut end = 1;
         loop {
             match self.rest.get(end) {
-                None | Some(b'\n') => return Err(self.malformed("a string without its end")),
+                None | Some(b'\n') => return Err(self.malformed("unterminated string")),
                 Some(b'"') => break,
                 Some(b'\\') => end += 2,
                 Some(_) => end += 1,
@@ -254,13 +251,13 @@ impl<'t> Lexer<'t> {
         }
         let quoted = self.take(end + 1);
         let inside = quoted.get(1..end).unwrap_or_default();
-        let text = str::from_utf8(inside)
-            .map_err(|_| self.malformed("a string that is not UTF-8 text"))?;
-        unescape(text).ok_or_else(|| self.malformed("an unknown escape in a string"))
+        let text =
+            str::from_utf8(inside).map_err(|_| self.malformed("string is not valid UTF-8"))?;
+        unescape(text).ok_or_else(|| self.malformed("invalid escape sequence in string"))
     }
 }
 
-/// Resolves the escapes of Go's interpreted strings; `None` for an invalid escape.
+/// Decodes the escapes in a Go interpreted string. Returns `None` for an invalid escape.
 fn unescape(text: &str) -> Option<Zeroizing<Vec<u8>>> {
     // Every escape is at least as long as its value.
     let mut bytes = Zeroizing::new(Vec::with_capacity(text.len()));

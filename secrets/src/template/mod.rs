@@ -1,23 +1,23 @@
-//! Templates in payloads and in fields of a task: the supported part of Go's text/template, which
-//! Docker Engines expand.
+//! Templates in payloads and task fields. This implements a subset of Go's text/template, which
+//! Docker Engine uses.
 //!
 //! | Construct | Supported |
 //! |---|---|
-//! | text, comments, trim markers | as in Go |
-//! | `.Service.ID`, `.Service.Name`, `.Service.Labels`, `.Service.Labels.KEY` | yes |
-//! | `.Node.ID`, `.Node.Hostname`, `.Node.Platform.Architecture`, `.Node.Platform.OS` | yes |
-//! | `.Task.ID`, `.Task.Name`, `.Task.Slot` | yes |
-//! | strings, decimal integers, `true`, `false`, parentheses, pipelines | yes |
-//! | `if`, `else if`, `else`, `end` | yes |
-//! | functions | [`Function`](function::Function); `secret`, `config` and `env` in payloads only |
-//! | `range`, `with`, `define`, `block`, `template`, variables, other functions | refused by name |
+//! | Text, comments, trim markers | Yes, as in Go |
+//! | `.Service.ID`, `.Service.Name`, `.Service.Labels`, `.Service.Labels.KEY` | Yes |
+//! | `.Node.ID`, `.Node.Hostname`, `.Node.Platform.Architecture`, `.Node.Platform.OS` | Yes |
+//! | `.Task.ID`, `.Task.Name`, `.Task.Slot` | Yes |
+//! | Strings, decimal integers, `true`, `false`, parentheses, pipelines | Yes |
+//! | `if`, `else if`, `else`, `end` | Yes |
+//! | Functions | See [`Function`](function::Function). `secret`, `config`, and `env` work only in payloads. |
+//! | `range`, `with`, `define`, `block`, `template`, variables, other functions | No. The error names the construct. |
 //!
-//! Supported constructs expand to the same bytes as in Go, so that a task is the same on engines
-//! and on Waxseal's nodes. There are no loops: each action is evaluated at most once, and the total
+//! Supported constructs expand to the same bytes as in Go, so a task is the same on Docker Engines
+//! and Waxseal nodes. There are no loops, so each action is evaluated at most once. The total
 //! output is limited.
 //!
-//! A payload's text may be secret. Errors name the line and construct, and quote only a target of
-//! `secret` and `config` or a label key that is written in the template itself.
+//! A payload's text may be secret, so errors name only the line and the construct. The only text
+//! that they quote is a literal label key or a literal target of `secret` or `config`.
 
 mod eval;
 mod function;
@@ -31,26 +31,25 @@ use zeroize::Zeroizing;
 
 use parse::Node;
 
-/// Limit on the actions in one template, without the text between them; it limits the parser's
-/// memory.
+/// Maximum number of actions in a template, which bounds the parser's memory use.
 pub const MAX_TEMPLATE_ACTIONS: usize = 10_000;
-/// Limit on the nesting of parentheses and branches.
+/// Maximum nesting depth of parentheses and branches.
 pub const MAX_TEMPLATE_DEPTH: usize = 32;
-/// Limit on what the functions of one expansion read and write, in bytes. The caller limits the
-/// result.
+/// Maximum number of bytes that functions can read and write during one expansion. The caller sets
+/// the limit on the result.
 pub const MAX_TEMPLATE_WORK_BYTES: usize = 16 * 1024 * 1024;
-/// Largest result of a template in a task's env, hostname or mounts, in bytes: the kernel's limit
-/// for one environment string (MAX_ARG_STRLEN).
+/// Maximum expanded size in bytes of a template in a task's environment, hostname, or mounts. This
+/// is the kernel's limit for one environment string (MAX_ARG_STRLEN).
 pub const MAX_FIELD_BYTES: usize = 128 * 1024;
-/// The template driver of Docker Engines.
+/// The name of Docker Engine's template driver.
 pub const TEMPLATE_DRIVER: &str = "golang";
 /// Opening delimiter of an action.
 pub(crate) const OPENING: &[u8] = b"{{";
 
-/// The location of a template.
+/// Where a template appears.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Place {
-    /// A field of the task: an env entry, the hostname, or a part of a mount.
+    /// A task field: an environment variable, the hostname, or part of a mount.
     Field,
     /// The payload of a secret or config.
     Payload,
@@ -58,7 +57,7 @@ pub enum Place {
 
 /// A parsed template.
 ///
-/// It has no `Debug`, since its text may be secret.
+/// It doesn't implement `Debug`, because its text may be secret.
 pub struct Template<'t> {
     nodes: Vec<Node<'t>>,
 }
@@ -67,7 +66,7 @@ impl<'t> Template<'t> {
     /// Parses a template.
     ///
     /// # Errors
-    /// [`TemplateError`] with the line of a malformed or unsupported construct.
+    /// Returns a [`TemplateError`] with the line of a malformed or unsupported construct.
     pub fn parse(text: &'t [u8], place: Place) -> Result<Template<'t>, TemplateError> {
         let nodes = parse::parse(text, place)?;
         Ok(Template { nodes })
@@ -76,7 +75,7 @@ impl<'t> Template<'t> {
     /// Expands the template.
     ///
     /// # Errors
-    /// [`TemplateError`], also if the result has more than `limit` bytes.
+    /// Returns a [`TemplateError`] if evaluation fails or the result exceeds `limit` bytes.
     pub fn expand<'v>(
         &'v self,
         names: &TaskNames<'v>,
@@ -87,12 +86,12 @@ impl<'t> Template<'t> {
     }
 }
 
-/// Returns true if a text contains actions.
+/// Returns true if the text contains template actions.
 pub fn has_actions(text: &[u8]) -> bool {
     text.windows(OPENING.len()).any(|part| part == OPENING)
 }
 
-/// The values of the fields in a template.
+/// The values of the fields that a template can refer to.
 #[derive(Clone, Copy, Debug)]
 pub struct TaskNames<'v> {
     /// `.Service.ID`
@@ -103,31 +102,31 @@ pub struct TaskNames<'v> {
     pub service_labels: &'v BTreeMap<String, String>,
     /// `.Node.ID`
     pub node_id: &'v str,
-    /// `.Node.Hostname`; engines leave it empty in payloads.
+    /// `.Node.Hostname`. Docker Engine leaves it empty in payloads.
     pub node_hostname: &'v str,
-    /// `.Node.Platform.Architecture`; engines leave it empty in payloads.
+    /// `.Node.Platform.Architecture`. Docker Engine leaves it empty in payloads.
     pub node_architecture: &'v str,
-    /// `.Node.Platform.OS`; engines leave it empty in payloads.
+    /// `.Node.Platform.OS`. Docker Engine leaves it empty in payloads.
     pub node_os: &'v str,
     /// `.Task.ID`
     pub task_id: &'v str,
     /// `.Task.Name`
     pub task_name: &'v str,
-    /// `.Task.Slot`: the node's id if the service has no slots.
+    /// `.Task.Slot`, which is the node ID if the service has no slots.
     pub task_slot: &'v str,
 }
 
 /// Access to a task's files and environment, for functions that only payloads may call.
 pub trait TaskFiles {
-    /// The payload of the task's secret with this target name, not expanded.
+    /// Returns the unexpanded payload of the task's secret with this target name.
     fn secret(&self, target: &[u8]) -> Option<&[u8]>;
-    /// The payload of the task's config with this target name, not expanded.
+    /// Returns the unexpanded payload of the task's config with this target name.
     fn config(&self, target: &[u8]) -> Option<&[u8]>;
-    /// The value of the first entry of the task's env with this name, not expanded.
+    /// Returns the unexpanded value of the task's first environment variable with this name.
     fn env(&self, name: &[u8]) -> Option<&[u8]>;
 }
 
-/// For templates in fields, which may not call these functions.
+/// An empty implementation for templates in fields, which can't access files or the environment.
 pub struct NoFiles;
 
 impl TaskFiles for NoFiles {
@@ -144,82 +143,82 @@ impl TaskFiles for NoFiles {
     }
 }
 
-/// A template that is refused or cannot be expanded.
+/// An error from parsing or expanding a template.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("line {line}: {fault}")]
 pub struct TemplateError {
-    /// The line in the template, counted from 1.
+    /// The line number in the template, starting at 1.
     pub line: usize,
-    /// The fault in that line.
+    /// The problem on that line.
     pub fault: TemplateFault,
 }
 
-/// A fault in a template.
+/// A problem in a template.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum TemplateFault {
     /// The template is invalid in Go too.
     #[error("malformed template: {what}")]
     Malformed {
-        /// What is wrong.
+        /// A description of the problem.
         what: &'static str,
     },
-    /// Go supports the construct, Waxseal does not.
-    #[error("`{construct}` is not offered in templates; offered are {OFFERED}")]
+    /// Go supports the construct, but Waxseal doesn't.
+    #[error("templates don't support `{construct}`; use only {OFFERED}")]
     NotOffered {
-        /// Its name.
+        /// The name of the construct.
         construct: &'static str,
     },
     /// No function has this name.
-    #[error("no such function; offered are {}", function::names())]
+    #[error("unknown function; the supported functions are {}", function::names())]
     NoSuchFunction,
-    /// A function for payloads is used in a field.
-    #[error("function `{function}` works in secrets and configs only")]
+    /// A payload-only function is used in a field.
+    #[error("function `{function}` is available only in secrets and configs")]
     PayloadOnly {
-        /// Its name.
+        /// The name of the function.
         function: &'static str,
     },
     /// The field does not exist.
     #[error(
-        "no such field; there are .Service.ID, .Service.Name, .Service.Labels, .Node.ID, \
-         .Node.Hostname, .Node.Platform.Architecture, .Node.Platform.OS, .Task.ID, .Task.Name and \
-         .Task.Slot"
+        "unknown field; the supported fields are .Service.ID, .Service.Name, .Service.Labels, \
+         .Node.ID, .Node.Hostname, .Node.Platform.Architecture, .Node.Platform.OS, .Task.ID, \
+         .Task.Name, and .Task.Slot"
     )]
     NoSuchField,
-    /// Wrong number or kind of arguments.
+    /// A function has the wrong number or type of arguments.
     #[error("function `{function}` {problem}")]
     Arguments {
-        /// Its name.
+        /// The name of the function.
         function: &'static str,
-        /// What is wrong with its arguments.
+        /// A description of the problem.
         problem: &'static str,
     },
-    /// The service lacks a label.
-    #[error("the service has no label{}; add it with docker service update --label-add", quoted(.key.as_deref()))]
+    /// The service doesn't have the requested label.
+    #[error("service label{} not found; add it with `docker service update --label-add`", quoted(.key.as_deref()))]
     NoLabel {
-        /// Its key, if the template names it.
+        /// The label key, if it is a literal in the template.
         key: Option<String>,
     },
     /// The task has no such secret or config.
-    #[error("{kind} target{} not found; name the file that the service gives it", quoted(.target.as_deref()))]
+    #[error("{kind} target{} not found; use the target file name from the service's spec", quoted(.target.as_deref()))]
     NoTarget {
         /// `secret` or `config`.
         kind: &'static str,
-        /// Its target, if the template names it.
+        /// The target, if it is a literal in the template.
         target: Option<String>,
     },
     /// A limit is exceeded.
-    #[error("{what}; at most {most} are allowed")]
+    #[error("{what}; the limit is {most}")]
     TooMuch {
-        /// What exceeds the limit.
+        /// A description of what exceeded the limit.
         what: &'static str,
         /// The limit.
         most: usize,
     },
 }
 
-/// Supported constructs, listed in errors about unsupported ones.
-const OFFERED: &str = "fields, if, else, end, pipelines and functions";
+/// The supported constructs, for error messages.
+const OFFERED: &str = "fields, if, else, end, pipelines, and functions";
 
 fn quoted(name: Option<&str>) -> String {
     name.map_or_else(String::new, |name| format!(" `{name}`"))

@@ -10,7 +10,6 @@ use super::{
     lex::{Item, Lexer, Token},
 };
 
-/// A part of a template.
 pub(super) enum Node<'t> {
     Text(&'t [u8]),
     Print(Pipeline<'t>),
@@ -20,13 +19,13 @@ pub(super) enum Node<'t> {
     },
 }
 
-/// A condition and the part of the template that it includes.
+/// A condition and the nodes that are evaluated if it is true.
 pub(super) struct Branch<'t> {
     pub(super) condition: Pipeline<'t>,
     pub(super) body: Vec<Node<'t>>,
 }
 
-/// An expression: the result of each stage is the last argument of the next.
+/// An expression in which the result of each stage is the last argument of the next.
 pub(super) struct Pipeline<'t> {
     pub(super) line: usize,
     pub(super) first: Stage<'t>,
@@ -68,11 +67,11 @@ pub(super) enum Field<'t> {
     TaskSlot,
 }
 
-/// Keywords of Go's actions that are not supported.
+/// Go action keywords that are not supported.
 const REFUSED_ACTIONS: [&str; 7] = [
     "range", "with", "define", "template", "block", "break", "continue",
 ];
-/// Go's functions that are not supported.
+/// Go functions that are not supported.
 const REFUSED_FUNCTIONS: [&str; 3] = ["call", "js", "slice"];
 
 type Parsed<T> = Result<T, TemplateError>;
@@ -97,7 +96,7 @@ struct Parser<'t> {
     actions: usize,
 }
 
-/// The end of a block.
+/// What terminated a block.
 enum End<'t> {
     Template,
     Block,
@@ -179,7 +178,7 @@ impl<'t> Parser<'t> {
                     otherwise,
                 }),
                 End::Template => Err(self.lexer.malformed("`if` without `end`")),
-                End::Else { line, .. } => Err(malformed(line, "a second `else`")),
+                End::Else { line, .. } => Err(malformed(line, "more than one `else`")),
             };
         }
         Ok(Node::If {
@@ -192,12 +191,12 @@ impl<'t> Parser<'t> {
         skip_blanks(tokens);
         match tokens.next() {
             None => Ok(()),
-            Some(_) => Err(malformed(line, "something after the end of an expression")),
+            Some(_) => Err(malformed(line, "unexpected token at the end of an action")),
         }
     }
 
-    /// Parses an expression, up to the end of the action or a closing parenthesis, which is not
-    /// consumed.
+    /// Parses an expression up to, but not including, a closing parenthesis or the end of the
+    /// action.
     fn pipeline(
         &mut self,
         tokens: &mut Tokens<'t>,
@@ -205,7 +204,11 @@ impl<'t> Parser<'t> {
         depth: usize,
     ) -> Parsed<Pipeline<'t>> {
         if depth > MAX_TEMPLATE_DEPTH {
-            return Err(too_much(line, "nested too deep", MAX_TEMPLATE_DEPTH));
+            return Err(too_much(
+                line,
+                "too many levels of nesting",
+                MAX_TEMPLATE_DEPTH,
+            ));
         }
         let first = self.stage(tokens, line, depth, false)?;
         let mut calls = Vec::new();
@@ -214,7 +217,7 @@ impl<'t> Parser<'t> {
             match self.stage(tokens, line, depth, true)? {
                 Stage::Call(call) => calls.push(call),
                 Stage::Operand(_) => {
-                    return Err(malformed(line, "something other than a function after `|`"));
+                    return Err(malformed(line, "expected a function after `|`"));
                 }
             }
         }
@@ -237,7 +240,7 @@ impl<'t> Parser<'t> {
                 Some(function)
             }
             Some(_) => None,
-            None => return Err(malformed(line, "an expression is missing")),
+            None => return Err(malformed(line, "missing expression")),
         };
         let mut operands = Vec::new();
         if function.is_none() {
@@ -248,7 +251,7 @@ impl<'t> Parser<'t> {
             match tokens.peek() {
                 None | Some(Token::Pipe | Token::Closing) => break,
                 Some(_) if !had_blank => {
-                    return Err(malformed(line, "arguments without a blank between them"));
+                    return Err(malformed(line, "missing space between arguments"));
                 }
                 Some(_) => operands.push(self.operand(tokens, line, depth)?),
             }
@@ -259,7 +262,7 @@ impl<'t> Parser<'t> {
                 (Some(operand), true) => Ok(Stage::Operand(operand)),
                 _ => Err(malformed(
                     line,
-                    "arguments after something that is not a function",
+                    "arguments passed to a value that is not a function",
                 )),
             };
         };
@@ -285,7 +288,7 @@ impl<'t> Parser<'t> {
                 match refused {
                     Some(construct) => TemplateFault::NotOffered { construct },
                     None if matches!(name, "if" | "else" | "end") => TemplateFault::Malformed {
-                        what: "`if`, `else` or `end` within an expression",
+                        what: "unexpected `if`, `else`, or `end` in an expression",
                     },
                     None => TemplateFault::NoSuchFunction,
                 }
@@ -317,23 +320,23 @@ impl<'t> Parser<'t> {
             Some(Token::Name("false")) => Operand::Bool(false),
             Some(Token::Name(name)) => {
                 self.function(name, line)?;
-                let what = "a function among arguments; put it into parentheses";
+                let what = "function used as an argument; enclose the call in parentheses";
                 return Err(malformed(line, what));
             }
             Some(Token::Opening) => {
                 let nested = self.pipeline(tokens, line, depth + 1)?;
                 match tokens.next() {
                     Some(Token::Closing) => Operand::Nested(Box::new(nested)),
-                    _ => return Err(malformed(line, "a parenthesis without its end")),
+                    _ => return Err(malformed(line, "unclosed parenthesis")),
                 }
             }
             Some(Token::Blank | Token::Closing | Token::Pipe) | None => {
-                return Err(malformed(line, "an expression is missing"));
+                return Err(malformed(line, "missing expression"));
             }
         };
         match tokens.peek() {
             Some(Token::Field(_)) => {
-                let construct = "fields of an expression";
+                let construct = "field access on an expression";
                 let fault = TemplateFault::NotOffered { construct };
                 Err(TemplateError { line, fault })
             }
@@ -358,11 +361,11 @@ fn check_call(call: &Call<'_>, is_piped: bool) -> Result<(), TemplateFault> {
     }
     match (function, arguments.first()) {
         (Function::Printf, Some(Operand::Text(format))) => function.check_format(format, count - 1),
-        (Function::Printf, _) => Err(function.fault("wants its format as a string, first")),
-        (Function::Index, Some(Operand::Field(Field::ServiceLabels))) => Ok(()),
-        (Function::Index, _) => {
-            Err(function.fault("takes .Service.Labels and the key of a label only"))
+        (Function::Printf, _) => {
+            Err(function.fault("requires a string literal as its first argument"))
         }
+        (Function::Index, Some(Operand::Field(Field::ServiceLabels))) => Ok(()),
+        (Function::Index, _) => Err(function.fault("accepts only .Service.Labels and a label key")),
         _ => Ok(()),
     }
 }
@@ -384,12 +387,11 @@ fn field<'t>(path: &[&'t str]) -> Result<Field<'t>, TemplateFault> {
     })
 }
 
-/// Returns the entry of `names` that equals `name`.
 fn find_name(names: &[&'static str], name: &str) -> Option<&'static str> {
     names.iter().find(|known| **known == name).copied()
 }
 
-/// Returns true if there were any blanks.
+/// Skips whitespace, and returns true if there was any.
 fn skip_blanks(tokens: &mut Tokens<'_>) -> bool {
     let mut some = false;
     while let Some(Token::Blank) = tokens.peek() {

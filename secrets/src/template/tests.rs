@@ -1,4 +1,4 @@
-//! Compares expansions with those of Docker Engine 20.10, and checks what is refused.
+//! Compares template expansion with Docker Engine 20.10, and checks which templates are rejected.
 
 use super::*;
 
@@ -67,7 +67,7 @@ fn fault(text: &str) -> String {
     expand(text.as_bytes(), 1000).unwrap_err().to_string()
 }
 
-/// Recorded from dockerd 20.10.24 (Go 1.19) as manager and only node of a swarm.
+/// Recorded from dockerd 20.10.24 (Go 1.19), running as the manager of a single-node swarm.
 const ENGINE: [(&str, &str); 54] = [
     ("{{.Service.ID}}", "service1"),
     ("{{.Service.Name}}", "web"),
@@ -229,8 +229,8 @@ fn unsupported_constructs_are_refused_by_name() {
         ("{{1e3}}", "decimal integers"),
         ("{{.5}}", "decimal integers"),
         ("{{99999999999999999999}}", "decimal integers"),
-        ("{{(print 1).ID}}", "fields of an expression"),
-        ("{{\"a\".ID}}", "fields of an expression"),
+        ("{{(print 1).ID}}", "field access on an expression"),
+        ("{{\"a\".ID}}", "field access on an expression"),
         ("{{printf \"%q\" 1}}", "verbs"),
         ("{{printf \"%5d\" 1}}", "verbs"),
         ("{{printf \"%\"}}", "verbs"),
@@ -331,7 +331,7 @@ fn missing_files_and_labels_are_errors() {
     );
     assert!(fault("{{config \"pw\"}}").contains("config target `pw` not found"));
     assert!(fault("{{.Service.Labels.none}}").contains("no label `none`"));
-    // The error shows neither a target computed from a secret nor the text beside it.
+    // The error doesn't reveal a target computed from a secret, or the surrounding text.
     let text = fault("hunter2{{/* hunter2 */}}{{secret (secret \"pw\")}}");
     assert!(text.contains("secret target not found"), "{text}");
     assert!(
@@ -360,7 +360,10 @@ fn fields_cannot_read_files() {
 fn sizes_depth_and_work_are_limited() {
     assert!(expand(b"{{\"abc\"}}d", 4).is_ok());
     let text = expand(b"\n{{\"abc\"}}d", 4).unwrap_err().to_string();
-    assert!(text.contains("too many bytes after expansion"), "{text}");
+    assert!(
+        text.contains("too many bytes in the expanded template"),
+        "{text}"
+    );
     let nested = |depth: usize| {
         format!(
             "{{{{ {}1{} }}}}",

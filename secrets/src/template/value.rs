@@ -1,10 +1,10 @@
-//! The values of expressions in a template: strings, numbers, truth values, labels.
+//! The values of template expressions: strings, numbers, booleans, and labels.
 
 use std::{borrow::Cow, collections::BTreeMap};
 
 use zeroize::Zeroizing;
 
-/// Borrowed bytes, or owned ones that are wiped on drop.
+/// Bytes that are either borrowed, or owned and wiped on drop.
 #[derive(Clone)]
 pub(super) enum Bytes<'v> {
     Lent(&'v [u8]),
@@ -20,7 +20,7 @@ impl Bytes<'_> {
     }
 }
 
-/// The value of an operand, a function or a pipeline.
+/// The value of an operand, function call, or pipeline.
 #[derive(Clone)]
 pub(super) enum Value<'v> {
     Text(Bytes<'v>),
@@ -34,7 +34,7 @@ impl<'v> Value<'v> {
         Value::Text(Bytes::Lent(text.as_bytes()))
     }
 
-    /// The truth value in `if`: false for the empty value of each kind.
+    /// Returns the value's truthiness for `if`. The zero value of each type is false.
     pub(super) fn is_true(&self) -> bool {
         match self {
             Value::Text(text) => !text.as_slice().is_empty(),
@@ -60,7 +60,7 @@ impl<'v> Value<'v> {
         }
     }
 
-    /// Size for the work limit, in bytes.
+    /// Returns the value's size in bytes, for the work limit.
     pub(super) fn weight(&self) -> usize {
         match self {
             Value::Text(text) => text.as_slice().len(),

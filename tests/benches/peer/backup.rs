@@ -1,4 +1,5 @@
-//! Backups of a manager with many secrets, and what writes lose meanwhile. Stock has none.
+//! Measures backups of a manager with many secrets, and their effect on writes. Docker has no
+//! equivalent.
 
 use std::{
     fs,
@@ -18,20 +19,20 @@ use crate::{
     server::{Server, Side},
 };
 
-/// Secrets of 1 KiB in the cluster.
+/// Number of 1 KiB secrets in the cluster.
 const SECRETS: usize = 100_000;
-/// Writes that are measured, and their connections.
+/// Number of measured writes, and the number of connections that send them.
 const WRITES: usize = 8_000;
 const CONNECTIONS: usize = 16;
-/// Until a backup is written.
+/// Timeout for writing a backup.
 const LIMIT: Duration = Duration::from_secs(120);
-/// A public key for which the backups are sealed.
+/// The public key that backups are encrypted to.
 const RECIPIENT: &str = "age1zvkyg2lqzraa2lnjvqej32nkuu0ues2s82hzrye869xeexvn73equnujwj";
 
 pub(crate) fn backup(scene: &Scene, rounds: usize) -> Result<()> {
     let server = Server::start(scene, Side::Ours, "backup", false)?;
     fill(&server, SECRETS)?;
-    // 1. Time and memory of one.
+    // 1. Measure the time and memory of a single backup.
     let (mut times, mut memory) = (Vec::new(), Vec::new());
     for _ in 0..rounds {
         let before = memory_kib(server.pid()?, "VmRSS")?;
@@ -44,7 +45,7 @@ pub(crate) fn backup(scene: &Scene, rounds: usize) -> Result<()> {
         "memory for it, above the idle manager: {:.0} MiB, target < 32 MiB",
         middle(&memory, |kib| *kib as f64 / 1024.0)
     );
-    // 2. Writes, with a backup always under way and without.
+    // 2. Measure writes with and without backups running continuously.
     let mut pairs = Pairs::of(["backups", "none"]);
     for round in 0..rounds {
         let first = SECRETS + 2 * round * WRITES;
@@ -75,7 +76,7 @@ fn writes(server: &Server, first: usize) -> Result<Measured> {
     })
 }
 
-/// Writes one backup to the disk; how long that took.
+/// Writes one backup to disk, and returns how long that took.
 fn write(scene: &Scene, server: &Server) -> Result<Duration> {
     let path = scene.dir().join("backup");
     let mut create = Command::new(&scene.machine().waxseal);

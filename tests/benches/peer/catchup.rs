@@ -1,4 +1,4 @@
-//! A manager that joins a long log.
+//! Measures how a joining manager catches up on a long log.
 
 use std::{
     sync::atomic::{AtomicBool, Ordering},
@@ -18,17 +18,17 @@ use crate::{
     server::{Server, Side},
 };
 
-/// Entries in the log: each a creation of its own, as one connection makes them.
+/// Number of log entries. Secrets are created over one connection, so each gets its own entry.
 const ENTRIES: usize = 100_000;
-/// Creations between two looks at whether the manager has joined.
+/// Number of secrets to create between checks on whether the manager has joined.
 const SLICE: usize = 50;
-/// Creations on a cluster at rest, to compare with.
+/// Number of secrets to create on an idle cluster, as a baseline.
 const CALM: usize = 1_000;
-/// Until the manager has everything.
+/// Timeout for the manager to catch up.
 const PATIENCE: Duration = Duration::from_secs(120);
 
-/// Two managers join one after the other: when one more is a voter, when it answers reads, and
-/// what a creation takes meanwhile.
+/// Joins two managers, one after the other. Measures the time until each is a voter, the time until
+/// it serves reads, and the write latency in the meantime.
 pub(crate) fn catch_up(scene: &Scene) -> Result<()> {
     let first = Server::start(scene, Side::Ours, "long0", false)?;
     let mut next = 0;
@@ -68,7 +68,8 @@ pub(crate) fn catch_up(scene: &Scene) -> Result<()> {
     Ok(())
 }
 
-/// From the request to join until it is a voter, and until it shows what was there before.
+/// Returns the times from the join request until the manager is a voter and until it serves
+/// existing data.
 fn join(first: &Server, server: &Server) -> Result<[Duration; 2]> {
     let name = format!("seen-by-{}", server.remote());
     let body = json!({ "Name": name.replace(':', "-"), "Data": "eA==" });
@@ -82,7 +83,7 @@ fn join(first: &Server, server: &Server) -> Result<[Duration; 2]> {
     Ok([voter, begin.elapsed()])
 }
 
-/// One by one; how long each took.
+/// Creates secrets one at a time, and returns the latency of each.
 fn create(server: &Server, count: usize, next: &mut usize) -> Result<Vec<Duration>> {
     let creations = Creations::from(*next)?;
     *next += count;

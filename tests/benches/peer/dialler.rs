@@ -1,4 +1,4 @@
-//! How joiners and members find a manager: whom they trust, as whom they come.
+//! TLS configuration and dialing for simulated joining nodes and members.
 
 use std::{
     net::{Ipv4Addr, SocketAddr},
@@ -23,7 +23,7 @@ use waxseal_ca::{
 
 use crate::h2::Connection;
 
-/// What all joiners of a cluster share, and all members that trust the same root.
+/// Connection settings shared by a cluster's joining nodes and by members that trust the same root.
 pub(crate) struct Dialler {
     address: SocketAddr,
     trust: Arc<TrustBundle>,
@@ -33,11 +33,11 @@ pub(crate) struct Dialler {
 }
 
 impl Dialler {
-    /// For the manager at `address`, each of whose certificates is verified at the first
-    /// connection.
+    /// Creates a dialer for the manager at `address`. Each of the manager's certificates is
+    /// verified only on first use.
     pub(crate) fn new(address: SocketAddr, trust: Arc<TrustBundle>) -> Result<Dialler> {
         let mut provider = ring::default_provider();
-        // What Go negotiates with either server.
+        // Use the algorithms that Go negotiates with either server.
         provider
             .cipher_suites
             .retain(|suite| suite.suite() == CipherSuite::TLS13_AES_128_GCM_SHA256);
@@ -60,23 +60,23 @@ impl Dialler {
         })
     }
 
-    /// The same with another root.
+    /// Returns a dialer for the same manager that trusts a different root.
     pub(crate) fn trusting(&self, trust: Arc<TrustBundle>) -> Result<Dialler> {
         Dialler::new(self.address, trust)
     }
 
-    /// Whom they trust.
+    /// Returns the trusted roots.
     pub(crate) fn trust(&self) -> &Arc<TrustBundle> {
         &self.trust
     }
 
-    /// A connection of one that has no certificate yet.
+    /// Connects as a node that doesn't have a certificate yet.
     pub(crate) async fn join(&self, source: Option<Ipv4Addr>) -> Result<Connection> {
         let name = ServerName::try_from(CA_SERVER_NAME)?;
         Connection::dial(self.address, source, Arc::clone(&self.joining), name).await
     }
 
-    /// What a member comes with.
+    /// Returns the TLS configuration for a member with this chain and key.
     pub(crate) fn certified(
         &self,
         chain: Vec<CertificateDer<'static>>,
@@ -87,7 +87,7 @@ impl Dialler {
         Ok(Arc::new(finished(config)))
     }
 
-    /// A connection of a member.
+    /// Connects as a member.
     pub(crate) async fn dial(
         &self,
         source: Ipv4Addr,
@@ -115,8 +115,8 @@ fn finished(mut config: ClientConfig) -> ClientConfig {
     config
 }
 
-/// Verifies a manager as a joiner does, each of its certificates once: certificate, name, role,
-/// signature.
+/// Verifies a manager's certificate, name, role, and signature as a joining node does, but only
+/// once per certificate.
 #[derive(Debug)]
 struct FirstTime {
     trust: Arc<TrustBundle>,
@@ -124,11 +124,11 @@ struct FirstTime {
     known: Mutex<Vec<Known>>,
 }
 
-/// A certificate that was verified.
+/// A certificate that has been verified.
 #[derive(Debug)]
 struct Known {
     certificate: CertificateDer<'static>,
-    /// So was a signature that was made with it.
+    /// True if a signature made with this certificate has been verified too.
     has_signed: bool,
 }
 

@@ -1,4 +1,4 @@
-//! A leader that dies or is cut off, and disks that stall.
+//! Measures failover when a leader is killed or partitioned, and the effect of stalled disks.
 
 use std::{fs, thread::sleep, time::Duration};
 
@@ -15,29 +15,29 @@ use crate::{
     server::Side,
 };
 
-/// Leaders of ours that die, and as many that are cut off, for each round that is asked for;
-/// stock's take long to be replaced, and one of each is enough.
+/// Number of Waxseal leaders to kill per round, and the number to partition. Stock leaders are slow
+/// to replace, so one of each is enough for them.
 const OURS_PER_ROUND: usize = 3;
-/// Until a write is acknowledged again.
+/// Timeout for a write to be acknowledged again.
 const PATIENCE: Duration = Duration::from_secs(60);
-/// After a group has settled, before its leader goes.
+/// Pause after the group has settled, before its leader is taken down.
 const REST: Duration = Duration::from_millis(500);
 
-/// A sync that stalls, and how often on the leader and on a follower.
+/// Duration of a stalled sync, and the number of stalls on the leader and on a follower.
 const STALL: Duration = Duration::from_secs(1);
 const STALLS: usize = 5;
-/// Between two stalls.
+/// Pause between stalls.
 const BETWEEN: Duration = Duration::from_millis(500);
 const CLIENTS: usize = 2;
 
-/// How a leader goes.
+/// The way in which a leader fails.
 #[derive(Debug, Clone, Copy)]
 enum End {
     Killed,
     CutOff,
 }
 
-/// The time from the end of a leader to the next acknowledged write.
+/// Measures the time from a leader failure to the next acknowledged write.
 pub(crate) fn failover(scene: &Scene, rounds: usize) -> Result<()> {
     for (side, rounds) in [(Side::Ours, rounds * OURS_PER_ROUND), (Side::Stock, 1)] {
         let switch = Switch::new(scene, MANAGERS as u8)?;
@@ -71,7 +71,7 @@ fn lose_leader(group: &mut Group, switch: &Switch, end: End, round: usize) -> Re
     }
 }
 
-/// The time from the leader's SIGKILL to the next acknowledged write; it is started again.
+/// Kills and restarts the leader. Returns the time from SIGKILL to the next acknowledged write.
 pub(crate) fn kill_leader(group: &mut Group, round: usize) -> Result<Duration> {
     let (leader, asked) = rested(group, round)?;
     group.servers[leader].kill()?;
@@ -80,7 +80,7 @@ pub(crate) fn kill_leader(group: &mut Group, round: usize) -> Result<Duration> {
     Ok(time)
 }
 
-/// Waits until the group has settled; its leader, and another one to ask.
+/// Waits until the group has settled. Returns the leader's index and a client for another manager.
 fn rested(group: &Group, round: usize) -> Result<(usize, Engine)> {
     group.settled()?;
     sleep(REST);
@@ -89,7 +89,7 @@ fn rested(group: &Group, round: usize) -> Result<(usize, Engine)> {
     Ok((leader, asked.engine.clone()))
 }
 
-/// Syncs that take a second, one by one, while secrets are created: how many leaderships began.
+/// Stalls individual syncs for a second while secrets are created, and counts the leader changes.
 pub(crate) fn stall(scene: &Scene) -> Result<()> {
     let options = DaemonOptions {
         faults: true,
@@ -128,12 +128,12 @@ pub(crate) fn stall(scene: &Scene) -> Result<()> {
     Ok(())
 }
 
-/// How often one of them began to lead, as they logged it.
+/// Counts how often any of the managers became the leader, according to their logs.
 fn leaderships(group: &Managers) -> Result<usize> {
     let mut begun = 0;
     for node in &group.nodes {
         let log = fs::read_to_string(node.log())?;
-        let leads = |line: &&str| line.contains("the leader of the swarm changed");
+        let leads = |line: &&str| line.contains("the swarm leader changed");
         begun += log
             .lines()
             .filter(leads)

@@ -1,4 +1,4 @@
-//! Three managers of one cluster.
+//! A cluster with three managers.
 
 use std::{path::Path, time::Duration};
 
@@ -7,18 +7,18 @@ use waxseal_tests::{DaemonOptions, Engine, Scene, leader, settled};
 
 use crate::server::{Server, Side};
 
-/// Managers of a cluster.
+/// Number of managers in a cluster.
 pub(crate) const MANAGERS: usize = 3;
-/// Until a server that starts is a member.
+/// Timeout for a starting server to become a member.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// The managers of one cluster, all of one side.
+/// The managers of one cluster, either all Waxseal or all stock.
 pub(crate) struct Group {
     pub(crate) servers: Vec<Server>,
 }
 
 impl Group {
-    /// On loopback addresses of their own.
+    /// Starts the managers, each on its own loopback address.
     pub(crate) fn start(
         scene: &Scene,
         side: Side,
@@ -29,7 +29,7 @@ impl Group {
         Group::at(scene, side, name, is_autolocked, &places)
     }
 
-    /// One at each of the places.
+    /// Starts one manager for each entry in `places`.
     pub(crate) fn at(
         scene: &Scene,
         side: Side,
@@ -51,29 +51,29 @@ impl Group {
         Ok(group)
     }
 
-    /// All of them, for what measures them together.
+    /// Returns all servers, for measuring them together.
     pub(crate) fn all(&self) -> Vec<&Server> {
         self.servers.iter().collect()
     }
 
-    /// Waits until one leads and all are reachable.
+    /// Waits until there is a leader and all managers are reachable.
     pub(crate) fn settled(&self) -> Result<()> {
         settled(&self.engines())
     }
 
-    /// Which one leads, as one of them says.
+    /// Returns the index of the leader, according to the manager `asked`.
     pub(crate) fn leader(&self, asked: usize) -> Result<usize> {
         leader(&self.engines(), asked)
     }
 
-    /// The leader's socket and a follower's.
+    /// Returns the sockets of the leader and of one follower.
     pub(crate) fn sockets(&self) -> Result<[&Path; 2]> {
         let leader = self.leader(0)?;
         let socket = |index: usize| self.servers[index % MANAGERS].engine.socket();
         Ok([socket(leader), socket(leader + 1)])
     }
 
-    /// Starts one that was killed.
+    /// Restarts a manager that was killed.
     pub(crate) fn revive(&mut self, index: usize) -> Result<()> {
         let server = &mut self.servers[index];
         server.launch()?;
@@ -87,7 +87,8 @@ impl Group {
 }
 
 impl Drop for Group {
-    /// Not in order: a stock manager without a quorum does not end for minutes.
+    /// Kills the servers, because a stock manager without a quorum takes minutes to shut down
+    /// cleanly.
     fn drop(&mut self) {
         for server in &mut self.servers {
             if let Err(error) = server.end() {

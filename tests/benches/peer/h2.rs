@@ -1,5 +1,5 @@
-//! Calls over TLS with as little work as will do: frames of HTTP/2 with constant headers, of the
-//! answers the messages alone. It shares the processors with the server.
+//! A minimal gRPC client over TLS. It sends HTTP/2 frames with constant headers and reads only the
+//! messages of each response, because it shares CPUs with the server.
 
 use std::{
     io::{self, ErrorKind, Read, Write},
@@ -15,7 +15,7 @@ use tokio::net::{TcpSocket, TcpStream};
 use waxseal_ca::CA_SERVER_NAME;
 
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
-/// RFC 9113 section 6.
+/// Frame constants from RFC 9113, section 6.
 mod frame {
     pub(super) const HEAD_BYTES: usize = 9;
     pub(super) const DATA: u8 = 0;
@@ -32,37 +32,37 @@ mod frame {
 }
 /// SETTINGS_INITIAL_WINDOW_SIZE, RFC 9113 section 6.5.2.
 const STREAM_WINDOW_SETTING: u16 = 4;
-/// More than a connection here ever takes, so that no window is ever updated.
+/// More than any benchmark connection transfers, so that window updates are never needed.
 const WINDOW: u32 = 1 << 30;
-/// Before each message: one byte of flags, four of length.
+/// Each message is prefixed with one flag byte and a four-byte length.
 const MESSAGE_HEAD_BYTES: usize = 5;
 
-/// One connection; any number of calls.
+/// A connection that carries any number of calls.
 pub(crate) struct Connection {
     stream: TcpStream,
     tls: ClientConnection,
-    /// Frames that came and were not looked at yet.
+    /// Received frames that haven't been processed yet.
     received: Vec<u8>,
-    /// Frames that go out next.
+    /// Frames waiting to be sent.
     waiting: Vec<u8>,
-    /// Of the last call.
+    /// Stream ID of the most recent call.
     last: u32,
-    /// Calls whose message has come in part.
+    /// Partially received messages, by stream ID.
     partial: Vec<(u32, Vec<u8>)>,
     events: std::collections::VecDeque<Event>,
     is_heard: bool,
 }
 
-/// What came on a call.
+/// An event on the call with the given stream ID.
 pub(crate) enum Event {
-    /// A message.
+    /// A message arrived.
     Message(u32, Vec<u8>),
-    /// The end.
+    /// The call ended.
     End(u32),
 }
 
 impl Connection {
-    /// Connects, from an address if one is given. The handshake goes out with the first call.
+    /// Connects, from `source` if it is given. The handshake is sent with the first call.
     pub(crate) async fn dial(
         address: SocketAddr,
         source: Option<Ipv4Addr>,
@@ -98,14 +98,14 @@ impl Connection {
         })
     }
 
-    /// Whether the handshake is over and the server has answered in HTTP/2.
+    /// Returns true if the handshake is complete and the server has sent HTTP/2 data.
     pub(crate) fn is_heard(&self) -> bool {
         self.is_heard
     }
 
-    /// Begins to call a method, `/SERVICE/METHOD`; what comes of it bears the number.
+    /// Starts a call to `/SERVICE/METHOD`, and returns the stream ID that identifies its events.
     pub(crate) fn open(&mut self, path: &str, request: &impl Message) -> Result<u32> {
-        // Odd numbers are the client's.
+        // Clients use odd stream IDs.
         self.last = if self.last == 0 { 1 } else { self.last + 2 };
         let mut message = vec![0];
         message.extend_from_slice(&u32::try_from(request.encoded_len())?.to_be_bytes());
@@ -116,8 +116,7 @@ impl Connection {
         Ok(id)
     }
 
-    /// Calls a method and takes the message of its answer. What follows the message is not waited
-    /// for.
+    /// Calls a method and returns its response message, without waiting for the trailers.
     pub(crate) async fn call<A: Message + Default>(
         &mut self,
         path: &str,
@@ -133,7 +132,7 @@ impl Connection {
         }
     }
 
-    /// What comes next, on any call. Nothing is lost if this is broken off.
+    /// Returns the next event on any call. This method is cancel safe.
     pub(crate) async fn next(&mut self) -> Result<Event> {
         loop {
             if let Some(event) = self.events.pop_front() {
@@ -145,7 +144,7 @@ impl Connection {
         }
     }
 
-    /// Says good-bye.
+    /// Closes the connection cleanly.
     pub(crate) async fn close(mut self) -> Result<()> {
         self.tls.send_close_notify();
         self.flush().await
@@ -165,7 +164,7 @@ impl Connection {
         Ok(())
     }
 
-    /// Takes in what comes next, of the handshake or of the calls.
+    /// Reads the next handshake or call data from the socket.
     async fn receive(&mut self) -> Result<()> {
         loop {
             match self.tls.read_tls(&mut Raw(&self.stream)) {
@@ -184,7 +183,7 @@ impl Connection {
         Ok(())
     }
 
-    /// Looks at all whole frames.
+    /// Processes all complete frames.
     fn take_frames(&mut self) -> Result<()> {
         let received = take(&mut self.received);
         let mut left = &received[..];
@@ -240,7 +239,7 @@ impl Connection {
     }
 }
 
-/// The socket as it is, for what buffers by itself.
+/// Unbuffered access to the socket, for callers that do their own buffering.
 struct Raw<'a>(&'a TcpStream);
 
 impl Read for Raw<'_> {
@@ -260,7 +259,7 @@ impl Write for Raw<'_> {
 }
 
 fn push_frame(out: &mut Vec<u8>, kind: u8, flags: u8, stream_id: u32, payload: &[u8]) {
-    // Far below 2^24.
+    // Payloads are far smaller than 2^24 bytes.
     let [_, length @ ..] = u32::try_from(payload.len())
         .unwrap_or(u32::MAX)
         .to_be_bytes();
@@ -270,19 +269,19 @@ fn push_frame(out: &mut Vec<u8>, kind: u8, flags: u8, stream_id: u32, payload: &
     out.extend_from_slice(payload);
 }
 
-/// The headers of a call, none of them compressed beyond the static table (RFC 7541 appendix A).
+/// Encodes the headers of a call, compressed only with the static table (RFC 7541, appendix A).
 fn headers(path: &str) -> Result<Vec<u8>> {
     // ":method: POST", ":scheme: https".
     let mut block = vec![0x83, 0x87];
     let mut literal = |name: &[u8], value: &str| -> Result<()> {
         block.extend_from_slice(name);
-        // A length in one byte of which seven bits count.
+        // The length must fit in a seven-bit prefix.
         let length = u8::try_from(value.len()).ok().filter(|bytes| *bytes < 127);
         block.push(length.context("a header is too long")?);
         block.extend_from_slice(value.as_bytes());
         Ok(())
     };
-    // Names by their places in the table: ":authority", ":path", "content-type".
+    // Refer to names by their static table index: ":authority", ":path", and "content-type".
     literal(&[0x01], CA_SERVER_NAME)?;
     literal(&[0x04], path)?;
     literal(&[0x0f, 0x10], "application/grpc")?;

@@ -1,7 +1,7 @@
-//! The cheapest client of the Engine API that there is: it shares the processors with the server.
+//! A minimal Engine API client, kept cheap because it shares CPUs with the server.
 //!
-//! One thread, one connection per client, one request at a time on each; nothing of an answer is
-//! read but its status and its length.
+//! It uses one thread, one connection per client, and one request at a time per connection. It
+//! parses only the status and length of each response.
 
 use std::{
     cell::Cell,
@@ -17,18 +17,18 @@ use tokio::{
     task::LocalSet,
 };
 
-/// Until all requests of one run are answered.
+/// Timeout for all requests of one run.
 const PATIENCE: Duration = Duration::from_secs(300);
 
-/// Requests that differ in their number alone.
+/// A series of requests that differ only in their number.
 pub(crate) trait Requests: 'static {
-    /// Puts the request with this number into the buffer, which held another before.
+    /// Writes the request with this number into `buffer`, which may still hold an earlier request.
     fn write(&self, number: usize, buffer: &mut Vec<u8>);
-    /// The status that each answer must have.
+    /// Returns the status that every response must have.
     fn status(&self) -> &'static [u8; 3];
 }
 
-/// Sends `count` requests over so many connections; how long each took.
+/// Sends `count` requests over this many connections, and returns the latency of each.
 pub(crate) fn run<R: Requests>(
     socket: &Path,
     connections: usize,
@@ -83,7 +83,7 @@ async fn client(
             ensure!(read > 0, "the server closed the connection");
         }
         latencies.push(begin.elapsed());
-        // "HTTP/1.1 ", the status behind it.
+        // The status code follows "HTTP/1.1 ".
         if answer.get(9..12) != Some(requests.status()) {
             bail!("answered {}", String::from_utf8_lossy(&answer));
         }
@@ -91,8 +91,8 @@ async fn client(
     Ok(latencies)
 }
 
-/// Whether an answer is there to its end. As both servers write their headers: in whatever case,
-/// with a length or chunked.
+/// Returns true if the response is complete. Handles the headers of both servers: names in any
+/// case, and either a content length or chunked encoding.
 fn is_whole(answer: &[u8]) -> Result<bool> {
     let Some(head) = find(answer, b"\r\n\r\n") else {
         return Ok(false);

@@ -1,4 +1,4 @@
-//! Nodes that join: each dials, asks for a certificate with a token, waits for it.
+//! Measures joins. Each node connects, requests a certificate with a token, and waits for it.
 
 use std::{
     cell::Cell,
@@ -28,38 +28,38 @@ use crate::{
     server::{Server, Side, order},
 };
 
-/// Joiners at once, joiners per run, and the ratio to reach.
+/// Concurrent joins, joins per run, and the target ratio.
 const JOINS: [(usize, usize, Option<f64>); 3] =
     [(1, 300, None), (16, 1_000, None), (64, 2_000, Some(4.0))];
-/// Until all joiners of one run have their certificates.
+/// Timeout for all nodes of one run to get their certificates.
 const PATIENCE: Duration = Duration::from_secs(120);
 
 pub(crate) const ISSUE: &str = "/docker.swarmkit.v1.NodeCA/IssueNodeCertificate";
 pub(crate) const STATUS: &str = "/docker.swarmkit.v1.NodeCA/NodeCertificateStatus";
 
-/// What all joiners of a cluster know.
+/// The information that every node needs to join a cluster.
 pub(crate) struct Cluster {
     dialler: Dialler,
     token: String,
-    /// The root that the token names.
+    /// The root that the token refers to.
     pub(crate) trust: Arc<TrustBundle>,
 }
 
-/// What a joiner brings, made before the clock starts.
+/// A joining node's key and CSR, generated before the timer starts.
 pub(crate) struct Joiner {
     pub(crate) key: NodeKey,
     pub(crate) csr: String,
 }
 
-/// What a joiner got.
+/// The result of a join.
 pub(crate) struct Joined {
-    /// Which of the joiners.
+    /// Index of the joining node.
     number: usize,
     pub(crate) node_id: String,
     pub(crate) certificate: Vec<u8>,
 }
 
-/// Joins at growing numbers at once.
+/// Measures joins at increasing levels of concurrency.
 pub(crate) fn certify(scene: &Scene, rounds: usize) -> Result<()> {
     let ours = Server::start(scene, Side::Ours, "join", false)?;
     let stock = Server::start(scene, Side::Stock, "join", false)?;
@@ -100,7 +100,7 @@ pub(crate) fn certify(scene: &Scene, rounds: usize) -> Result<()> {
     Ok(())
 }
 
-/// So many nodes join, unmeasured.
+/// Joins `count` nodes without measuring.
 pub(crate) fn fill(server: &Server, count: usize) -> Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -143,7 +143,7 @@ impl Cluster {
         })
     }
 
-    /// A dialler of this cluster's manager that trusts another root.
+    /// Returns a dialer for this cluster's manager that trusts a different root.
     pub(crate) fn dialler_of(&self, trust: Arc<TrustBundle>) -> Result<Dialler> {
         self.dialler.trusting(trust)
     }
@@ -154,9 +154,9 @@ impl Cluster {
         source: Option<Ipv4Addr>,
         csr: &str,
     ) -> Result<Joined> {
-        // 1. A connection without a certificate.
+        // 1. Connect without a certificate.
         let mut connection = self.dialler.join(source).await?;
-        // 2. The request, with the token.
+        // 2. Send the request with the token.
         let request = IssueNodeCertificateRequest {
             role: NodeRole::Worker.into(),
             csr: csr.as_bytes().to_vec(),
@@ -165,7 +165,7 @@ impl Cluster {
         };
         let answer: IssueNodeCertificateResponse = connection.call(ISSUE, &request).await?;
         let node_id = answer.node_id;
-        // 3. The certificate, which the manager holds the call for.
+        // 3. Fetch the certificate. The manager holds the call until it is ready.
         let request = NodeCertificateStatusRequest {
             node_id: node_id.clone(),
         };
@@ -182,7 +182,7 @@ impl Cluster {
         })
     }
 
-    /// Each has a certificate of this cluster for its own key.
+    /// Checks that each node got a certificate from this cluster for its own key.
     fn check(&self, joiners: &[Joiner], joined: &[Joined]) -> Result<()> {
         ensure!(joined.len() == joiners.len(), "some did not join");
         for Joined {
@@ -205,7 +205,7 @@ impl Cluster {
     }
 }
 
-/// All joins, so many at once; what each got and how long each took.
+/// Runs all joins, `at_once` at a time, and returns their results and latencies.
 async fn join_all(
     cluster: &Rc<Cluster>,
     at_once: usize,

@@ -1,4 +1,4 @@
-//! Lists of many objects of each kind.
+//! Measures listing many objects of each kind.
 
 use anyhow::{Context, Result, ensure};
 use waxseal_tests::Scene;
@@ -10,18 +10,18 @@ use crate::{
     server::{Server, Side, order},
 };
 
-/// Objects of each kind.
+/// Number of objects of each kind.
 const OBJECTS: usize = 10_000;
-/// The ratio to reach.
+/// The target ratio.
 const TARGET: f64 = 3.0;
-/// What `docker secret|service|node ls` asks for; nodes count the manager too.
+/// The paths that `docker secret|service|node ls` requests. The node count includes the manager.
 const LISTS: [(&str, usize); 3] = [
     ("/secrets", OBJECTS),
     ("/services?status=true", OBJECTS),
     ("/nodes", OBJECTS + 1),
 ];
 
-/// Lists of secrets, services without tasks, and nodes.
+/// Measures listing secrets, services without tasks, and nodes.
 pub(crate) fn objects(scene: &Scene, rounds: usize) -> Result<()> {
     let ours = Server::start(scene, Side::Ours, "lists", false)?;
     let stock = Server::start(scene, Side::Stock, "lists", false)?;

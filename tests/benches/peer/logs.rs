@@ -1,5 +1,5 @@
-//! `docker service logs` for a container that wrote a million lines: a manager with a Docker Engine
-//! behind it, compared with the same engine version as a stock manager.
+//! Measures `docker service logs` for a container that wrote a million lines. Compares a Waxseal
+//! manager in front of a Docker Engine with the same engine version as a stock manager.
 
 use std::{
     fs,
@@ -18,7 +18,7 @@ use crate::{
 };
 
 const LINES: u32 = 1_000_000;
-/// Time for the container to write all lines.
+/// Timeout for the container to write all lines.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(600);
 /// The slow reader's initial pause. It's long enough for a node with blocked heartbeats to lose its
 /// session.

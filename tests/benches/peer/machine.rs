@@ -1,4 +1,4 @@
-//! What the figures depend on beyond the two programs.
+//! Describes the machine properties that affect the results.
 
 use std::{
     fs::{self, File},
@@ -11,12 +11,12 @@ use anyhow::{Context, Result};
 
 use crate::measure::median;
 
-/// Writes that are timed.
+/// Number of synced writes to time.
 const SYNCS: usize = 200;
-/// About a sealed record with a secret of 1 KiB.
+/// Roughly the size of a sealed record with a 1 KiB secret.
 const RECORD_BYTES: usize = 1536;
 
-/// Prints processors, kernel, file system and the time that a sync takes there.
+/// Prints the CPUs, kernel, file system, and sync latency.
 pub(crate) fn describe(dir: &Path) -> Result<()> {
     let cpus = fs::read_to_string("/proc/cpuinfo")?;
     let model = cpus.lines().find(|line| line.starts_with("model name"));
@@ -41,7 +41,7 @@ pub(crate) fn describe(dir: &Path) -> Result<()> {
     Ok(())
 }
 
-/// How many processes wanted a processor over the last minute.
+/// Returns the one-minute load average.
 pub(crate) fn load() -> Result<String> {
     let load = fs::read_to_string("/proc/loadavg")?;
     Ok(load.split(' ').next().unwrap_or_default().to_owned())

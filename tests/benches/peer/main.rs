@@ -1,21 +1,27 @@
-//! Measures us against a stock Docker Engine: the same client against both in turn, pair by pair.
+//! Benchmarks Waxseal against a stock Docker Engine. The same client runs against each in turn, in
+//! pairs of runs.
 //!
-//! Clients share the processors with the server, so they are one thread of as little work as will
-//! do: constant requests, answers looked at as far as needed. A joiner dials, shakes hands in
-//! TLS 1.3 and makes both gRPC calls; keys and requests are made before the clock starts, every
-//! certificate is checked after it stopped, the manager's own at the first connection.
+//! Clients share CPUs with the server, so they use one thread and do as little work as possible:
+//! requests are constant, and responses are parsed only as far as needed. A joining node connects,
+//! completes a TLS 1.3 handshake, and makes both gRPC calls. Keys and requests are generated before
+//! the timer starts, and issued certificates are verified after it stops. The manager's certificate
+//! is verified on the first connection.
 //!
-//! `cargo bench -p waxseal-tests --bench peer`, as root, with Debian's `docker.io`; it builds the
-//! release binary first. Data lies below `TMPDIR`, so that another disk (or a tmpfs, to see the
-//! processors alone) can be measured. `-- --rounds N` and `-- --only WORD` are understood. One
-//! manager each: `secrets`, `lists`, `objects` (lists of 10,000 of a kind), `joins`, `unlock`.
-//! Three managers each: `managers` (creations and reads), `failover` (leaders that go, disks that
-//! stall), `catchup` (ours alone), `memory` (and unlocking). Fleets of simulated members, of one
-//! manager each: `fleet-joins`, `fleet-idle`, `fleet-rotation` (of the root), `fleet-quarantine`
-//! (ours alone), `fanout` (a service's secret to its tasks), `stack` (in overlay networks, until its
-//! tasks run), `addresses` and `failover-networks` (ours, with networks and without), `contents`
-//! (new data of a secret to running tasks, ours alone). `one-socket` measures a Docker Engine behind our daemon beside the same engine's own socket.
-//! `logs` reads a million lines with `docker service logs`.
+//! Run `cargo bench -p waxseal-tests --bench peer` as root, with Debian's `docker.io` installed. It
+//! builds the release binary first. Data is stored under `TMPDIR`, so you can measure another disk,
+//! or use a tmpfs to measure only the CPU. Pass `-- --rounds N` to set the number of rounds, and
+//! `-- --only WORD` to select one of these parts:
+//!
+//! - One manager: `secrets`, `lists`, `objects` (lists of 10,000 objects), `joins`, and `unlock`.
+//! - Three managers: `managers` (writes and reads), `failover` (lost leaders and stalled disks),
+//!   `catchup` (Waxseal only), and `memory` (including unlocking).
+//! - One manager with a simulated fleet: `fleet-joins`, `fleet-idle`, `fleet-rotation` (root
+//!   rotation), `fleet-quarantine` (Waxseal only), `fanout` (delivering a service's secret to its
+//!   tasks), `stack` (deploying on overlay networks until all tasks run), `addresses` and
+//!   `failover-networks` (Waxseal with and without networks), and `contents` (delivering new secret
+//!   data to running tasks, Waxseal only).
+//! - `one-socket` compares a Docker Engine behind the Waxseal daemon with the engine's own socket.
+//! - `logs` reads a million lines with `docker service logs`.
 
 mod backup;
 mod catchup;
@@ -44,12 +50,12 @@ use std::{env, process::Command, time::Instant};
 use anyhow::{Context, Result, bail, ensure};
 use waxseal_tests::{Scene, scenario};
 
-/// Pairs of runs, unless asked otherwise.
+/// Default number of run pairs.
 const ROUNDS: usize = 3;
-/// So many are the most that loopback ports and the disk are asked to bear.
+/// Maximum number of rounds, which limits the load on loopback ports and the disk.
 const MAX_ROUNDS: usize = 20;
 
-/// Parts that can be measured by themselves.
+/// The parts that can be run individually.
 const PARTS: [&str; 21] = [
     "secrets",
     "lists",
@@ -74,7 +80,7 @@ const PARTS: [&str; 21] = [
     "logs",
 ];
 
-/// What to measure.
+/// The benchmark selection from the command line.
 struct Plan {
     rounds: usize,
     only: Option<String>,
@@ -89,7 +95,7 @@ impl Plan {
         let mut words = env::args().skip(1);
         while let Some(word) = words.next() {
             match word.as_str() {
-                // From cargo.
+                // Cargo passes this flag.
                 "--bench" => {}
                 "--rounds" => {
                     let rounds = words.next().context("--rounds needs a number")?;
@@ -166,8 +172,8 @@ fn measure_part(scene: &Scene, part: &str, rounds: usize) -> Result<()> {
     }
 }
 
-/// The binary that is measured, by the cargo that runs this; without one it must be there. It takes
-/// the place of the release build.
+/// Builds the binary under test with the Cargo that runs this benchmark, replacing the release
+/// build. Without Cargo, the binary must already exist.
 fn build() -> Result<()> {
     let Some(cargo) = env::var_os("CARGO") else {
         return Ok(());

@@ -1,4 +1,5 @@
-//! Secrets created and read with three managers, beside three stock ones and one of ours.
+//! Measures secret writes and reads with three managers, compared with three stock managers and
+//! with a single Waxseal manager.
 
 use std::path::Path;
 
@@ -14,14 +15,14 @@ use crate::{
     server::{Server, Side, order},
 };
 
-/// Connections; secrets per run, ours and stock's; and the ratio to reach.
+/// Number of connections, secrets per run for Waxseal and for Docker, and the target ratio.
 const CREATIONS: [(usize, [usize; 2], f64); 3] = [
     (1, [1_500, 600], 2.0),
     (16, [6_000, 1_200], 2.0),
     (64, [12_000, 2_000], 15.0),
 ];
 
-/// Reads of few secrets first, then creations of many.
+/// Measures reads while there are few secrets, and then the creation of many.
 pub(crate) fn measure_all(scene: &Scene, rounds: usize) -> Result<()> {
     let ours = Group::start(scene, Side::Ours, "three", false)?;
     let stock = Group::start(scene, Side::Stock, "three", false)?;

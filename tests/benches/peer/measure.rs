@@ -1,4 +1,4 @@
-//! Time, processor time and memory of one piece of work.
+//! Measures the elapsed time, CPU time, and memory of a workload.
 
 use std::{
     fs,
@@ -9,30 +9,30 @@ use anyhow::{Context, Result, ensure};
 
 use crate::server::Server;
 
-/// What one side needed for one piece of work.
+/// The resources that one side used for a workload.
 #[derive(Debug, Clone)]
 pub(crate) struct Measured {
-    /// How many were done.
+    /// Number of completed operations.
     pub(crate) count: usize,
-    /// From the first request to the last answer.
+    /// Time from the first request to the last response.
     pub(crate) elapsed: Duration,
-    /// Of each, sorted.
+    /// The latency of each operation, sorted.
     pub(crate) latencies: Vec<Duration>,
-    /// Of the servers' processes.
+    /// CPU time of the server processes.
     pub(crate) server_cpu: Duration,
-    /// Of this process.
+    /// CPU time of this process.
     pub(crate) client_cpu: Duration,
-    /// The most memory that a server's process had meanwhile.
+    /// The highest peak memory of any server process during the workload.
     pub(crate) peak_kib: u64,
 }
 
 impl Measured {
-    /// Done per second.
+    /// Returns the operations per second.
     pub(crate) fn rate(&self) -> f64 {
         self.count as f64 / self.elapsed.as_secs_f64()
     }
 
-    /// The latency that so many percent stayed below.
+    /// Returns the latency at the given percentile.
     pub(crate) fn percentile(&self, percent: usize) -> Duration {
         let last = self.latencies.len().saturating_sub(1);
         let at = (self.latencies.len() * percent / 100).min(last);
@@ -40,8 +40,8 @@ impl Measured {
     }
 }
 
-/// Measures `work`, which answers how long each of its calls took. Of several servers, processor
-/// time is that of all, memory that of the largest.
+/// Measures `work`, which returns the latency of each of its calls. With several servers, CPU time
+/// is the sum and memory is the maximum.
 pub(crate) fn measure(
     servers: &[&Server],
     work: impl FnOnce() -> Result<Vec<Duration>>,
@@ -73,12 +73,12 @@ pub(crate) fn measure(
     })
 }
 
-/// User and system time of a process, in steps of the kernel's clock tick.
+/// Returns the user and system time of a process, at the resolution of the kernel's clock tick.
 pub(crate) fn cpu(pid: u32) -> Result<Duration> {
-    // USER_HZ, which Linux fixes for everything it shows.
+    // This is USER_HZ, which Linux keeps fixed for all values that it exposes.
     const TICK: Duration = Duration::from_millis(10);
     let stat = fs::read_to_string(format!("/proc/{pid}/stat"))?;
-    // The name may have blanks: fields count from behind it, the state being the third.
+    // The name may contain spaces, so count fields from after it. The state is field 3.
     let fields = stat.rsplit(") ").next().unwrap_or_default();
     let mut times = fields.split(' ').skip(11);
     let mut next = || -> Result<u32> { Ok(times.next().context("stat is too short")?.parse()?) };
@@ -86,7 +86,7 @@ pub(crate) fn cpu(pid: u32) -> Result<Duration> {
     Ok(TICK * (user + system))
 }
 
-/// A line of `/proc/PID/status` that is in KiB: `VmRSS`, `VmHWM`.
+/// Reads a value in KiB from `/proc/PID/status`, such as `VmRSS` or `VmHWM`.
 pub(crate) fn memory_kib(pid: u32, name: &str) -> Result<u64> {
     let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
     let line = status.lines().find(|line| line.starts_with(name));
@@ -94,13 +94,13 @@ pub(crate) fn memory_kib(pid: u32, name: &str) -> Result<u64> {
     Ok(number.with_context(|| format!("no {name}"))?.parse()?)
 }
 
-/// From now on the peak counts anew.
+/// Resets a process's peak memory counter.
 pub(crate) fn reset_peak(pid: u32) -> Result<()> {
     let path = format!("/proc/{pid}/clear_refs");
     fs::write(&path, "5").with_context(|| format!("write {path}"))
 }
 
-/// The one in the middle of sorted values.
+/// Returns the median of sorted values.
 pub(crate) fn median<T: Copy>(sorted: &[T]) -> T {
     sorted[sorted.len() / 2]
 }

@@ -1,5 +1,5 @@
-//! What it costs to reach the host's Docker Engine through our daemon's socket, beside the engine's
-//! own, and what the daemon needs for it while nothing happens.
+//! Measures the overhead of reaching the host's Docker Engine through the Waxseal socket instead of
+//! its own, and the daemon's idle cost for providing that.
 
 use std::{
     fs::{self, File},
@@ -23,27 +23,27 @@ use crate::{
     secrets::Gets,
 };
 
-/// Random bytes in the image that is loaded and saved.
+/// Number of random bytes in the image that is loaded and saved.
 const IMAGE_BYTES: u64 = 1 << 30;
-/// Its name.
+/// The name of that image.
 const IMAGE: &str = "large:1";
-/// The most time that a transfer may take, by the same at the engine's own socket: 90 % of the rate.
+/// Target for the transfer time as a multiple of the direct time, which is 90% of the throughput.
 const TRANSFER_TARGET: f64 = 1.11;
-/// Small requests at each socket, in turns of so many.
+/// Number of small requests per socket, and the number sent before switching sockets.
 const REQUESTS: usize = 2_000;
 const TURN: usize = 100;
-/// Runs of `true` in a container through each socket, for each round. They vary by milliseconds.
+/// Number of times per round to exec `true` through each socket. The times vary by milliseconds.
 const EXECS: usize = 300;
-/// The most that a small request or an `exec` may take longer, in ms.
+/// Target for the latency added to a small request or an `exec`, in ms.
 const DELAY_TARGET: f64 = 0.3;
-/// The most that a ping may take, in ms.
+/// Target for the latency of a ping, in ms.
 const PING_TARGET: f64 = 0.5;
-/// Until what the start brought up has settled.
+/// Time for activity to settle after startup.
 const SETTLE: Duration = Duration::from_secs(10);
-/// Time in which nothing happens.
+/// Duration of the idle measurement.
 const IDLE: Duration = Duration::from_secs(30);
 
-/// All figures, with an engine behind the only manager of a cluster.
+/// Runs all measurements with an engine behind a cluster's only manager.
 pub(crate) fn one_socket(scene: &Scene, rounds: usize) -> Result<()> {
     let hosts = EngineSwarm::gated(scene, 1, 0, &[], &[])?;
     let (daemon, engine) = (&hosts.managers.nodes[0], &hosts.engines[0]);
@@ -71,7 +71,7 @@ pub(crate) fn one_socket(scene: &Scene, rounds: usize) -> Result<()> {
     transfers(scene, sockets, daemon.pid()?, rounds)
 }
 
-/// The daemon beside one without an engine.
+/// Compares the idle daemon with a daemon that has no engine.
 fn at_rest(scene: &Scene, daemon: &Waxseal) -> Result<()> {
     let options = DaemonOptions {
         quiet: true,
@@ -119,14 +119,15 @@ fn pings(socket: &Engine, state: &str) -> Result<()> {
     Ok(())
 }
 
-/// Also through a bare relay, which shows what any process in between costs.
+/// Measures `exec` through both sockets and through a bare relay, which shows the cost of any
+/// intermediate process.
 fn execs(scene: &Scene, [daemon, engine]: [&Engine; 2], rounds: usize) -> Result<()> {
     let relay = Engine::new(&scene.dir().join("relay"));
     relay::start(relay.socket(), engine.socket(), 2 * rounds * EXECS)?;
     let sockets = [daemon, &relay, engine];
     let mut times: [(Vec<_>, Vec<_>); 3] = Default::default();
     for turn in 0..rounds * EXECS {
-        // All six orders, as a run leaves work to the next one.
+        // Cycle through all six orders, because each run leaves work behind for the next.
         let step = 1 + turn / 3 % 2;
         for index in [0, 1, 2].map(|place| (turn + place * step) % 3) {
             let (whole, running) = exec(sockets[index])?;
@@ -145,8 +146,8 @@ fn execs(scene: &Scene, [daemon, engine]: [&Engine; 2], rounds: usize) -> Result
     Ok(())
 }
 
-/// The requests of `docker exec rests true`, on two connections as the CLI sends them. Returns the
-/// time for all, and the part of it in which the engine ran the process.
+/// Sends the requests for `docker exec rests true` on two connections, as the CLI does. Returns the
+/// total time, and the part of it during which the engine ran the process.
 fn exec(socket: &Engine) -> Result<(Duration, Duration)> {
     let begin = Instant::now();
     let mut api = socket.connect()?;
@@ -174,14 +175,14 @@ fn exec(socket: &Engine) -> Result<(Duration, Duration)> {
     Ok((begin.elapsed(), running))
 }
 
-/// Prints how much longer the first socket takes than the second, as the median of the pairs.
+/// Prints how much slower the first socket is than the second, as the median over all pairs.
 fn delay(title: &str, latencies: [Vec<Duration>; 2]) {
     let pairs = latencies[0].iter().zip(&latencies[1]);
     let mut more: Vec<f64> = pairs
         .map(|(through, direct)| report::millis(*through) - report::millis(*direct))
         .collect();
     more.sort_unstable_by(f64::total_cmp);
-    // The 95 % confidence interval of a median reaches √n ranks to each side.
+    // The 95% confidence interval of a median extends √n ranks to each side.
     let (middle, reach) = (more.len() / 2, more.len().isqrt());
     let [through, direct] = latencies.map(|mut latencies| {
         latencies.sort_unstable();
@@ -195,7 +196,7 @@ fn delay(title: &str, latencies: [Vec<Duration>; 2]) {
     );
 }
 
-/// `docker load` and `docker save` of a large image through both sockets in turn.
+/// Measures `docker load` and `docker save` of a large image through each socket in turn.
 fn transfers(scene: &Scene, sockets: [&Engine; 2], daemon: u32, rounds: usize) -> Result<()> {
     let docker = &scene.machine().docker()?.cli;
     let file = make_image(scene, docker, sockets[1])?;
@@ -232,7 +233,7 @@ fn transfers(scene: &Scene, sockets: [&Engine; 2], daemon: u32, rounds: usize) -
     Ok(())
 }
 
-/// Makes the image and saves it into a file.
+/// Builds the image and saves it to a file.
 fn make_image(scene: &Scene, docker: &Path, socket: &Engine) -> Result<PathBuf> {
     let root = scene.dir().join("large");
     fs::create_dir(&root)?;
@@ -253,7 +254,7 @@ fn make_image(scene: &Scene, docker: &Path, socket: &Engine) -> Result<PathBuf> 
     Ok(file)
 }
 
-/// The stock CLI at a socket; what it prints is dropped.
+/// Returns a Docker CLI command for this socket, with its output discarded.
 fn client(docker: &Path, socket: &Engine, words: &[&str]) -> Command {
     let mut command = Command::new(docker);
     command
@@ -268,7 +269,7 @@ fn client(docker: &Path, socket: &Engine, words: &[&str]) -> Command {
 }
 
 fn timed(command: &mut Command) -> Result<Duration> {
-    // What the run before has written must not slow this one.
+    // Flush the previous run's writes, so that they don't slow down this run.
     rustix::fs::sync();
     let begin = Instant::now();
     let status = command.status()?;

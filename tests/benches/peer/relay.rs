@@ -1,4 +1,4 @@
-//! The least that a process between a client and a server can do: one thread that copies bytes.
+//! A minimal proxy between a client and a server: one thread that copies bytes.
 
 use std::{
     io::{self, Read, Write},
@@ -10,8 +10,8 @@ use std::{
 
 use rustix::event::{PollFd, PollFlags, poll};
 
-/// Passes so many `connections` at `path` on to `server`, and ends with the last. If it fails, so do its
-/// clients.
+/// Forwards this many `connections` from `path` to `server`, and exits after the last one. If the
+/// relay fails, so do its clients.
 pub(crate) fn start(path: &Path, server: &Path, connections: usize) -> io::Result<()> {
     let (listener, server) = (UnixListener::bind(path)?, server.to_owned());
     thread::spawn(move || serve(&listener, &server, connections));
@@ -19,7 +19,7 @@ pub(crate) fn start(path: &Path, server: &Path, connections: usize) -> io::Resul
 }
 
 fn serve(listener: &UnixListener, server: &Path, mut left: usize) -> io::Result<()> {
-    // From where to where, for each direction that has not ended.
+    // The source and destination of each direction that is still open.
     let mut directions: Vec<(UnixStream, UnixStream)> = Vec::new();
     let mut buffer = vec![0; 64 << 10];
     while left > 0 || !directions.is_empty() {

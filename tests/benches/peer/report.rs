@@ -1,10 +1,10 @@
-//! Tables of what was measured.
+//! Prints tables of results.
 
 use std::time::Duration;
 
 use crate::measure::{Measured, median};
 
-/// Both sides' runs, pair by pair.
+/// The runs of both sides, in pairs.
 pub(crate) struct Pairs<T> {
     names: [&'static str; 2],
     pub(crate) ours: Vec<T>,
@@ -12,14 +12,14 @@ pub(crate) struct Pairs<T> {
 }
 
 impl<T> Default for Pairs<T> {
-    /// Ours beside the stock engine.
+    /// Compares Waxseal with the stock engine.
     fn default() -> Pairs<T> {
         Pairs::of(["waxseal", "stock"])
     }
 }
 
 impl<T> Pairs<T> {
-    /// Sides with other names.
+    /// Creates an empty set of pairs with custom names for the two sides.
     pub(crate) fn of(names: [&'static str; 2]) -> Pairs<T> {
         Pairs {
             names,
@@ -29,14 +29,14 @@ impl<T> Pairs<T> {
     }
 }
 
-/// The median over the runs of one figure.
+/// Returns the median of one metric over the runs.
 pub(crate) fn middle<T>(runs: &[T], figure: impl Fn(&T) -> f64) -> f64 {
     let mut figures: Vec<f64> = runs.iter().map(figure).collect();
     figures.sort_unstable_by(f64::total_cmp);
     median(&figures)
 }
 
-/// The ratio of one figure, ours by the other's: the median of the pairs, the least and the most.
+/// Returns the median, minimum, and maximum ratio of one metric between Waxseal and the other side.
 fn ratios<T>(pairs: &Pairs<T>, figure: impl Fn(&T) -> f64) -> (f64, f64, f64) {
     let mut ratios: Vec<f64> = pairs
         .ours
@@ -52,7 +52,7 @@ pub(crate) fn millis(duration: Duration) -> f64 {
     duration.as_secs_f64() * 1e3
 }
 
-/// Prints rates, latencies, processor seconds and peak memory; `target` is the least ratio.
+/// Prints rates, latencies, CPU seconds, and peak memory. `target` is the minimum ratio.
 pub(crate) fn rates(title: &str, pairs: &Pairs<Measured>, target: Option<f64>) {
     println!("{title}: {} pairs", pairs.ours.len());
     println!(
@@ -76,7 +76,7 @@ pub(crate) fn rates(title: &str, pairs: &Pairs<Measured>, target: Option<f64>) {
     println!("ratio        {ratio:8.2}× ({least:.2}..{most:.2}){target}\n");
 }
 
-/// Prints one figure of which less is better; `target` is the most that ours may be.
+/// Prints a metric for which lower is better. `target` is the maximum for Waxseal.
 pub(crate) fn figure<T>(
     title: &str,
     unit: &str,
@@ -94,7 +94,7 @@ pub(crate) fn figure<T>(
     );
 }
 
-/// Prints the median, the least and the most of times in seconds.
+/// Prints the median, minimum, and maximum of `times` in seconds.
 pub(crate) fn times(title: &str, times: &[Duration]) {
     let mut sorted = times.to_vec();
     sorted.sort_unstable();

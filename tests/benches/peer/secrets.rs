@@ -1,4 +1,4 @@
-//! Secrets created, listed and inspected.
+//! Measures creating, listing, and inspecting secrets.
 
 use std::ops::Range;
 
@@ -13,23 +13,23 @@ use crate::{
     server::{Server, Side, order},
 };
 
-/// Bytes of each secret.
+/// Size of each secret in bytes.
 const SECRET_BYTES: usize = 1024;
-/// Digits of a name's number.
+/// Number of digits in a name's numeric suffix.
 const DIGITS: usize = 10;
-/// Connections, secrets per run, and the ratio to reach.
+/// Number of connections, secrets per run, and the target ratio.
 const CREATIONS: [(usize, usize, Option<f64>); 3] = [
     (1, 1_500, Some(1.5)),
     (16, 8_000, None),
     (64, 12_000, Some(8.0)),
 ];
-/// Secrets that are listed.
+/// Number of secrets in the list benchmark.
 pub(crate) const LISTED: usize = 5_000;
-/// Listings and inspections per run.
+/// Number of list requests and inspect requests per run.
 const LISTINGS: usize = 20;
 const INSPECTIONS: usize = 20_000;
 
-/// Requests that create objects of which each has a name of its own.
+/// Requests that create objects with unique names.
 pub(crate) struct Creations {
     template: Vec<u8>,
     digits: Range<usize>,
@@ -37,7 +37,7 @@ pub(crate) struct Creations {
 }
 
 impl Creations {
-    /// Secrets. Names are numbered from `first` on.
+    /// Returns requests that create secrets, with names numbered from `first`.
     pub(crate) fn from(first: usize) -> Result<Creations> {
         let mut data = [0; SECRET_BYTES];
         getrandom::fill(&mut data).ok().context("no random bytes")?;
@@ -47,7 +47,7 @@ impl Creations {
         })
     }
 
-    /// What is posted for a name, whose length is the same for all.
+    /// Returns requests that post `body(name)` to `path`. All names have the same length.
     pub(crate) fn of(
         path: &str,
         first: usize,
@@ -85,7 +85,7 @@ impl Requests for Creations {
     }
 }
 
-/// GETs, in turn.
+/// A set of GET requests that are sent in rotation.
 pub(crate) struct Gets(Vec<Vec<u8>>);
 
 impl Gets {
@@ -107,7 +107,7 @@ impl Requests for Gets {
     }
 }
 
-/// Creations at growing numbers of connections.
+/// Measures secret creation with increasing numbers of connections.
 pub(crate) fn create(scene: &Scene, rounds: usize) -> Result<()> {
     let ours = Server::start(scene, Side::Ours, "create", false)?;
     let stock = Server::start(scene, Side::Stock, "create", false)?;
@@ -134,7 +134,7 @@ pub(crate) fn create(scene: &Scene, rounds: usize) -> Result<()> {
     Ok(())
 }
 
-/// A list of many, and single ones.
+/// Measures listing many secrets and inspecting individual ones.
 pub(crate) fn read(scene: &Scene, rounds: usize) -> Result<()> {
     let ours = Server::start(scene, Side::Ours, "read", false)?;
     let stock = Server::start(scene, Side::Stock, "read", false)?;
@@ -157,13 +157,13 @@ pub(crate) fn read(scene: &Scene, rounds: usize) -> Result<()> {
     Ok(())
 }
 
-/// Creates so many secrets, unmeasured.
+/// Creates `count` secrets without measuring.
 pub(crate) fn fill(server: &Server, count: usize) -> Result<()> {
     let creations = Creations::from(0)?;
     http::run(server.engine.socket(), 16, count, creations).map(drop)
 }
 
-/// The list, again and again.
+/// Measures repeated requests for a list.
 pub(crate) fn list(server: &Server, path: &str) -> Result<Measured> {
     let gets = Gets::of(std::iter::once(path.to_owned()));
     measure(&[server], || {
@@ -171,7 +171,7 @@ pub(crate) fn list(server: &Server, path: &str) -> Result<Measured> {
     })
 }
 
-/// Each of those on the list.
+/// Measures inspecting each of the listed secrets.
 pub(crate) fn inspect(server: &Server) -> Result<Measured> {
     let list = server.engine.get("/secrets")?;
     let ids = list.as_array().context("not a list")?;

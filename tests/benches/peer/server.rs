@@ -1,4 +1,4 @@
-//! The two servers, each with a directory and an address of its own.
+//! The two servers under test, each with its own directory and address.
 
 use std::{
     fs,
@@ -12,21 +12,21 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 use waxseal_tests::{DaemonOptions, Engine, Running, Scene, eventually};
 
-/// Until a server answers or stops.
+/// Timeout for a server to respond or stop.
 const PATIENCE: Duration = Duration::from_secs(60);
-/// Between two looks at a server that starts.
+/// Interval for polling a starting server.
 const PAUSE: Duration = Duration::from_millis(1);
 
-/// Which program.
+/// The program under test.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Side {
     /// `waxseal daemon`.
     Ours,
-    /// `dockerd` as the distribution has it.
+    /// The distribution's `dockerd`.
     Stock,
 }
 
-/// A server at work. Dropped, it is stopped.
+/// A running server. It is stopped when dropped.
 pub(crate) struct Server {
     pub(crate) side: Side,
     pub(crate) engine: Engine,
@@ -37,7 +37,8 @@ pub(crate) struct Server {
 }
 
 impl Server {
-    /// Starts a server in a directory of that name and makes it the manager of a new cluster.
+    /// Starts a server in a directory named after `name`, and makes it the manager of a new
+    /// cluster.
     pub(crate) fn start(
         scene: &Scene,
         side: Side,
@@ -49,8 +50,8 @@ impl Server {
         Ok(server)
     }
 
-    /// Starts a server in a directory of that name, in no cluster yet; of the options, its address
-    /// and what to wrap it into count.
+    /// Starts a server in a directory named after `name`, without a cluster. Only the address and
+    /// the wrapper command in `options` are used.
     pub(crate) fn boot(
         scene: &Scene,
         side: Side,
@@ -73,7 +74,7 @@ impl Server {
         Ok(server)
     }
 
-    /// Makes it the manager of a new cluster.
+    /// Makes this server the manager of a new cluster.
     pub(crate) fn found(&self, is_autolocked: bool) -> Result<()> {
         let remote = self.remote();
         let body = json!({
@@ -84,7 +85,7 @@ impl Server {
         self.post("/swarm/init", &body)
     }
 
-    /// Makes it another manager of a cluster.
+    /// Joins an existing cluster as a manager.
     pub(crate) fn join(&self, first: &Server) -> Result<()> {
         let remote = self.remote();
         let body = json!({
@@ -96,13 +97,13 @@ impl Server {
         self.post("/swarm/join", &body)
     }
 
-    /// Starts it and waits until it is locked.
+    /// Starts the server and waits until it reports that it is locked.
     pub(crate) fn lock_up(&mut self) -> Result<()> {
         self.launch()?;
         self.state(PATIENCE, "locked").map(drop)
     }
 
-    /// Opens its disk.
+    /// Unlocks the server.
     pub(crate) fn unlock(&self, key: &str) -> Result<()> {
         self.post("/swarm/unlock", &json!({ "UnlockKey": key }))
     }
@@ -112,14 +113,14 @@ impl Server {
         answer.expect(200).map(drop)
     }
 
-    /// Starts the process and waits for nothing.
+    /// Starts the process without waiting for it to be ready.
     pub(crate) fn launch(&mut self) -> Result<()> {
         ensure!(self.running.is_none(), "the server runs already");
         self.running = Some(Running::start(&self.words, &[], &self.dir.join("log"))?);
         Ok(())
     }
 
-    /// Waits for a local node state; how long that took.
+    /// Waits for a local node state, and returns how long that took.
     pub(crate) fn state(&self, patience: Duration, state: &str) -> Result<Duration> {
         let begin = Instant::now();
         loop {
@@ -137,7 +138,7 @@ impl Server {
         }
     }
 
-    /// Stops it in order.
+    /// Stops the server gracefully.
     pub(crate) fn stop(&mut self) -> Result<()> {
         let Some(mut running) = self.running.take() else {
             return Ok(());
@@ -147,7 +148,7 @@ impl Server {
         self.clear()
     }
 
-    /// Ends it, however it is.
+    /// Kills the server if it is running, and cleans up after it.
     pub(crate) fn end(&mut self) -> Result<()> {
         if let Some(mut running) = self.running.take() {
             running.kill()?;
@@ -156,24 +157,24 @@ impl Server {
     }
 
     fn clear(&self) -> Result<()> {
-        // The engine's containerd ends by itself once the engine has.
+        // The engine's containerd exits on its own after the engine does.
         eventually("nothing is left", PATIENCE, || {
             let left = waxseal_tests::processes_below(&self.dir)?;
             ensure!(left.is_empty(), "still there: {left:?}");
             Ok(())
         })?;
-        // One that was killed left its mounts to the one that was started after it.
+        // A killed server may have left mounts behind, which its successor inherited.
         waxseal_tests::clear(&self.dir);
         Ok(())
     }
 
-    /// SIGKILL.
+    /// Kills the server with SIGKILL.
     pub(crate) fn kill(&mut self) -> Result<()> {
         let mut running = self.running.take().context("the server does not run")?;
         running.kill()
     }
 
-    /// Its process.
+    /// Returns the server's PID.
     pub(crate) fn pid(&self) -> Result<u32> {
         Ok(self
             .running
@@ -182,12 +183,12 @@ impl Server {
             .pid())
     }
 
-    /// Where managers and joiners reach it.
+    /// Returns the address at which managers and joining nodes reach this server.
     pub(crate) fn remote(&self) -> String {
         format!("{}:2377", self.address)
     }
 
-    /// The token of workers.
+    /// Returns the worker join token.
     pub(crate) fn worker_token(&self) -> Result<String> {
         self.token("Worker")
     }
@@ -196,7 +197,7 @@ impl Server {
         text(&self.engine.get("/swarm")?["JoinTokens"][role])
     }
 
-    /// The unlock key.
+    /// Returns the unlock key.
     pub(crate) fn unlock_key(&self) -> Result<String> {
         text(&self.engine.get("/swarm/unlockkey")?["UnlockKey"])
     }
@@ -243,7 +244,7 @@ fn words(scene: &Scene, side: Side, dir: &Path, wrapper: &[String]) -> Result<Ve
     Ok(words)
 }
 
-/// A server of each side; the order of the pair turns each round.
+/// Returns both sides in the order to run them, which alternates each round.
 pub(crate) fn order(round: usize) -> [Side; 2] {
     match round % 2 {
         0 => [Side::Ours, Side::Stock],

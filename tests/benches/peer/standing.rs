@@ -1,4 +1,4 @@
-//! Three managers with much on record: their memory, and the unlocking of one of them.
+//! Measures the memory and unlock time of three managers with a large state.
 
 use std::{
     fs,
@@ -18,10 +18,10 @@ use crate::{
     unlock::{SECRETS, SETTLE, count, first_list},
 };
 
-/// Nodes on record, beside the managers.
+/// Number of recorded nodes, in addition to the managers.
 const NODES: usize = 1_000;
 
-/// Memory of each after it was filled and after it was unlocked; how long the unlocking takes.
+/// Measures each manager's memory after filling and after unlocking, and the time to unlock.
 pub(crate) fn standing(scene: &Scene, rounds: usize) -> Result<()> {
     let mut ours = Group::start(scene, Side::Ours, "full", true)?;
     let mut stock = Group::start(scene, Side::Stock, "full", true)?;
@@ -56,7 +56,7 @@ pub(crate) fn standing(scene: &Scene, rounds: usize) -> Result<()> {
     Ok(())
 }
 
-/// One that follows is stopped, started and unlocked; from the unlocking to the list.
+/// Restarts and unlocks a follower. Returns the time from the unlock until it serves a list.
 fn unlock(group: &mut Group) -> Result<Duration> {
     group.settled()?;
     let leader = group.leader(0)?;
@@ -72,7 +72,8 @@ fn unlock(group: &mut Group) -> Result<Duration> {
     Ok(time)
 }
 
-/// All are stopped, started and unlocked; from the unlocking that makes a quorum to the list.
+/// Restarts and unlocks all managers. Returns the time from the unlock that forms a quorum until a
+/// list is served.
 fn unlock_all(group: &mut Group) -> Result<Duration> {
     group.settled()?;
     let key = group.servers[0].unlock_key()?;
@@ -92,7 +93,7 @@ fn unlock_all(group: &mut Group) -> Result<Duration> {
     Ok(time)
 }
 
-/// Prints what each of them has in memory: all, and its share of what it shares.
+/// Prints each manager's RSS and PSS.
 fn memory(title: &str, group: &Group) -> Result<()> {
     let mut shown = Vec::new();
     for server in &group.servers {

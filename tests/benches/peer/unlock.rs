@@ -1,4 +1,4 @@
-//! A locked manager with many secrets: its start, its unlocking, its memory.
+//! Measures the startup time, unlock time, and memory of a locked manager with many secrets.
 
 use std::time::{Duration, Instant};
 
@@ -12,28 +12,28 @@ use crate::{
     server::{Server, Side, order},
 };
 
-/// Secrets of 1 KiB in the cluster.
+/// Number of 1 KiB secrets in the cluster.
 pub(crate) const SECRETS: usize = 10_000;
-/// Until the list is there.
+/// Timeout for the list to become available.
 const PATIENCE: Duration = Duration::from_secs(60);
-/// Between two tries.
+/// Pause between attempts.
 const PAUSE: Duration = Duration::from_millis(1);
-/// After the list, before the memory is read: what start and list needed has gone then.
+/// Pause between the list and the memory reading, so that temporary allocations are released.
 pub(crate) const SETTLE: Duration = Duration::from_secs(2);
 
-/// One start of a locked manager.
+/// Measurements from one start of a locked manager.
 struct Start {
-    /// From the start of the process until it says that it is locked.
+    /// Time from process start until the manager reports that it is locked.
     locked: Duration,
-    /// From the unlock call until the list of all secrets has arrived.
+    /// Time from the unlock call until the list of all secrets has arrived.
     listed: Duration,
-    /// Memory of the process a moment after.
+    /// The process's resident memory shortly afterward.
     rss_kib: u64,
-    /// The most that it had.
+    /// The process's peak memory.
     peak_kib: u64,
 }
 
-/// Starts, unlocks and lists, each side on the same data again and again.
+/// Repeatedly starts each side on the same data, unlocks it, and lists the secrets.
 pub(crate) fn unlock(scene: &Scene, rounds: usize) -> Result<()> {
     let mut ours = Server::start(scene, Side::Ours, "unlock", true)?;
     let mut stock = Server::start(scene, Side::Stock, "unlock", true)?;
@@ -99,21 +99,21 @@ fn start(server: &mut Server, key: &str) -> Result<Start> {
     })
 }
 
-/// Asks for the list of secrets until there is one.
+/// Requests the list of secrets until the request succeeds.
 pub(crate) fn first_list(server: &Server) -> Result<Answer> {
     let begin = Instant::now();
     loop {
         let answer = server.engine.call("GET", "/secrets", None)?;
         match answer.status.as_u16() {
             200 => return Ok(answer),
-            // Not caught up yet; stock says 500 while there is no leader.
+            // The manager hasn't caught up yet. Docker returns 500 while there is no leader.
             500 | 503 if begin.elapsed() < PATIENCE => std::thread::sleep(PAUSE),
             other => bail!("the list was answered with {other}"),
         }
     }
 }
 
-/// All secrets are in the list.
+/// Checks that the list contains all secrets.
 pub(crate) fn count(list: &Answer) -> Result<()> {
     let list = list.json()?;
     let found = list.as_array().context("not a list")?.len();

@@ -1,14 +1,14 @@
-//! Golden files: bytes of each format version, kept in the repository.
+//! Golden files, which are samples of each format version that are checked into the repository.
 
 use std::{env, fs, path::PathBuf};
 
 use anyhow::{Context, Result, ensure};
 
-/// The bytes of a golden file. With `WAXSEAL_WRITE_GOLDEN=1` a file that does not exist is
-/// written from `make`; one that exists never changes.
+/// Returns the contents of a golden file. With `WAXSEAL_WRITE_GOLDEN=1`, a missing file is created
+/// from `make`. An existing file is never changed.
 ///
 /// # Errors
-/// When it is missing.
+/// Fails if the file is missing.
 pub fn golden(name: &str, make: impl FnOnce() -> Vec<u8>) -> Result<Vec<u8>> {
     let path = PathBuf::from(env!("CARGO_MANIFEST_DIR"))
         .join("golden")
@@ -20,10 +20,10 @@ pub fn golden(name: &str, make: impl FnOnce() -> Vec<u8>) -> Result<Vec<u8>> {
     fs::read(&path).with_context(|| path.display().to_string())
 }
 
-/// A copy of `bytes` whose byte at `place`, the format's version, is raised by one.
+/// Returns a copy of `bytes` with the format version byte at `place` incremented.
 ///
 /// # Errors
-/// When the byte is not `version`.
+/// Fails if that byte isn't `version`.
 pub fn golden_with_version(bytes: &[u8], place: usize, version: u8) -> Result<Vec<u8>> {
     let mut newer = bytes.to_vec();
     let byte = newer.get_mut(place).context("shorter than its header")?;

@@ -1,135 +1,137 @@
-//! Whether what clients saw of a cluster can have happened: nothing acknowledged is lost, no read is
-//! older than what was known before it began, no two writes follow the same version.
+//! Checks that the history that clients observed is consistent: no acknowledged write is lost, no
+//! read returns data older than what was known when it began, and no two writes replace the same
+//! version.
 //!
-//! Two kinds of objects are looked at. Names are created once and stay: a set. Registers are objects
-//! with a value that is replaced by whoever names the version that is there: their versions order
-//! them, so that no search for an order is needed.
+//! It checks two kinds of objects. Names are created once and never removed, so they form a set.
+//! Registers hold a value that a client replaces by supplying the current version. Versions order
+//! the writes, so the checker doesn't have to search for a valid order.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     time::Duration,
 };
 
-/// When a call began and ended, since the run began. What was not answered ended when the client
-/// gave up.
+/// The start and end of a call, relative to the start of the run. A call without a response ends
+/// when the client gives up.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Span {
-    /// Before the request was sent.
+    /// A time just before the request was sent.
     pub begin: Duration,
-    /// After the answer had come.
+    /// A time just after the response arrived.
     pub end: Duration,
 }
 
-/// What became of a write, as its client was told.
+/// The outcome of a write, as reported to its client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fate {
-    /// Acknowledged.
+    /// The write was acknowledged.
     Done,
-    /// Refused for good: it never takes effect.
+    /// The write was definitively rejected, and never takes effect.
     Refused,
-    /// No answer, or one that does not tell. It may take effect, or have done so.
+    /// The response was missing or inconclusive. The write may have taken effect, or may do so
+    /// later.
     Unknown,
 }
 
-/// One call and its answer. Reads without an answer are left out.
+/// One call and its response. Reads without a response are omitted.
 #[derive(Debug, Clone)]
 pub enum Event {
-    /// A name was to be created.
+    /// An attempt to create a name.
     Create {
-        /// Which; asked for once in a run.
+        /// The name. Each is requested only once per run.
         name: String,
-        /// What became of it.
+        /// The outcome of the call.
         fate: Fate,
-        /// When.
+        /// The start and end of the call.
         span: Span,
     },
-    /// All names were listed.
+    /// A listing of all names.
     List {
-        /// Those that were there.
+        /// The names that were returned.
         names: BTreeSet<String>,
-        /// When.
+        /// The start and end of the call.
         span: Span,
     },
-    /// A register was to be replaced.
+    /// An attempt to replace a register's value.
     Write {
-        /// Which.
+        /// The register.
         key: String,
-        /// The version that was to be there.
+        /// The version that the client expected to replace.
         expected: u64,
-        /// The new value; written once in a run.
+        /// The new value. Each is written only once per run.
         value: u64,
-        /// What became of it.
+        /// The outcome of the call.
         fate: Fate,
-        /// When.
+        /// The start and end of the call.
         span: Span,
     },
-    /// A register was read.
+    /// A read of a register.
     Read {
-        /// Which.
+        /// The register.
         key: String,
-        /// Its version.
+        /// The version that was read.
         version: u64,
-        /// Its value; 0 before the first write.
+        /// The value that was read, which is 0 before the first write.
         value: u64,
-        /// When.
+        /// The start and end of the call.
         span: Span,
     },
 }
 
-/// Something that cannot have happened in a cluster that keeps its word.
+/// An observation that is impossible in a correct cluster.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Violation {
-    /// A name that was acknowledged, or listed, before a list began that does not have it.
+    /// A listing lacks a name that was acknowledged or listed before the listing began.
     Lost {
-        /// Which.
+        /// The missing name.
         name: String,
     },
-    /// A name was listed that nobody had asked for, or whose creation was refused.
+    /// A listing contains a name that was never requested, or whose creation was rejected.
     Phantom {
-        /// Which.
+        /// The unexpected name.
         name: String,
     },
-    /// A read shows an older version than was known when it began.
+    /// A read returned an older version than was known when it began.
     Stale {
-        /// Which register.
+        /// The register.
         key: String,
-        /// What was read.
+        /// The version that was read.
         version: u64,
-        /// What had been read or replaced before.
+        /// The newest version known from earlier reads and writes.
         known: u64,
     },
     /// One version of a register has two values.
     TwoValues {
-        /// Which register.
+        /// The register.
         key: String,
-        /// Which version.
+        /// The version with two values.
         version: u64,
     },
-    /// Two writes were acknowledged that replace the same version.
+    /// Two acknowledged writes replaced the same version.
     LostUpdate {
-        /// Which register.
+        /// The register.
         key: String,
-        /// Which version.
+        /// The version that both writes replaced.
         expected: u64,
     },
-    /// A value was read that nobody had asked for, or whose write was refused.
+    /// A read returned a value that was never written, or whose write was rejected.
     Unwritten {
-        /// Which register.
+        /// The register.
         key: String,
-        /// Which value.
+        /// The unexpected value.
         value: u64,
     },
-    /// Between the version that an acknowledged write replaced and the one it made, there was another
-    /// value.
+    /// Another value appeared between the version that an acknowledged write replaced and the
+    /// version that it created.
     Overtaken {
-        /// Which register.
+        /// The register.
         key: String,
         /// The write's value.
         value: u64,
     },
 }
 
-/// All that cannot have happened, sorted, each once.
+/// Returns all violations in a history, sorted and without duplicates.
 #[must_use]
 pub fn violations(events: &[Event]) -> Vec<Violation> {
     let mut found = BTreeSet::new();
@@ -148,7 +150,8 @@ pub fn violations(events: &[Event]) -> Vec<Violation> {
 }
 
 fn check_names(events: &[Event], found: &mut BTreeSet<Violation>) {
-    // When a name could first be there, and when it was first known to be.
+    // Track the earliest time that each name could exist, and the earliest time it was known to
+    // exist.
     let mut asked: BTreeMap<&str, Duration> = BTreeMap::new();
     let mut known: BTreeMap<&str, Duration> = BTreeMap::new();
     let mut note = |name, at: Duration| {
@@ -189,7 +192,7 @@ fn check_names(events: &[Event], found: &mut BTreeSet<Violation>) {
     }
 }
 
-/// What was done to one register.
+/// The history of one register.
 struct Register<'a> {
     key: &'a str,
     writes: Vec<(u64, u64, Fate, Span)>,
@@ -226,7 +229,7 @@ impl<'a> Register<'a> {
 
     fn check(&self, found: &mut BTreeSet<Violation>) {
         let key = || self.key.to_owned();
-        // 1. What is read was asked for before.
+        // 1. Every value that is read was submitted by an earlier write.
         for (_, value, span) in &self.reads {
             let asked = self.writes.iter().any(|(_, written, fate, asked)| {
                 written == value && *fate != Fate::Refused && asked.begin <= span.end
@@ -236,7 +239,7 @@ impl<'a> Register<'a> {
                 found.insert(Violation::Unwritten { key: key(), value });
             }
         }
-        // 2. A version is one value.
+        // 2. Each version has exactly one value.
         let mut values: BTreeMap<u64, u64> = BTreeMap::new();
         for (version, value, _) in &self.reads {
             if values
@@ -250,7 +253,7 @@ impl<'a> Register<'a> {
                 });
             }
         }
-        // 3. A version is replaced once, and by what replaced it.
+        // 3. Each version is replaced only once, and the next value is that write's value.
         let mut replaced = BTreeSet::new();
         for (expected, value, fate, _) in &self.writes {
             if *fate != Fate::Done {
@@ -265,7 +268,7 @@ impl<'a> Register<'a> {
             }
             let former = values.get(expected);
             let mut since = values.range(expected + 1..).map(|(_, value)| value);
-            // The version may rise for other reasons, with the value that it had.
+            // The version may increase for other reasons while the value stays the same.
             let overtaken = since
                 .by_ref()
                 .take_while(|seen| *seen != value)
@@ -279,7 +282,7 @@ impl<'a> Register<'a> {
         self.check_order(found);
     }
 
-    /// Nobody reads what was over when the read began.
+    /// Checks that no read returns a version that was already replaced when the read began.
     fn check_order(&self, found: &mut BTreeSet<Violation>) {
         let reads = self
             .reads
@@ -289,7 +292,7 @@ impl<'a> Register<'a> {
             .writes
             .iter()
             .filter(|(_, _, fate, _)| *fate == Fate::Done);
-        // What it made has a version above the one it replaced.
+        // A write creates a higher version than the version it replaced.
         let writes = done.map(|(expected, _, _, span)| (span.end, expected + 1));
         let mut known: Vec<(Duration, u64)> = reads.chain(writes).collect();
         known.sort_unstable();
@@ -370,7 +373,7 @@ mod tests {
             &[create("a", Fate::Done, 0, 10), list(&[], 11, 12)],
             lost.clone(),
         );
-        // Seen once, it stays, whatever its client was told.
+        // Once a name has been seen, it must stay, regardless of the response to its creation.
         let events = [
             create("a", Fate::Unknown, 0, 10),
             list(&["a"], 5, 6),
@@ -478,16 +481,16 @@ mod tests {
     #[test]
     fn what_a_cluster_may_do() {
         let events = [
-            // In flight, it is there or it is not.
+            // While the creation is in flight, the name may or may not be listed.
             create("a", Fate::Done, 0, 10),
             list(&[], 5, 9),
             list(&["a"], 5, 9),
             list(&["a"], 11, 12),
-            // Nobody knows.
+            // The outcome of this creation is unknown.
             create("b", Fate::Unknown, 0, 10),
             list(&["a"], 13, 14),
             list(&["a", "b"], 15, 16),
-            // Versions rise for other reasons too.
+            // Versions also increase for other reasons.
             read(5, 0, 0, 1),
             read(6, 0, 1, 2),
             write(6, 1, Fate::Done, 3, 6),

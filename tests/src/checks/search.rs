@@ -1,4 +1,4 @@
-//! Looking for plaintext where none may be.
+//! Searches for plaintext in places where there must be none.
 
 use std::{
     fs::{self, File},
@@ -9,12 +9,12 @@ use std::{
 use anyhow::{Context, Result, anyhow};
 use base64::{Engine as _, engine::general_purpose};
 
-/// Read at once.
+/// Number of bytes to read at a time.
 const CHUNK_BYTES: usize = 4 << 20;
-/// Bytes that all secrets of a run share.
+/// Length of the marker that all secrets of a run share.
 const MARK_BYTES: usize = 24;
 
-/// Secrets that can be told from anything else, and the forms in which they could leak.
+/// Recognizable secret data, and the encodings in which it could leak.
 #[derive(Debug)]
 pub struct Markers {
     mark: [u8; MARK_BYTES],
@@ -24,26 +24,26 @@ pub struct Markers {
 /// A place where a marker was found.
 #[derive(Debug, Clone)]
 pub struct Finding {
-    /// Which form: raw, hex, base64; or the name of what was looked for.
+    /// The encoding (raw, hex, or base64), or the name of the search pattern.
     pub form: &'static str,
-    /// The file.
+    /// The file that contains the marker.
     pub path: PathBuf,
-    /// Where in the file.
+    /// The offset in the file.
     pub offset: u64,
 }
 
 impl Markers {
-    /// A new mark.
+    /// Generates a random marker.
     ///
     /// # Errors
-    /// When the system gives no random bytes.
+    /// Fails if the system can't provide random bytes.
     pub fn new() -> Result<Markers> {
         let mut mark = [0; MARK_BYTES];
         getrandom::fill(&mut mark).map_err(|error| anyhow!("random bytes: {error}"))?;
         Ok(Markers::from_mark(mark))
     }
 
-    /// Looks for these bytes alone, each with its name.
+    /// Searches only for these named byte strings.
     #[must_use]
     pub fn exactly(needles: Vec<(&'static str, Vec<u8>)>) -> Markers {
         let mark = [0; MARK_BYTES];
@@ -57,7 +57,7 @@ impl Markers {
             ("hex", hex.to_ascii_uppercase().into_bytes()),
             ("hex", hex.into_bytes()),
         ];
-        // Base64 depends on where the mark stands modulo three.
+        // The base64 encoding depends on the marker's offset modulo three.
         for skipped in 0..3 {
             let whole = &mark[skipped..skipped + 21];
             needles.push((
@@ -72,8 +72,8 @@ impl Markers {
         Markers { mark, needles }
     }
 
-    /// The content of one secret: the mark and the number, again and again, so that a
-    /// fragment shows too.
+    /// Returns the data for one secret. It repeats the marker and the number, so that even a
+    /// fragment is detected.
     #[must_use]
     pub fn secret(&self, number: u64) -> Vec<u8> {
         let mut data = Vec::new();
@@ -84,10 +84,10 @@ impl Markers {
         data
     }
 
-    /// Where the mark stands in a file's bytes, in any form: the first place of each.
+    /// Returns the first occurrence of each encoding of the marker in a file.
     ///
     /// # Errors
-    /// When the file cannot be read.
+    /// Fails if the file can't be read.
     pub fn in_file(&self, path: &Path) -> Result<Vec<Finding>> {
         let mut file = File::open(path).with_context(|| path.display().to_string())?;
         let longest = self
@@ -120,17 +120,17 @@ impl Markers {
                     });
                 }
             }
-            // What a needle could have begun in stays.
+            // Keep the tail of the window, in case a match starts there.
             let kept = window.len().saturating_sub(longest);
             begin += kept as u64;
             window.drain(..kept);
         }
     }
 
-    /// The same for every regular file below a directory.
+    /// Searches every regular file under a directory.
     ///
     /// # Errors
-    /// When one cannot be read.
+    /// Fails if a file can't be read.
     pub fn below(&self, dir: &Path) -> Result<Vec<Finding>> {
         let mut found = Vec::new();
         for entry in fs::read_dir(dir).with_context(|| dir.display().to_string())? {
@@ -145,7 +145,7 @@ impl Markers {
         Ok(found)
     }
 
-    /// Whether the mark stands in these bytes.
+    /// Returns the encoding in which the marker appears in `bytes`, if it does.
     #[must_use]
     pub fn in_bytes(&self, bytes: &[u8]) -> Option<&'static str> {
         let hit = self
@@ -156,7 +156,7 @@ impl Markers {
     }
 }
 
-/// The first place of `needle`, by Horspool's search.
+/// Returns the first position of `needle`, using Horspool's algorithm.
 #[must_use]
 pub fn find(bytes: &[u8], needle: &[u8]) -> Option<usize> {
     let last = needle.len().checked_sub(1)?;

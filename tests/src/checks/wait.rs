@@ -1,4 +1,4 @@
-//! Bounded waits.
+//! Polling with timeouts.
 
 use std::{
     env, fmt,
@@ -9,27 +9,27 @@ use std::{
 
 use anyhow::{Result, bail};
 
-/// Between the first two looks; each further pause is twice as long.
+/// The first polling interval. Each later interval is twice as long.
 const FIRST_PAUSE: Duration = Duration::from_millis(4);
-/// No pause is longer.
+/// The maximum polling interval.
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// A limit in a guest whose processor is emulated: `WAXSEAL_SLOWNESS` times as long.
+/// Multiplies a timeout by `WAXSEAL_SLOWNESS`, which is set in guests with an emulated CPU.
 pub(crate) fn stretched(limit: Duration) -> Duration {
     static FACTOR: OnceLock<u32> = OnceLock::new();
     let read = || env::var("WAXSEAL_SLOWNESS").ok()?.parse().ok();
     limit * *FACTOR.get_or_init(|| read().unwrap_or(1))
 }
 
-/// Returns true in a guest whose processor is emulated.
+/// Returns true in a guest with an emulated CPU.
 pub(crate) fn is_emulated() -> bool {
     stretched(PAUSE) > PAUSE
 }
 
-/// Looks until `look` gives `Ok`; its last error is the reason if it never does.
+/// Polls `look` until it returns `Ok`.
 ///
 /// # Errors
-/// When `limit` is over.
+/// Fails with the last error from `look` if `limit` passes first.
 pub fn eventually<T>(
     what: impl fmt::Display,
     limit: Duration,
@@ -50,10 +50,10 @@ pub fn eventually<T>(
     }
 }
 
-/// Looks again and again for `time`: every look must be `Ok`.
+/// Polls `look` for the duration `time`, and requires every call to return `Ok`.
 ///
 /// # Errors
-/// The first look that fails.
+/// Fails with the first error from `look`.
 pub fn holds_for(
     what: impl fmt::Display,
     time: Duration,

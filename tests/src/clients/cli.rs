@@ -1,4 +1,4 @@
-//! The stock `docker` CLI, aimed at one socket.
+//! Runs the stock `docker` CLI against one socket.
 
 use std::{
     fs::OpenOptions,
@@ -12,13 +12,13 @@ use anyhow::{Context, Result, bail};
 
 use crate::{run_with_input, scene::Scene, system::machine::NO_DOCKER};
 
-/// How long one command may take.
+/// Timeout for one command.
 const LIMIT: Duration = Duration::from_secs(60);
 
-/// How a command ended.
+/// The result of a command.
 #[derive(Debug, Clone)]
 pub struct Output {
-    /// Exit code; 128 and the number for a signal.
+    /// The exit code, or 128 plus the signal number if a signal killed the command.
     pub code: i32,
     /// Standard output.
     pub stdout: Vec<u8>,
@@ -27,26 +27,26 @@ pub struct Output {
 }
 
 impl Output {
-    /// Standard output as text, without the last line's end.
+    /// Returns standard output as text, without trailing whitespace.
     #[must_use]
     pub fn out(&self) -> String {
         String::from_utf8_lossy(&self.stdout).trim_end().to_owned()
     }
 
-    /// Standard error as text, without the last line's end.
+    /// Returns standard error as text, without trailing whitespace.
     #[must_use]
     pub fn err(&self) -> String {
         String::from_utf8_lossy(&self.stderr).trim_end().to_owned()
     }
 }
 
-/// A client's program and where it calls.
+/// A client program and the daemon that it connects to.
 #[derive(Debug, Clone)]
 pub struct Cli {
     /// `None` for the `docker` CLI in a local scenario, where every command fails.
     program: Option<PathBuf>,
     host: String,
-    /// Directory of the files of mutual TLS.
+    /// Directory that contains the files for mutual TLS.
     certificates: Option<PathBuf>,
     config: PathBuf,
     record: PathBuf,
@@ -63,7 +63,7 @@ impl Cli {
         }
     }
 
-    /// Another program, aimed at the same place.
+    /// Returns a client that runs a different program against the same daemon.
     #[must_use]
     pub fn by(&self, program: &Path) -> Cli {
         Cli {
@@ -72,8 +72,8 @@ impl Cli {
         }
     }
 
-    /// The same client, aimed at a TCP address; with `ca.pem`, `cert.pem` and `key.pem` of
-    /// a directory, or without TLS.
+    /// Returns the same client for a TCP address. It uses `ca.pem`, `cert.pem`, and `key.pem` from
+    /// the `certificates` directory, or no TLS if that is `None`.
     #[must_use]
     pub fn over_tcp(&self, host: &str, certificates: Option<&Path>) -> Cli {
         Cli {
@@ -83,7 +83,7 @@ impl Cli {
         }
     }
 
-    /// The same client with another directory of settings and credentials.
+    /// Returns the same client with a different directory for settings and credentials.
     #[must_use]
     pub fn with_config(&self, dir: &Path) -> Cli {
         Cli {
@@ -92,18 +92,18 @@ impl Cli {
         }
     }
 
-    /// Runs a command, however it ends.
+    /// Runs a command and returns its output, whatever its exit code.
     ///
     /// # Errors
-    /// When it cannot be run or does not end in time.
+    /// Fails if the command can't be started or times out.
     pub fn run(&self, words: &[&str]) -> Result<Output> {
         self.run_with_input(words, &[])
     }
 
-    /// Runs a command with bytes on its standard input.
+    /// Runs a command with `input` on its standard input.
     ///
     /// # Errors
-    /// When it cannot be run or does not end in time.
+    /// Fails if the command can't be started or times out.
     pub fn run_with_input(&self, words: &[&str], input: &[u8]) -> Result<Output> {
         let mut command = Command::new(self.program.as_ref().context(NO_DOCKER)?);
         command
@@ -123,18 +123,18 @@ impl Cli {
         Ok(output)
     }
 
-    /// Standard output of a command that must succeed.
+    /// Runs a command that must succeed, and returns its standard output.
     ///
     /// # Errors
-    /// When it fails, with what it said.
+    /// Returns the command's error output if it fails.
     pub fn ok(&self, words: &[&str]) -> Result<String> {
         self.ok_with_input(words, &[])
     }
 
-    /// The same with bytes on standard input.
+    /// Like `ok`, with `input` on standard input.
     ///
     /// # Errors
-    /// When it fails, with what it said.
+    /// Returns the command's error output if it fails.
     pub fn ok_with_input(&self, words: &[&str], input: &[u8]) -> Result<String> {
         let output = self.run_with_input(words, input)?;
         if output.code != 0 {
@@ -148,18 +148,18 @@ impl Cli {
         Ok(output.out())
     }
 
-    /// Standard error of a command that must fail with exit code 1.
+    /// Runs a command that must fail with exit code 1, and returns its standard error.
     ///
     /// # Errors
-    /// When it ends otherwise.
+    /// Fails if the command exits with any other code.
     pub fn fails(&self, words: &[&str]) -> Result<String> {
         self.fails_with_input(words, &[])
     }
 
-    /// The same with bytes on standard input.
+    /// Like `fails`, with `input` on standard input.
     ///
     /// # Errors
-    /// When it ends otherwise.
+    /// Fails if the command doesn't exit with code 1.
     pub fn fails_with_input(&self, words: &[&str], input: &[u8]) -> Result<String> {
         let output = self.run_with_input(words, input)?;
         if output.code != 1 {
@@ -174,18 +174,18 @@ impl Cli {
         Ok(output.err())
     }
 
-    /// A command that must fail with exactly this answer of the daemon.
+    /// Runs a command that must fail with exactly this error from the daemon.
     ///
     /// # Errors
-    /// When it ends otherwise or says something else.
+    /// Fails if the exit code or the message is different.
     pub fn refused(&self, words: &[&str], message: &str) -> Result<()> {
         self.refused_with_input(words, &[], message)
     }
 
-    /// The same with bytes on standard input.
+    /// Like `refused`, with `input` on standard input.
     ///
     /// # Errors
-    /// When it ends otherwise or says something else.
+    /// Fails if the exit code or the message is different.
     pub fn refused_with_input(&self, words: &[&str], input: &[u8], message: &str) -> Result<()> {
         let said = self.fails_with_input(words, input)?;
         let expected = format!("Error response from daemon: {}", message.trim());
@@ -198,7 +198,7 @@ impl Cli {
         Ok(())
     }
 
-    /// What was run and answered, for whoever looks into a failure. Input is not kept.
+    /// Logs a command and its output for debugging failures. The input isn't logged.
     fn note(&self, words: &[&str], output: &Output) {
         let file = OpenOptions::new()
             .create(true)

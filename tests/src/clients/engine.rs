@@ -1,4 +1,4 @@
-//! A plain client of the Engine API, for what the CLI does not send.
+//! A raw Engine API client, for requests that the CLI doesn't send.
 
 use std::{
     io::{Read, Write},
@@ -19,51 +19,51 @@ use tokio::{net::UnixStream, runtime::Runtime, time::timeout};
 
 use crate::checks::wait::stretched;
 
-/// How long one call may take; some wait for a node to start.
+/// Timeout for one call. Some calls wait for a node to start.
 const LIMIT: Duration = Duration::from_secs(30);
 
-/// A socket of the Engine API.
+/// A client for an Engine API socket.
 #[derive(Debug, Clone)]
 pub struct Engine {
     socket: PathBuf,
     limit: Duration,
 }
 
-/// An answer, read whole.
+/// A response whose body has been fully read.
 #[derive(Debug, Clone)]
 pub struct Answer {
-    /// Status.
+    /// The status code.
     pub status: StatusCode,
-    /// Headers.
+    /// The response headers.
     pub headers: HeaderMap,
-    /// Body.
+    /// The response body.
     pub body: Bytes,
 }
 
 impl Answer {
-    /// The body as JSON.
+    /// Parses the body as JSON.
     ///
     /// # Errors
-    /// When it is none.
+    /// Fails if the body isn't valid JSON.
     pub fn json(&self) -> Result<Value> {
         serde_json::from_slice(&self.body)
             .with_context(|| format!("not JSON: {}", String::from_utf8_lossy(&self.body)))
     }
 
-    /// The text of an error's `message`.
+    /// Returns the `message` field of an error response.
     ///
     /// # Errors
-    /// When the body has none.
+    /// Fails if the body doesn't have one.
     pub fn message(&self) -> Result<String> {
         let body = self.json()?;
         let message = body["message"].as_str().context("no message")?;
         Ok(message.to_owned())
     }
 
-    /// Itself, if the status is the expected one.
+    /// Returns the response if it has the expected status.
     ///
     /// # Errors
-    /// When it is another.
+    /// Fails if the status is different.
     pub fn expect(self, status: u16) -> Result<Answer> {
         if self.status.as_u16() != status {
             bail!(
@@ -77,7 +77,7 @@ impl Answer {
 }
 
 impl Engine {
-    /// A client of a socket.
+    /// Creates a client for this socket.
     #[must_use]
     pub fn new(socket: &Path) -> Engine {
         Engine {
@@ -86,22 +86,22 @@ impl Engine {
         }
     }
 
-    /// The same with another limit to how long one call may take.
+    /// Returns the same client with a different timeout per call.
     #[must_use]
     pub fn with_limit(self, limit: Duration) -> Engine {
         Engine { limit, ..self }
     }
 
-    /// The socket.
+    /// Returns the socket path.
     #[must_use]
     pub fn socket(&self) -> &Path {
         &self.socket
     }
 
-    /// A connection that many calls can use one after the other.
+    /// Opens a connection that can be reused for sequential calls.
     ///
     /// # Errors
-    /// When nobody answers.
+    /// Fails if the socket can't be reached.
     pub fn connect(&self) -> Result<Connection> {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
@@ -120,10 +120,10 @@ impl Engine {
         })
     }
 
-    /// A POST whose caller hangs up half a second after it was sent.
+    /// Sends a POST request and disconnects half a second later.
     ///
     /// # Errors
-    /// When it cannot be sent.
+    /// Fails if the request can't be sent.
     pub fn leave_early(&self, path: &str, body: &Value) -> Result<()> {
         let body = body.to_string();
         let mut stream = StdUnixStream::connect(&self.socket)?;
@@ -137,26 +137,26 @@ impl Engine {
         Ok(())
     }
 
-    /// One call with a JSON body or none.
+    /// Makes one call, with an optional JSON body.
     ///
     /// # Errors
-    /// When there is no answer.
+    /// Fails if there is no response.
     pub fn call(&self, method: &str, path: &str, body: Option<&Value>) -> Result<Answer> {
         self.connect()?.call(method, path, body)
     }
 
-    /// GET that must succeed, as JSON.
+    /// Sends a GET request that must succeed, and returns the JSON body.
     ///
     /// # Errors
-    /// When it does not.
+    /// Fails unless the response has status 200 and a JSON body.
     pub fn get(&self, path: &str) -> Result<Value> {
         self.call("GET", path, None)?.expect(200)?.json()
     }
 
-    /// Sends bytes as they are, as one request's body.
+    /// Sends one request with raw bytes as its body.
     ///
     /// # Errors
-    /// When there is no answer.
+    /// Fails if there is no response.
     pub fn send_bytes(&self, method: &str, path: &str, body: Vec<u8>) -> Result<Answer> {
         self.connect()?.send(method, path, "application/json", body)
     }
@@ -171,19 +171,19 @@ pub struct Connection {
 }
 
 impl Connection {
-    /// One call with a JSON body or none.
+    /// Makes one call, with an optional JSON body.
     ///
     /// # Errors
-    /// When there is no answer.
+    /// Fails if there is no response.
     pub fn call(&mut self, method: &str, path: &str, body: Option<&Value>) -> Result<Answer> {
         let bytes = body.map(Value::to_string).unwrap_or_default().into_bytes();
         self.send(method, path, "application/json", bytes)
     }
 
-    /// One call with any body.
+    /// Makes one call with an arbitrary body.
     ///
     /// # Errors
-    /// When there is no answer.
+    /// Fails if there is no response.
     pub fn send(
         &mut self,
         method: &str,
@@ -213,20 +213,20 @@ impl Connection {
             };
             timeout(limit, exchange)
                 .await
-                .context("no answer in time")?
+                .context("the request timed out")?
         })
     }
 }
 
-/// Sends raw bytes to a socket and reads what comes back until the end or `limit`.
+/// Sends raw bytes to a socket, and reads the reply until EOF or until `limit` has passed.
 ///
 /// # Errors
-/// When nobody listens.
+/// Fails if nothing is listening on the socket.
 pub fn raw_exchange(socket: &Path, bytes: &[u8], limit: Duration) -> Result<Vec<u8>> {
     let mut stream = StdUnixStream::connect(socket)?;
     stream.set_read_timeout(Some(limit))?;
     stream.set_write_timeout(Some(limit))?;
-    // A server may answer and close before it has read everything.
+    // A server may respond and close the connection before it has read everything.
     let _ = stream.write_all(bytes);
     let _ = stream.shutdown(Shutdown::Write);
     let mut answer = Vec::new();

@@ -1,4 +1,4 @@
-//! Clients that create secrets as fast as they are let.
+//! Clients that create secrets as fast as the daemon allows.
 
 use std::{
     sync::{
@@ -15,18 +15,18 @@ use serde_json::json;
 
 use crate::Engine;
 
-/// A secret whose creation was answered with 201.
+/// A secret whose creation was acknowledged with status 201.
 #[derive(Debug, Clone)]
 pub struct Acknowledged {
-    /// Its id.
+    /// The secret's ID.
     pub id: String,
-    /// Its name.
+    /// The secret's name.
     pub name: String,
-    /// Its content.
+    /// The secret's data.
     pub data: Vec<u8>,
 }
 
-/// Threads that create secrets until they are told to stop.
+/// Threads that create secrets until they are stopped.
 #[derive(Debug)]
 pub struct SecretLoad {
     stop: Arc<AtomicBool>,
@@ -35,7 +35,7 @@ pub struct SecretLoad {
 }
 
 impl SecretLoad {
-    /// Starts `clients` threads; names begin with `prefix`.
+    /// Starts `clients` threads that create secrets whose names start with `prefix`.
     #[must_use]
     pub fn start(engine: &Engine, prefix: &str, clients: usize) -> SecretLoad {
         let stop = Arc::new(AtomicBool::new(false));
@@ -45,7 +45,8 @@ impl SecretLoad {
                 let (engine, stop, done) = (engine.clone(), Arc::clone(&stop), Arc::clone(&done));
                 let prefix = format!("{prefix}-{client}");
                 thread::spawn(move || {
-                    // A daemon that is killed ends the connection; that is what the load is for.
+                    // A connection error is expected, because the tests kill the daemon under this
+                    // load.
                     let _ = create(&engine, &prefix, &stop, &done);
                 })
             })
@@ -57,19 +58,19 @@ impl SecretLoad {
         }
     }
 
-    /// The content of the secret with a name.
+    /// Returns the data for the secret with this name.
     #[must_use]
     pub fn content(name: &str) -> Vec<u8> {
         format!("content of {name} ").repeat(20).into_bytes()
     }
 
-    /// How many were acknowledged so far.
+    /// Returns the number of secrets acknowledged so far.
     #[must_use]
     pub fn count(&self) -> usize {
         self.done.lock().len()
     }
 
-    /// Ends the load; what was acknowledged.
+    /// Stops the load, and returns the acknowledged secrets.
     #[must_use]
     pub fn finish(self) -> Vec<Acknowledged> {
         self.stop.store(true, Ordering::Relaxed);

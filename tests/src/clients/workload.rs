@@ -1,4 +1,4 @@
-//! Clients of several managers at once, and what they saw.
+//! Runs concurrent clients against several managers, and records what they observe.
 
 use std::{
     collections::BTreeSet,
@@ -22,11 +22,11 @@ use crate::{
     history::{Event, Fate, Span, violations},
 };
 
-/// A client that waits longer than that gives up: the fate of what it asked for is not known.
+/// Timeout after which a client gives up and records the outcome as unknown.
 const PATIENCE: Duration = Duration::from_secs(8);
-/// Between two calls of a client, so that histories stay small.
+/// Pause between a client's calls, which keeps histories small.
 const PAUSE: Duration = Duration::from_millis(4);
-/// After a call that failed.
+/// Pause after a failed call.
 const FAILURE_PAUSE: Duration = Duration::from_millis(25);
 /// The label that holds a register's value.
 const VALUE: &str = "v";
@@ -34,11 +34,11 @@ const VALUE: &str = "v";
 /// An object whose labels clients replace.
 #[derive(Debug, Clone)]
 struct Register {
-    /// `/secrets/ID`, `/nodes/ID`.
+    /// The object's path, either `/secrets/ID` or `/nodes/ID`.
     path: String,
 }
 
-/// Clients that create, list, replace and read, each at one manager, until they are told to stop.
+/// Clients that create, list, replace, and read until they are stopped. Each uses one manager.
 #[derive(Debug)]
 pub struct Workload {
     shared: Arc<Shared>,
@@ -57,11 +57,12 @@ struct Shared {
 }
 
 impl Workload {
-    /// Starts `clients` clients at each of `managers`. Registers are two secrets of their own and
-    /// the labels of `nodes` (ids), which nobody else may update meanwhile.
+    /// Starts `clients` clients for each of `managers`. The registers are two dedicated secrets and
+    /// the labels of the nodes whose IDs are in `nodes`. Nothing else may update them during the
+    /// run.
     ///
     /// # Errors
-    /// When the registers cannot be made.
+    /// Fails if the registers can't be created.
     pub fn start(managers: &[Engine], clients: usize, nodes: &[String]) -> Result<Workload> {
         let mut random = [0; 8];
         getrandom::fill(&mut random).map_err(|error| anyhow!("random bytes: {error}"))?;
@@ -110,7 +111,7 @@ impl Workload {
         })
     }
 
-    /// How many creations and replacements were acknowledged so far.
+    /// Returns the number of creations and replacements acknowledged so far.
     #[must_use]
     pub fn acknowledged(&self) -> usize {
         let events = self.shared.events();
@@ -129,11 +130,11 @@ impl Workload {
         done.count()
     }
 
-    /// Ends the clients, reads all once more through each of `managers`, and checks the whole; on a
-    /// violation the history is kept in `dir`.
+    /// Stops the clients, reads everything once more through each of `managers`, and checks the
+    /// history. If there is a violation, the history is saved in `dir`.
     ///
     /// # Errors
-    /// What cannot have happened; that there was nothing to check.
+    /// Fails if the history has a violation, or if there was nothing to check.
     pub fn finish(self, managers: &[Engine], dir: &Path) -> Result<usize> {
         self.shared.stop.store(true, Ordering::Relaxed);
         for thread in self.threads {
@@ -204,12 +205,13 @@ impl Client {
                 4 | 5 => self.replace(&register),
                 _ => self.read(&register).map(drop),
             };
-            // A manager that is down, or has no leader: what is written about it is in the events.
+            // Calls fail if the manager is down or has no leader. The events already record the
+            // outcome.
             thread::sleep(if done.is_ok() { PAUSE } else { FAILURE_PAUSE });
         }
     }
 
-    /// Xorshift; the seed is printed with what it led to.
+    /// Returns the next Xorshift value. The seed is printed with the results.
     fn next(&mut self) -> u64 {
         self.random ^= self.random << 13;
         self.random ^= self.random >> 7;
@@ -252,7 +254,7 @@ impl Client {
         Ok(())
     }
 
-    /// The object, its version and value.
+    /// Reads a register, records its version and value, and returns the object and its version.
     fn read(&self, register: &Register) -> Result<(Value, u64)> {
         let begin = self.shared.begin.elapsed();
         let object = self.engine.get(&register.path)?;
@@ -292,8 +294,8 @@ impl Client {
     }
 }
 
-/// Only "out of sequence" is an answer that nothing can follow: all others may come from a manager
-/// that does not know.
+/// Classifies the outcome of a write. Only "out of sequence" is a definite rejection, because any
+/// other error may come from a manager that doesn't know the outcome.
 fn fate(answer: &Result<Answer>, done: u16) -> Fate {
     match answer {
         Ok(answer) if answer.status.as_u16() == done => Fate::Done,

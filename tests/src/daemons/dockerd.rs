@@ -17,21 +17,21 @@ use crate::{
     require, run, run_with_input, scene::LOG, system::leftovers,
 };
 
-/// The bridge between containers in overlay networks and the engine's host.
+/// The bridge between containers on overlay networks and the engine's host.
 const GATEWAY_BRIDGE: &str = "docker_gwbridge";
-/// Until an engine answers.
+/// Timeout for an engine to start responding.
 const START: Duration = Duration::from_secs(40);
-/// Until an engine has stopped with its containers.
+/// Timeout for an engine and its containers to stop.
 const STOP: Duration = Duration::from_secs(40);
 
-/// The image is in no registry, and there is none to ask.
+/// Skips registry lookups, because the image isn't in any registry and none is reachable.
 const OFFLINE: &[(&str, &str)] = &[("DOCKER_SERVICE_PREFER_OFFLINE_IMAGE", "1")];
-/// Starts a program, after its name, with an empty `/run`, a host name and ids for user namespaces that
-/// only it and its children see.
+/// A script that takes a hostname and a command. It runs the command with that hostname, an empty
+/// `/run`, and user namespace IDs, all visible only to the command and its children.
 const OWN_HOST: &str = "mount -t tmpfs run /run && printf '%s:500000:65536\\n' nobody nogroup >/run/ids && \
     mount --bind /run/ids /etc/subuid && mount --bind /run/ids /etc/subgid && \
     hostname \"$0\" && exec \"$@\"";
-/// For engines that share this machine's network: it is left alone.
+/// Flags that keep an engine from changing the network when it shares this machine's network.
 const NO_NETWORK: &[&str] = &[
     "--iptables=false",
     "--ip6tables=false",
@@ -41,31 +41,31 @@ const NO_NETWORK: &[&str] = &[
     "--userland-proxy=false",
 ];
 
-/// A stock engine with directories and a containerd of its own, and the image `bb:1`
-/// (busybox). Dropped, it is killed.
+/// A stock Docker Engine with its own directories, its own containerd, and the image `bb:1`
+/// (busybox). It is killed when dropped.
 #[derive(Debug)]
 pub struct Dockerd {
-    /// An address for it to advertise.
+    /// The address for the engine to advertise.
     pub address: Ipv4Addr,
-    /// The stock CLI at its socket.
+    /// The Docker CLI, connected to this engine.
     pub docker: Cli,
-    /// Plain calls.
+    /// A raw API client for this engine.
     pub engine: Engine,
     program: Vec<String>,
     environment: &'static [(&'static str, &'static str)],
     network: &'static [&'static str],
-    /// More words for its command line.
+    /// Extra command-line arguments.
     arguments: Vec<String>,
     dir: PathBuf,
     running: Option<Running>,
 }
 
 impl Dockerd {
-    /// Starts an engine, in a network namespace if one is given, and waits until it
-    /// answers; imports the image.
+    /// Starts an engine, in `namespace` if one is given. Waits until it responds, and imports the
+    /// image.
     ///
     /// # Errors
-    /// When it does not answer, with the end of its log.
+    /// Fails with the tail of the engine's log if it doesn't respond.
     pub fn start(
         scene: &Scene,
         name: &str,
@@ -74,18 +74,18 @@ impl Dockerd {
         Dockerd::start_with(scene, name, namespace, OFFLINE)
     }
 
-    /// The same for an engine that asks registries for the images of services.
+    /// Like `start`, for an engine that pulls service images from registries.
     ///
     /// # Errors
-    /// When it does not answer, with the end of its log.
+    /// Fails with the tail of the engine's log if it doesn't respond.
     pub fn start_pulling(scene: &Scene, name: &str) -> Result<Dockerd> {
         Dockerd::start_with(scene, name, None, &[])
     }
 
-    /// The same for an engine that offers generic resources, `KIND=VALUE` each.
+    /// Like `start`, for an engine that offers generic resources, each given as `KIND=VALUE`.
     ///
     /// # Errors
-    /// When it does not answer, with the end of its log.
+    /// Fails with the tail of the engine's log if it doesn't respond.
     pub fn start_offering(scene: &Scene, name: &str, resources: &[&str]) -> Result<Dockerd> {
         let mut engine = Dockerd::prepare(scene, name, None, OFFLINE)?;
         let flags = resources
@@ -135,14 +135,15 @@ impl Dockerd {
         })
     }
 
-    /// Starts an engine on a host of a switch, with a bridge of its own that it publishes
-    /// ports from; imports the image. Its host has that name and a `/run` of its own, where engines
-    /// keep the namespaces of overlay networks under names that are the same on every host. Its
-    /// socket is also in the usual place there, for containers that mount it. `arguments` are more words
-    /// for its command line.
+    /// Starts an engine on one of a switch's hosts, with its own bridge for publishing ports, and
+    /// imports the image. `arguments` are added to its command line.
+    ///
+    /// The host is named `name` and has its own `/run`, because engines store overlay network
+    /// namespaces there under names that are the same on every host. The engine's socket is also at
+    /// the usual path in that `/run`, for containers that mount it.
     ///
     /// # Errors
-    /// When it does not answer, with the end of its log.
+    /// Fails with the tail of the engine's log if it doesn't respond.
     pub fn on_switch(
         scene: &Scene,
         name: &str,
@@ -167,25 +168,25 @@ impl Dockerd {
         Ok(engine)
     }
 
-    /// Where an engine of this name listens, also before it is started.
+    /// Returns the socket path for an engine with this name, even before it is started.
     #[must_use]
     pub fn socket_of(scene: &Scene, name: &str) -> PathBuf {
         scene.dir().join(name).join("s")
     }
 
-    /// Sends a signal to the engine alone.
+    /// Sends a signal to the engine process only.
     ///
     /// # Errors
-    /// When it does not run.
+    /// Fails if the engine isn't running.
     pub fn signal(&self, signal: Signal) -> Result<()> {
         let running = self.running.as_ref().context("the engine does not run")?;
         running.signal(signal)
     }
 
-    /// Starts the process and waits until it answers.
+    /// Starts the process and waits until it responds.
     ///
     /// # Errors
-    /// When it does not, with the end of its log.
+    /// Fails with the tail of the engine's log if it doesn't respond.
     pub fn up(&mut self) -> Result<()> {
         ensure!(self.running.is_none(), "the engine runs already");
         let path = |name: &str| self.dir.join(name).display().to_string();
@@ -206,7 +207,8 @@ impl Dockerd {
         let log = self.dir.join(LOG);
         self.running = Some(Running::start(&words, self.environment, &log)?);
         eventually("the engine answers", START, || {
-            // It gives its containerd 15 s to start, which may be too few where all is slow.
+            // dockerd gives its containerd 15 s to start, which may not be enough on a slow
+            // machine.
             let running = self.running.as_mut().context("the engine does not run")?;
             if running.ended()?.is_some() {
                 *running = Running::start(&words, self.environment, &log)?;
@@ -217,27 +219,28 @@ impl Dockerd {
         Ok(())
     }
 
-    /// SIGTERM: containers are stopped, the engine's containerd too.
+    /// Stops the engine with SIGTERM, which also stops its containers and its containerd.
     ///
     /// # Errors
-    /// When it does not end in time.
+    /// Fails if the engine doesn't exit in time.
     pub fn stop(&mut self) -> Result<()> {
         let running = self.running.as_mut().context("the engine does not run")?;
         running.signal(Signal::TERM)?;
         let ended = running.wait(STOP);
         self.running = None;
-        // It leaves mounts of network namespaces behind, and what it could not stop. The daemon of its
-        // host runs on, whose command line names the socket.
+        // dockerd leaves behind network namespace mounts and anything it couldn't stop. Clean only
+        // these directories, to spare the host's daemon, whose command line contains the socket
+        // path.
         for part in ["data", "exec"] {
             leftovers::clear(&self.dir.join(part));
         }
         ended.map(drop)
     }
 
-    /// SIGKILL of the engine alone: its containers and their keepers live on.
+    /// Kills only the engine with SIGKILL. Its containers and their shims keep running.
     ///
     /// # Errors
-    /// When it does not run.
+    /// Fails if the engine isn't running.
     pub fn kill(&mut self) -> Result<()> {
         let running = self.running.as_mut().context("the engine does not run")?;
         running.signal(Signal::KILL)?;
@@ -246,16 +249,16 @@ impl Dockerd {
         Ok(())
     }
 
-    /// Its directory.
+    /// Returns the engine's directory.
     #[must_use]
     pub fn dir(&self) -> &Path {
         &self.dir
     }
 
-    /// `docker swarm join` as a worker.
+    /// Runs `docker swarm join` as a worker.
     ///
     /// # Errors
-    /// When it is refused.
+    /// Fails if the join is rejected.
     pub fn join(&self, token: &str, remote: &str) -> Result<String> {
         let words = self.join_words(token, remote);
         let words: Vec<&str> = words.iter().map(String::as_str).collect();
@@ -272,7 +275,7 @@ impl Dockerd {
         }
     }
 
-    /// The words of `docker swarm join` at its own address.
+    /// Returns the arguments for `docker swarm join` with this engine's address.
     #[must_use]
     pub fn join_words(&self, token: &str, remote: &str) -> Vec<String> {
         let own = self.address.to_string();
@@ -292,10 +295,10 @@ impl Dockerd {
         .to_vec()
     }
 
-    /// Its node id, once it has one.
+    /// Returns the engine's node ID.
     ///
     /// # Errors
-    /// When it is in no swarm.
+    /// Fails if the engine isn't in a swarm.
     pub fn node_id(&self) -> Result<String> {
         let info = self.engine.get("/info")?;
         let id = info["Swarm"]["NodeID"].as_str().unwrap_or_default();
@@ -307,16 +310,16 @@ impl Dockerd {
         Ok(id.to_owned())
     }
 
-    /// Ids of the running containers.
+    /// Returns the IDs of the running containers.
     ///
     /// # Errors
-    /// When the engine does not answer.
+    /// Fails if the engine doesn't respond.
     pub fn containers(&self) -> Result<Vec<String>> {
         let ids = self.docker.ok(&["ps", "-q", "--no-trunc"])?;
         Ok(ids.lines().map(str::to_owned).collect())
     }
 
-    /// `bb:1`: busybox with its applets, built here.
+    /// Builds and imports `bb:1`, which contains busybox and its applets.
     fn import_image(&self) -> Result<()> {
         let limit = Duration::from_secs(60);
         let busybox = require("busybox", "busybox-static")?;
@@ -352,7 +355,7 @@ impl Dockerd {
 
 impl Drop for Dockerd {
     fn drop(&mut self) {
-        // Its containerd and containers go with a stop in order; the scene kills what stays.
+        // A clean stop also stops containerd and the containers. The scene kills anything left.
         if self.running.is_some() {
             let _ = self.stop();
         }
@@ -364,8 +367,9 @@ impl Drop for Dockerd {
     }
 }
 
-/// Returns true if this machine had the bridge before the first engine of this process: then it is
-/// not the tests'. An engine in a swarm makes it, and leaves it behind.
+/// Returns true if the bridge existed before this process started its first engine, which means
+/// that it doesn't belong to the tests. An engine in a swarm creates the bridge and leaves it
+/// behind.
 fn had_gateway_bridge() -> bool {
     static HAD: OnceLock<bool> = OnceLock::new();
     *HAD.get_or_init(|| Path::new("/sys/class/net").join(GATEWAY_BRIDGE).exists())

@@ -1,5 +1,6 @@
-//! Docker Engines on hosts with addresses of their own, so that they can have overlay networks between
-//! them: as workers of our managers, or each behind the daemon of its host.
+//! Docker Engines on hosts with their own addresses, so that overlay networks work between them.
+//! The engines are either workers of Waxseal managers, or each sits behind its host's Waxseal
+//! daemon.
 
 use std::{collections::BTreeSet, process::Command, thread, time::Duration};
 
@@ -10,49 +11,50 @@ use crate::{
     run,
 };
 
-/// Until tasks run: engines wait up to 30 s for each other when they join a network at once.
+/// Timeout for tasks to start. Engines that join a network together wait up to 30 s for each other.
 const START: Duration = Duration::from_secs(90);
-/// One request.
+/// Timeout for one request.
 const REQUEST: Duration = Duration::from_secs(10);
 
-/// Managers of ours, on the first hosts, and engines on those after them or on the same.
+/// Waxseal managers on the first hosts, and engines on either the following hosts or the same ones.
 #[derive(Debug)]
 pub struct EngineSwarm {
-    /// The managers; after them the workers of ours, if there are any.
+    /// The managers, followed by any Waxseal workers.
     pub managers: Managers,
     /// The engines.
     pub engines: Vec<Dockerd>,
-    /// Their hosts.
+    /// The switch that connects their hosts.
     pub switch: Switch,
-    /// The host of the first engine.
+    /// Index of the first engine's host.
     first_engine: u8,
 }
 
 /// A task's container.
 #[derive(Debug, Clone)]
 pub struct Container {
-    /// The number of its engine.
+    /// Index of the engine that runs the container.
     pub engine: usize,
-    /// Its id.
+    /// The container ID.
     pub id: String,
     docker: Cli,
 }
 
 impl EngineSwarm {
-    /// So many of both; the engines have joined, and `init` are more words for `docker swarm init`.
+    /// Starts this many managers and engines, and joins the engines. `init` holds extra arguments
+    /// for `docker swarm init`.
     ///
     /// # Errors
-    /// When one does not start or join.
+    /// Fails if a manager or engine doesn't start or join.
     pub fn start(scene: &Scene, managers: u8, engines: u8, init: &[&str]) -> Result<EngineSwarm> {
         let swarm = EngineSwarm::prepare(scene, managers, engines, init)?;
         swarm.join()?;
         Ok(swarm)
     }
 
-    /// The same with engines that are in no swarm yet.
+    /// Like `start`, but doesn't join the engines.
     ///
     /// # Errors
-    /// When one does not start.
+    /// Fails if a manager or engine doesn't start.
     pub fn prepare(scene: &Scene, managers: u8, engines: u8, init: &[&str]) -> Result<EngineSwarm> {
         let switch = Switch::new(scene, managers + engines)?;
         let options = (0..managers).map(|host| DaemonOptions {
@@ -74,11 +76,11 @@ impl EngineSwarm {
         })
     }
 
-    /// Hosts with a daemon of ours and an engine that runs its containers: so many managers, then so
-    /// many workers. `daemon` and `engine` are more words for the command lines.
+    /// Starts hosts that each have a Waxseal daemon and an engine that runs its containers.
+    /// Managers come first, then workers. `daemon` and `engine` are extra command-line arguments.
     ///
     /// # Errors
-    /// When one does not start or join.
+    /// Fails if a daemon or engine doesn't start or join.
     pub fn gated(
         scene: &Scene,
         managers: u8,
@@ -122,10 +124,10 @@ impl EngineSwarm {
         Ok(swarm)
     }
 
-    /// Waits until a host's engine runs the containers of the node there.
+    /// Waits until a host's engine is ready to run its node's containers.
     ///
     /// # Errors
-    /// When it does not, with what the daemon says about it.
+    /// Fails with the daemon's explanation if that doesn't happen.
     pub fn runs_containers(&self, host: usize) -> Result<()> {
         let (daemon, engine) = (&self.managers.nodes[host], &self.engines[host]);
         eventually(format!("engine {host} runs containers"), START, || {
@@ -139,10 +141,10 @@ impl EngineSwarm {
         })
     }
 
-    /// Lets the engines join, all at the same moment.
+    /// Joins all engines concurrently.
     ///
     /// # Errors
-    /// When one is refused.
+    /// Fails if a join is rejected.
     pub fn join(&self) -> Result<()> {
         let manager = &self.managers.nodes[0];
         let (token, remote) = (&manager.worker_token()?, &manager.remote());
@@ -157,16 +159,16 @@ impl EngineSwarm {
         })
     }
 
-    /// The stock CLI at the first manager.
+    /// Returns the Docker CLI for the first manager.
     #[must_use]
     pub fn docker(&self) -> &Cli {
         &self.managers.nodes[0].docker
     }
 
-    /// Changes the keys of overlay networks, as soon as all engines have the present ones.
+    /// Rotates the overlay network keys as soon as all engines have the current ones.
     ///
     /// # Errors
-    /// When an engine does not confirm them.
+    /// Fails if an engine doesn't confirm the keys.
     pub fn rotate_keys(&self) -> Result<()> {
         eventually("the keys change", START, || {
             let words = ["network", "rotate-keys", "--once"];
@@ -174,16 +176,16 @@ impl EngineSwarm {
         })
     }
 
-    /// The host of an engine.
+    /// Returns the index of an engine's host.
     #[must_use]
     pub fn host(&self, engine: usize) -> u8 {
         u8::try_from(engine).map_or(u8::MAX, |engine| self.first_engine + engine)
     }
 
-    /// Waits until a service has all its tasks, and nothing else runs for it; their containers.
+    /// Waits until a service has exactly `count` running containers, and returns them.
     ///
     /// # Errors
-    /// When that does not happen, with what its tasks say.
+    /// Fails with the status of the service's tasks if that doesn't happen.
     pub fn containers(&self, service: &str, count: usize) -> Result<Vec<Container>> {
         eventually(format!("{service} has {count} containers"), START, || {
             let found = self.present(service)?;
@@ -201,10 +203,10 @@ impl EngineSwarm {
         Ok(found)
     }
 
-    /// The containers that an engine runs for a service now.
+    /// Returns the containers that an engine is currently running for a service.
     ///
     /// # Errors
-    /// When the engine does not answer.
+    /// Fails if the engine doesn't respond.
     pub fn containers_of(&self, index: usize, service: &str) -> Result<Vec<Container>> {
         let engine = &self.engines[index];
         let all = engine.engine.get("/containers/json")?;
@@ -229,10 +231,10 @@ impl EngineSwarm {
             .ok(&["service", "ps", "--no-trunc", "--format", format, service])
     }
 
-    /// What an HTTP server says to a host of the switch.
+    /// Fetches a URL from one of the switch's hosts.
     ///
     /// # Errors
-    /// When it does not answer.
+    /// Fails if the server doesn't respond.
     pub fn fetch_from(&self, host: u8, url: &str) -> Result<String> {
         let mut words = self.switch.space(host).enter();
         words.push(require("curl", "curl")?.display().to_string());
@@ -244,28 +246,28 @@ impl EngineSwarm {
 }
 
 impl Container {
-    /// The id of its first process.
+    /// Returns the PID of the container's first process.
     ///
     /// # Errors
-    /// When its engine does not answer.
+    /// Fails if the engine doesn't respond.
     pub fn pid(&self) -> Result<String> {
         let inspect = ["inspect", "--format", "{{.State.Pid}}", &self.id];
         self.docker.ok(&inspect)
     }
 
-    /// What an HTTP server says to this container.
+    /// Fetches a URL from inside this container.
     ///
     /// # Errors
-    /// When it does not answer.
+    /// Fails if the server doesn't respond.
     pub fn fetch(&self, url: &str) -> Result<String> {
-        // A limit of wget's own crashes the static busybox.
+        // wget's own timeout option crashes the static busybox.
         self.busybox(&["timeout", "10", "busybox", "wget", "-q", "-O", "-", url])
     }
 
-    /// The IPv4 addresses of a name, as this container sees them.
+    /// Resolves a name to IPv4 addresses from inside this container.
     ///
     /// # Errors
-    /// When the name has none.
+    /// Fails if the name doesn't resolve.
     pub fn addresses(&self, name: &str) -> Result<BTreeSet<String>> {
         let said = self.busybox(&["nslookup", "-type=a", name])?;
         let (_, answer) = said.split_once("answer:").context("no answer")?;

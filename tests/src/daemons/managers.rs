@@ -7,12 +7,12 @@ use serde_json::{Value, json};
 
 use crate::{DaemonOptions, Engine, Scene, Waxseal, eventually};
 
-/// Until a group has a leader that reaches all.
+/// Timeout for a group to have a leader that can reach all managers.
 const SETTLE: Duration = Duration::from_secs(30);
-/// One try at a write, when the time to the next acknowledged one is measured.
+/// Timeout for each write attempt while measuring the time to the next acknowledged write.
 const TRY: Duration = Duration::from_millis(1_500);
 
-/// The managers of a cluster, by the order in which they joined.
+/// The managers of a cluster, in the order in which they joined.
 #[derive(Debug)]
 pub struct Managers {
     /// The daemons.
@@ -22,22 +22,23 @@ pub struct Managers {
 /// A manager as `docker node ls` shows it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Standing {
-    /// Its node id.
+    /// The node ID.
     pub id: String,
-    /// `ready`, `down`, …
+    /// The node state, such as `ready` or `down`.
     pub state: String,
-    /// `reachable`, `unreachable`; empty if it is no manager.
+    /// Either `reachable` or `unreachable`, or empty if the node isn't a manager.
     pub reachability: String,
-    /// Whether it leads.
+    /// True if this manager is the leader.
     pub leader: bool,
 }
 
 impl Managers {
-    /// So many, on loopback addresses of their own, quiet; the first founds the cluster with more
-    /// words, the others join with the manager token.
+    /// Starts `count` managers with quiet logging, each on its own loopback address. The first
+    /// creates the cluster with the extra arguments in `words`, and the others join with the
+    /// manager token.
     ///
     /// # Errors
-    /// When one does not start or join.
+    /// Fails if a manager doesn't start or join.
     pub fn start(scene: &Scene, count: usize, words: &[&str]) -> Result<Managers> {
         let options = DaemonOptions {
             quiet: true,
@@ -46,10 +47,10 @@ impl Managers {
         Managers::with(scene, vec![options; count], words)
     }
 
-    /// One for each of the options.
+    /// Starts one manager for each entry in `options`.
     ///
     /// # Errors
-    /// When one does not start or join.
+    /// Fails if a manager doesn't start or join.
     pub fn with(scene: &Scene, options: Vec<DaemonOptions>, words: &[&str]) -> Result<Managers> {
         let mut nodes: Vec<Waxseal> = Vec::new();
         for (index, options) in options.iter().enumerate() {
@@ -68,15 +69,15 @@ impl Managers {
         Ok(managers)
     }
 
-    /// Waits until all members lead or are reachable, as each of the daemons says.
+    /// Waits until every daemon reports a leader and all managers as reachable.
     ///
     /// # Errors
-    /// When that does not happen.
+    /// Fails if that doesn't happen in time.
     pub fn settled(&self) -> Result<()> {
         settled(&self.engines(0..self.nodes.len()))
     }
 
-    /// The sockets of some.
+    /// Returns API clients for the managers with these indices.
     #[must_use]
     pub fn engines(&self, of: impl IntoIterator<Item = usize>) -> Vec<Engine> {
         of.into_iter()
@@ -84,18 +85,18 @@ impl Managers {
             .collect()
     }
 
-    /// Which one leads, as one of them says.
+    /// Returns the index of the leader, according to the manager `asked`.
     ///
     /// # Errors
-    /// When it does not say in time, or the leader is none of these daemons.
+    /// Fails if no leader is reported in time, or the leader isn't one of these daemons.
     pub fn leader(&self, asked: usize) -> Result<usize> {
         leader(&self.engines(0..self.nodes.len()), asked)
     }
 
-    /// Those that do not lead.
+    /// Returns the indices of the followers.
     ///
     /// # Errors
-    /// As [`Managers::leader`].
+    /// Same as [`Managers::leader`].
     pub fn followers(&self) -> Result<Vec<usize>> {
         let leader = self.leader(0)?;
         Ok((0..self.nodes.len())
@@ -104,10 +105,10 @@ impl Managers {
     }
 }
 
-/// Waits until all of these managers, and no others, lead or are reachable, as each of them says.
+/// Waits until each of these managers reports a leader and exactly these managers, all reachable.
 ///
 /// # Errors
-/// When that does not happen.
+/// Fails if that doesn't happen in time.
 pub fn settled(managers: &[Engine]) -> Result<()> {
     for engine in managers {
         eventually("one leads and all are reachable", SETTLE, || {
@@ -125,10 +126,10 @@ pub fn settled(managers: &[Engine]) -> Result<()> {
     Ok(())
 }
 
-/// Which of these managers leads, as one of them says.
+/// Returns the index of the leader among `managers`, according to the manager `asked`.
 ///
 /// # Errors
-/// When it does not say in time, or the leader is none of them.
+/// Fails if no leader is reported in time, or the leader isn't one of these managers.
 pub fn leader(managers: &[Engine], asked: usize) -> Result<usize> {
     eventually("one leads", SETTLE, || {
         let all = standings(&managers[asked])?;
@@ -142,10 +143,10 @@ pub fn leader(managers: &[Engine], asked: usize) -> Result<usize> {
     })
 }
 
-/// How long it takes until a manager acknowledges a write.
+/// Returns how long it takes until a manager acknowledges a write.
 ///
 /// # Errors
-/// When it does not within `limit`.
+/// Fails if no write is acknowledged within `limit`.
 pub fn next_write(engine: &Engine, name: &str, limit: Duration) -> Result<Duration> {
     let begin = Instant::now();
     let hasty = engine.clone().with_limit(TRY);
@@ -161,18 +162,18 @@ pub fn next_write(engine: &Engine, name: &str, limit: Duration) -> Result<Durati
     Ok(begin.elapsed())
 }
 
-/// The manager's join token.
+/// Returns the manager join token.
 ///
 /// # Errors
-/// When it is not given.
+/// Fails if the daemon doesn't return the token.
 pub fn manager_token(node: &Waxseal) -> Result<String> {
     node.manager_token()
 }
 
-/// A daemon's own node id.
+/// Returns a daemon's own node ID.
 ///
 /// # Errors
-/// When it has none.
+/// Fails if the daemon doesn't have one.
 pub fn node_id(engine: &Engine) -> Result<String> {
     let info = engine.get("/info")?;
     let id = info["Swarm"]["NodeID"].as_str().unwrap_or_default();
@@ -180,10 +181,10 @@ pub fn node_id(engine: &Engine) -> Result<String> {
     Ok(id.to_owned())
 }
 
-/// All nodes, as a manager shows them.
+/// Returns all nodes as a manager lists them.
 ///
 /// # Errors
-/// When it does not.
+/// Fails if the manager doesn't return the list.
 pub fn standings(engine: &Engine) -> Result<Vec<Standing>> {
     let nodes = engine.get("/nodes")?;
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();

@@ -1,4 +1,4 @@
-//! A registry of images on the loopback, behind basic authentication.
+//! An image registry on the loopback interface that requires basic authentication.
 
 use std::{
     collections::BTreeMap,
@@ -19,44 +19,44 @@ use serde_json::json;
 
 use crate::{require, run_with_input};
 
-/// What one request may take.
+/// Timeout for one request.
 const LIMIT: Duration = Duration::from_secs(10);
-/// Most bytes of a request's head.
+/// Maximum size of a request head in bytes.
 const MAX_HEAD_BYTES: u64 = 64 * 1024;
 
-/// How a client of TLS begins; engines try that first.
+/// The first byte of a TLS handshake. Engines try TLS first.
 const TLS_HANDSHAKE: [u8; 1] = [22];
 const MANIFEST_TYPE: &str = "application/vnd.docker.distribution.manifest.v2+json";
 const CONFIG_TYPE: &str = "application/vnd.docker.container.image.v1+json";
 const LAYER_TYPE: &str = "application/vnd.docker.image.rootfs.diff.tar";
 
-/// A registry that serves one image, busybox with `sh`, `cat` and `sleep`, under any name
-/// and tag to who knows a password. It lives as long as the process of the test.
+/// A registry that serves one image (busybox with `sh`, `cat`, and `sleep`) under any name and tag
+/// to clients that have the password. It runs until the test process exits.
 #[derive(Clone, Debug)]
 pub struct Registry {
-    /// `address:port`, the first part of the image's name.
+    /// The registry's `address:port`, which is the first part of the image name.
     pub host: String,
     shared: Arc<Mutex<Shared>>,
 }
 
 #[derive(Debug, Default)]
 struct Shared {
-    /// `Basic …`
+    /// The expected `Authorization` header, `Basic …`.
     wanted: String,
-    /// Manifests by digest and the blobs, with their types.
+    /// Manifests and blobs by digest, with their media types.
     content: BTreeMap<String, (&'static str, Vec<u8>)>,
     manifest: String,
-    /// Digest and length of the one layer.
+    /// Digest and length of the only layer.
     layer: (String, usize),
     granted: BTreeMap<String, usize>,
     refused: usize,
 }
 
 impl Registry {
-    /// Serves on `address`.
+    /// Starts serving on `address`.
     ///
     /// # Errors
-    /// When the image cannot be made or the port not be had.
+    /// Fails if the image can't be built or the port can't be bound.
     pub fn start(address: Ipv4Addr, dir: &Path) -> Result<Registry> {
         let listener = TcpListener::bind((address, 0))?;
         let host = listener.local_addr()?.to_string();
@@ -69,44 +69,44 @@ impl Registry {
         thread::spawn(move || {
             for stream in listener.incoming().flatten() {
                 let registry = serving.clone();
-                // Who does not speak HTTP is let go.
+                // Disconnect clients that don't send valid HTTP.
                 thread::spawn(move || drop(registry.answer(stream)));
             }
         });
         Ok(registry)
     }
 
-    /// From now on this is the password of `user`; no other user is known.
+    /// Sets the password for `user`, which is the only account.
     pub fn set_password(&self, password: &str) {
         self.with(|shared| {
             shared.wanted = format!("Basic {}", STANDARD.encode(format!("user:{password}")));
         });
     }
 
-    /// Pushes another image, which every tag names from now on.
+    /// Pushes a new image, which every tag refers to from now on.
     ///
     /// # Errors
-    /// When it cannot be made.
+    /// Fails if the image can't be built.
     pub fn push_again(&self, author: &str) -> Result<()> {
         self.with(|shared| shared.push(author))
     }
 
-    /// How often the manifest was given to who knew the password, by tag.
+    /// Returns how many times the manifest for this tag was served to an authenticated client.
     #[must_use]
     pub fn granted(&self, tag: &str) -> usize {
         self.with(|shared| shared.granted.get(tag).copied().unwrap_or(0))
     }
 
-    /// How often somebody did not know the password, or told none.
+    /// Returns the number of requests with a wrong or missing password.
     #[must_use]
     pub fn refused(&self) -> usize {
         self.with(|shared| shared.refused)
     }
 
-    /// A directory for `docker --config` with the credentials of `user`.
+    /// Writes a directory for `docker --config` with the credentials for `user`.
     ///
     /// # Errors
-    /// When it cannot be written.
+    /// Fails if the directory can't be written.
     pub fn client_config(&self, dir: &Path, password: &str) -> Result<String> {
         fs::create_dir_all(dir)?;
         let auth = STANDARD.encode(format!("user:{password}"));
@@ -125,7 +125,8 @@ impl Registry {
         let mut first = [0];
         stream.peek(&mut first)?;
         if first == TLS_HANDSHAKE {
-            // Engines with containerd's image store speak HTTP only after such an answer.
+            // Engines with containerd's image store fall back to plain HTTP only after this
+            // response.
             let _ = stream.read(&mut [0; 4096])?;
             stream.write_all(b"HTTP/1.1 400 Bad Request\r\nConnection: close\r\n\r\n")?;
             return Ok(());

@@ -1,4 +1,4 @@
-//! A daemon of ours.
+//! A Waxseal daemon under test.
 
 use std::{
     fs,
@@ -14,42 +14,42 @@ use rustix::process::Signal;
 
 use crate::{Cli, Engine, Running, Scene, eventually, fault::SOCKET_VARIABLE, scene::LOG};
 
-/// Name of the socket where faults are set.
+/// Name of the socket for injecting faults.
 const FAULT_SOCKET: &str = "fault";
-/// Until a daemon answers.
+/// Timeout for a daemon to start responding.
 const START: Duration = Duration::from_secs(20);
-/// Until a daemon has stopped.
+/// Timeout for a daemon to stop.
 const STOP: Duration = Duration::from_secs(30);
 
-/// What a daemon is started with beyond the defaults.
+/// Options for starting a daemon.
 #[derive(Debug, Clone, Default)]
 pub struct DaemonOptions {
-    /// More words for the command line.
+    /// Extra command-line arguments.
     pub arguments: Vec<String>,
-    /// Data root other than `<scratch>/<name>/data`.
+    /// The data root to use instead of `<scratch>/<name>/data`.
     pub data_root: Option<PathBuf>,
-    /// Words before the program: a network namespace to enter, another user.
+    /// A command prefix, for example to enter a network namespace or to run as another user.
     pub wrapper: Vec<String>,
-    /// More environment.
+    /// Extra environment variables.
     pub environment: Vec<(&'static str, String)>,
-    /// Whether its disk can be given faults, by a [`Fault`](crate::fault::Fault).
+    /// True if a [`Fault`](crate::fault::Fault) can inject faults into the daemon's disk.
     pub faults: bool,
-    /// Whether it logs at info only: for many runs, whose logs nobody searches.
+    /// True to log only at info level. Use this for long runs whose logs aren't searched.
     pub quiet: bool,
-    /// Address other than a loopback address that nobody else has.
+    /// The address to use instead of a unique loopback address.
     pub address: Option<Ipv4Addr>,
 }
 
-/// A daemon of ours with directories of its own. Dropped, it is killed.
+/// A Waxseal daemon with its own directories. It is killed when dropped.
 #[derive(Debug)]
 pub struct Waxseal {
-    /// Its address, free for listening.
+    /// The address that the daemon can listen on.
     pub address: Ipv4Addr,
-    /// The stock CLI at its socket.
+    /// The Docker CLI, connected to this daemon.
     pub docker: Cli,
-    /// Our CLI at its socket.
+    /// The Waxseal CLI, connected to this daemon.
     pub cli: Cli,
-    /// Plain calls.
+    /// A raw API client for this daemon.
     pub engine: Engine,
     has_docker: bool,
     words: Vec<String>,
@@ -60,20 +60,20 @@ pub struct Waxseal {
 }
 
 impl Waxseal {
-    /// Starts a daemon and waits until it answers.
+    /// Starts a daemon and waits until it responds.
     ///
     /// # Errors
-    /// When it does not, with the end of its log.
+    /// Fails with the tail of the daemon's log if it doesn't respond.
     pub fn start(scene: &Scene, name: &str, options: &DaemonOptions) -> Result<Waxseal> {
         let mut daemon = Waxseal::prepare(scene, name, options)?;
         daemon.up()?;
         Ok(daemon)
     }
 
-    /// A daemon that is not started yet.
+    /// Sets up a daemon without starting it.
     ///
     /// # Errors
-    /// When its directory cannot be made.
+    /// Fails if the daemon's directory can't be created.
     pub fn prepare(scene: &Scene, name: &str, options: &DaemonOptions) -> Result<Waxseal> {
         let dir = scene.dir().join(name);
         fs::DirBuilder::new().mode(0o755).create(&dir)?;
@@ -122,10 +122,10 @@ impl Waxseal {
         })
     }
 
-    /// Starts the process and waits until it answers.
+    /// Starts the process and waits until it responds.
     ///
     /// # Errors
-    /// When it does not, with the end of its log.
+    /// Fails with the tail of the daemon's log if it doesn't respond.
     pub fn up(&mut self) -> Result<()> {
         self.launch()?;
         eventually("the daemon answers", START, || {
@@ -138,16 +138,16 @@ impl Waxseal {
         Ok(())
     }
 
-    /// Gives its next process a variable, in place of what it had.
+    /// Sets an environment variable for the next start, replacing any previous value.
     pub fn set_variable(&mut self, name: &'static str, value: String) {
         self.environment.retain(|(known, _)| *known != name);
         self.environment.push((name, value));
     }
 
-    /// Starts the process and does not wait.
+    /// Starts the process without waiting for it to respond.
     ///
     /// # Errors
-    /// When it cannot be started.
+    /// Fails if the process can't be started.
     pub fn launch(&mut self) -> Result<()> {
         ensure!(self.running.is_none(), "the daemon runs already");
         let environment: Vec<(&str, &str)> = self
@@ -159,10 +159,10 @@ impl Waxseal {
         Ok(())
     }
 
-    /// Waits for the end of a process that should end by itself; its exit code.
+    /// Waits for the process to exit on its own, and returns its exit code.
     ///
     /// # Errors
-    /// When it still runs.
+    /// Fails if the process keeps running.
     pub fn ends(&mut self) -> Result<i32> {
         let status = self.running_mut()?.wait(START)?;
         self.running = None;
@@ -171,10 +171,10 @@ impl Waxseal {
             .with_context(|| format!("the daemon ended with {status}"))
     }
 
-    /// SIGTERM; it must end with 0.
+    /// Stops the daemon with SIGTERM, and expects exit code 0.
     ///
     /// # Errors
-    /// When it does not end in time or with another code.
+    /// Fails if the daemon doesn't exit in time, or exits with another code.
     pub fn stop(&mut self) -> Result<()> {
         let running = self.running_mut()?;
         running.signal(Signal::TERM)?;
@@ -184,20 +184,20 @@ impl Waxseal {
         Ok(())
     }
 
-    /// SIGKILL.
+    /// Kills the daemon with SIGKILL.
     ///
     /// # Errors
-    /// When it does not run.
+    /// Fails if the daemon isn't running.
     pub fn kill(&mut self) -> Result<()> {
         self.running_mut()?.kill()?;
         self.running = None;
         Ok(())
     }
 
-    /// SIGABRT; how it ended.
+    /// Sends SIGABRT, and returns the exit status.
     ///
     /// # Errors
-    /// When it does not end.
+    /// Fails if the daemon doesn't exit.
     pub fn aborted(&mut self) -> Result<ExitStatus> {
         let running = self.running_mut()?;
         running.signal(Signal::ABORT)?;
@@ -206,19 +206,19 @@ impl Waxseal {
         Ok(status)
     }
 
-    /// Stops and starts it.
+    /// Stops the daemon and starts it again.
     ///
     /// # Errors
-    /// When one of both fails.
+    /// Fails if either step fails.
     pub fn restart(&mut self) -> Result<()> {
         self.stop()?;
         self.up()
     }
 
-    /// The process.
+    /// Returns the daemon's PID.
     ///
     /// # Errors
-    /// When it does not run.
+    /// Fails if the daemon isn't running.
     pub fn pid(&self) -> Result<u32> {
         Ok(self
             .running
@@ -227,19 +227,19 @@ impl Waxseal {
             .pid())
     }
 
-    /// Its directory: socket, pid file, log, and unless set otherwise the data root.
+    /// Returns the directory with the daemon's socket, PID file, log, and default data root.
     #[must_use]
     pub fn dir(&self) -> &Path {
         &self.dir
     }
 
-    /// Its data root.
+    /// Returns the daemon's data root.
     #[must_use]
     pub fn data_root(&self) -> &Path {
         &self.data_root
     }
 
-    /// Its exec root.
+    /// Returns the daemon's exec root.
     #[must_use]
     pub fn exec_root(&self) -> PathBuf {
         self.dir.join("exec")
@@ -249,28 +249,28 @@ impl Waxseal {
         self.dir.join(FAULT_SOCKET)
     }
 
-    /// What it logged, at trace, in all its runs.
+    /// Returns the path of the daemon's trace log, which covers all of its runs.
     #[must_use]
     pub fn log(&self) -> PathBuf {
         self.dir.join(LOG)
     }
 
-    /// The end of its log.
+    /// Returns the tail of the daemon's log.
     #[must_use]
     pub fn tail(&self) -> String {
         self.running.as_ref().map(Running::tail).unwrap_or_default()
     }
 
-    /// `ADDRESS:2377`.
+    /// Returns `ADDRESS:2377`.
     #[must_use]
     pub fn remote(&self) -> String {
         format!("{}:2377", self.address)
     }
 
-    /// `docker swarm init` at its own address, with more words.
+    /// Runs `docker swarm init` with the daemon's address and the extra arguments in `words`.
     ///
     /// # Errors
-    /// When it fails.
+    /// Fails if the command fails.
     pub fn init(&self, words: &[&str]) -> Result<String> {
         let remote = self.remote();
         let mut all = vec![
@@ -285,10 +285,10 @@ impl Waxseal {
         self.operator().ok(&all)
     }
 
-    /// `docker swarm join` with a token, at its own address.
+    /// Runs `docker swarm join` with a token and the daemon's address.
     ///
     /// # Errors
-    /// When it fails.
+    /// Fails if the command fails.
     pub fn join(&self, token: &str, remote: &str) -> Result<String> {
         let own = self.remote();
         self.operator().ok(&[
@@ -304,10 +304,10 @@ impl Waxseal {
         ])
     }
 
-    /// The worker's join token.
+    /// Returns the worker join token.
     ///
     /// # Errors
-    /// When it is not given.
+    /// Fails if the daemon doesn't return the token.
     pub fn worker_token(&self) -> Result<String> {
         self.operator().ok(&["swarm", "join-token", "-q", "worker"])
     }
@@ -333,18 +333,18 @@ impl Waxseal {
         Ok(names)
     }
 
-    /// The unlock key.
+    /// Returns the unlock key.
     ///
     /// # Errors
-    /// When it is not given.
+    /// Fails if the daemon doesn't return the key.
     pub fn unlock_key(&self) -> Result<String> {
         self.operator().ok(&["swarm", "unlock-key", "-q"])
     }
 
-    /// `docker swarm unlock`.
+    /// Runs `docker swarm unlock`.
     ///
     /// # Errors
-    /// When the key does not open it.
+    /// Fails if the key doesn't unlock the daemon.
     pub fn unlock(&self, key: &str) -> Result<String> {
         self.operator()
             .ok_with_input(&["swarm", "unlock"], format!("{key}\n").as_bytes())
@@ -353,7 +353,7 @@ impl Waxseal {
     /// Waits for a local node state.
     ///
     /// # Errors
-    /// When it stays another.
+    /// Fails if the node doesn't reach that state in time.
     pub fn reaches(&self, state: &str) -> Result<()> {
         eventually(format!("state {state}"), START, || {
             let info = self.engine.get("/info")?;
@@ -367,7 +367,8 @@ impl Waxseal {
         })
     }
 
-    /// Returns the CLI for `init`, `join`, and the like: `docker`, or `waxseal` in a local scenario.
+    /// Returns the CLI for `init`, `join`, and the like: `docker`, or `waxseal` in a local
+    /// scenario.
     fn operator(&self) -> &Cli {
         if self.has_docker {
             &self.docker

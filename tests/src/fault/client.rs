@@ -1,4 +1,4 @@
-//! A scenario's hand on the disk of a daemon.
+//! Lets a scenario inject faults into a daemon's disk.
 
 use std::{
     io::{Read, Write},
@@ -13,14 +13,14 @@ use anyhow::{Context, Result, ensure};
 use super::{Effect, Op, Rule};
 use crate::Waxseal;
 
-/// The faults of one daemon, which end with its process.
+/// Controls the faults of one daemon. The faults are cleared when its process exits.
 #[derive(Debug, Clone)]
 pub struct Fault {
     socket: PathBuf,
 }
 
 impl Fault {
-    /// Those of a daemon that was started with [`DaemonOptions::faults`](crate::DaemonOptions).
+    /// Controls a daemon that was started with [`DaemonOptions::faults`](crate::DaemonOptions).
     #[must_use]
     pub fn on(daemon: &Waxseal) -> Fault {
         Fault {
@@ -28,54 +28,54 @@ impl Fault {
         }
     }
 
-    /// `op` on what has `part` in its path takes so much longer; see [`Rule::new`].
+    /// Delays `op` by `time` on paths that contain `part`. See [`Rule::new`].
     ///
     /// # Errors
-    /// When the daemon does not take it.
+    /// Fails if the daemon doesn't accept the rule.
     pub fn delay(&self, part: &str, op: Op, time: Duration) -> Result<()> {
         self.set(&Rule::new(Effect::Delay(time), op, part))
     }
 
-    /// `op` on what has `part` in its path fails with EIO.
+    /// Makes `op` fail with EIO on paths that contain `part`.
     ///
     /// # Errors
-    /// When the daemon does not take it.
+    /// Fails if the daemon doesn't accept the rule.
     pub fn broken(&self, part: &str, op: Op) -> Result<()> {
         self.set(&Rule::new(Effect::Broken, op, part))
     }
 
-    /// `op` on what has `part` in its path fails with ENOSPC.
+    /// Makes `op` fail with ENOSPC on paths that contain `part`.
     ///
     /// # Errors
-    /// When the daemon does not take it.
+    /// Fails if the daemon doesn't accept the rule.
     pub fn full(&self, part: &str, op: Op) -> Result<()> {
         self.set(&Rule::new(Effect::Full, op, part))
     }
 
-    /// Adds any rule.
+    /// Adds an arbitrary rule.
     ///
     /// # Errors
-    /// When the daemon does not take it.
+    /// Fails if the daemon doesn't accept the rule.
     pub fn set(&self, rule: &Rule) -> Result<()> {
         let said = self.say(&format!("set {rule}"))?;
         ensure!(said == "ok", "{rule}: {said}");
         Ok(())
     }
 
-    /// The disk is whole again; what was held goes on.
+    /// Removes all faults. Delayed operations resume.
     ///
     /// # Errors
-    /// When the daemon does not take it.
+    /// Fails if the daemon doesn't accept the command.
     pub fn clear(&self) -> Result<()> {
         let said = self.say("clear")?;
         ensure!(said == "ok", "{said}");
         Ok(())
     }
 
-    /// How often a rule took effect since the disk was whole.
+    /// Returns how many times a rule has taken effect since the faults were last cleared.
     ///
     /// # Errors
-    /// When the daemon does not say.
+    /// Fails if the daemon doesn't respond with a count.
     pub fn hits(&self) -> Result<u64> {
         let said = self.say("hits")?;
         said.parse().with_context(|| said.clone())

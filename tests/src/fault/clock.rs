@@ -1,16 +1,16 @@
-//! The wall clock that a file says how far it is off.
+//! A wall clock whose offset is read from a file.
 
 use std::{fs, path::PathBuf};
 
 use time::{Duration, OffsetDateTime};
 use waxseal_ca::{Clock, SystemClock};
 
-/// The system's clock, off by what a file says, in seconds.
+/// The system clock, shifted by the number of seconds in a file.
 #[derive(Debug)]
 pub struct MovedClock(PathBuf);
 
 impl MovedClock {
-    /// That of a file, which is read at each look and replaced as a whole.
+    /// Creates a clock that rereads `file` on every call. The file must be replaced atomically.
     #[must_use]
     pub fn of(file: PathBuf) -> MovedClock {
         MovedClock(file)

@@ -1,12 +1,12 @@
-//! The socket where rules are set: a line, an answer of one line.
+//! The control socket for setting rules. Each request and each response is a single line.
 //!
-//! | Line | Answer |
+//! | Request | Response |
 //! |---|---|
 //! | `set RULE` | `ok` |
 //! | `clear` | `ok` |
-//! | `hits` | how often a rule took effect since the last `clear` |
+//! | `hits` | how many times a rule has taken effect since the last `clear` |
 //!
-//! Anything else is answered with `error: ` and why.
+//! Any other request gets `error: ` followed by the reason.
 
 use std::{
     io::{self, BufRead, BufReader, Write},
@@ -17,10 +17,10 @@ use std::{
 
 use super::{FaultyDisk, Rule};
 
-/// Listens on a socket, in place of what an earlier run left there.
+/// Listens on `socket`, replacing any file that an earlier run left there.
 ///
 /// # Errors
-/// When it cannot be made.
+/// Fails if the socket can't be created.
 pub fn serve(disk: FaultyDisk, socket: &Path) -> io::Result<()> {
     match std::fs::remove_file(socket) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
@@ -31,7 +31,7 @@ pub fn serve(disk: FaultyDisk, socket: &Path) -> io::Result<()> {
         .name("faults".to_owned())
         .spawn(move || {
             for stream in listener.incoming().flatten() {
-                // Who hangs up has what it wants.
+                // Ignore errors from clients that have already disconnected.
                 let _ = answer(&disk, &stream);
             }
         })?;

@@ -1,4 +1,4 @@
-//! The disk that does what rules say, and all else as it should.
+//! A disk that injects faults according to rules, and otherwise behaves normally.
 
 use std::{
     io,
@@ -12,7 +12,7 @@ use waxseal_raft_store::{Disk, DiskFile, FileIdentity, OpenMode, OsDisk};
 
 use super::{Effect, Op, Rule};
 
-/// The system's files, with faults.
+/// The real file system, with fault injection.
 #[derive(Debug, Default, Clone)]
 pub struct FaultyDisk {
     rules: Arc<Rules>,
@@ -24,7 +24,7 @@ impl FaultyDisk {
         self.rules.state.lock().active.push(rule);
     }
 
-    /// Forgets all rules; what a delay holds goes on.
+    /// Removes all rules. Delayed operations resume.
     pub fn clear(&self) {
         let mut state = self.rules.state.lock();
         state.active.clear();
@@ -33,7 +33,8 @@ impl FaultyDisk {
         self.rules.cleared.notify_all();
     }
 
-    /// How often a rule took effect since the rules were cleared; a delay that goes on is one.
+    /// Returns how many times a rule has taken effect since the last `clear`, including ongoing
+    /// delays.
     #[must_use]
     pub fn hits(&self) -> u64 {
         self.rules.state.lock().hits
@@ -54,7 +55,7 @@ struct State {
 }
 
 impl Rules {
-    /// Waits as the rules say; how the operation goes wrong then, if it does.
+    /// Applies any matching delays, and returns the way in which the operation should fail, if any.
     fn meet(&self, op: Op, path: &Path) -> Option<Effect> {
         let mut state = self.state.lock();
         let mut delay = Duration::ZERO;
@@ -88,7 +89,7 @@ impl Rules {
         }
     }
 
-    /// [`Self::meet`] for what is done whole or not at all.
+    /// Like [`Self::meet`], for operations that can't partially succeed.
     fn pass(&self, op: Op, path: &Path) -> io::Result<()> {
         match self.meet(op, path).and_then(Effect::error) {
             Some(error) => Err(error),
@@ -97,7 +98,7 @@ impl Rules {
     }
 }
 
-/// Directory and name.
+/// Returns the last two components of a path.
 fn last_two(path: &Path) -> String {
     let name = |path: &Path| {
         path.file_name()

@@ -1,8 +1,9 @@
-//! Faults of a daemon's disk: slow, failing, full, cut in the middle of a write; and of its clock.
+//! Fault injection for a daemon's clock and disk. The disk can be slow, fail, fill up, or stop in
+//! the middle of a write.
 //!
-//! The program `waxseal-fault` is the `waxseal` command on a [`FaultyDisk`], which passes
-//! everything on but for what [`Rule`]s say. They are set while it runs, over a unix socket, by a
-//! [`Fault`]. The product itself holds none of this: it does not depend on this crate.
+//! `waxseal-fault` is the `waxseal` binary on a [`FaultyDisk`], which passes through every
+//! operation that no [`Rule`] matches. A [`Fault`] sets rules at run time over a Unix socket. The
+//! product contains none of this code, because it doesn't depend on this crate.
 
 mod client;
 mod clock;
@@ -16,13 +17,13 @@ pub use control::serve;
 pub use disk::FaultyDisk;
 pub use rule::{Effect, Op, Rule, RuleError};
 
-/// Environment variable of `waxseal-fault`: the socket where rules are set. Without it there are
-/// none.
+/// Environment variable for `waxseal-fault` that names the socket for setting rules. If it is
+/// unset, there are no disk faults.
 pub const SOCKET_VARIABLE: &str = "WAXSEAL_FAULT_SOCKET";
 
-/// Environment variable of `waxseal-fault`: the file that says by how many seconds its wall clock
-/// is off.
+/// Environment variable for `waxseal-fault` that names a file with the wall clock's offset in
+/// seconds.
 pub const CLOCK_VARIABLE: &str = "WAXSEAL_FAULT_CLOCK";
 
-/// Environment variable of `waxseal-fault`: the feature level that it has in place of the product's.
+/// Environment variable for `waxseal-fault` that overrides its feature level.
 pub const LEVEL_VARIABLE: &str = "WAXSEAL_FAULT_LEVEL";

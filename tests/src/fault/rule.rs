@@ -1,10 +1,10 @@
-//! What goes wrong, where and how often.
+//! Rules that specify what fails, where, and how often.
 
 use std::{fmt, io, str::FromStr, time::Duration};
 
 use rustix::io::Errno;
 
-/// What is done to a file or directory.
+/// An operation on a file or directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Op {
     /// Opening or creating a file.
@@ -13,13 +13,13 @@ pub enum Op {
     Read,
     /// Writing to a file.
     Write,
-    /// Making a file's content durable.
+    /// Syncing a file's contents.
     Sync,
-    /// Making a directory's names durable.
+    /// Syncing a directory's entries.
     SyncDir,
     /// Reserving space for a file.
     Allocate,
-    /// Giving a file its name.
+    /// Renaming a file.
     Rename,
     /// Removing a file.
     Remove,
@@ -36,23 +36,23 @@ const OPS: [(Op, &str); 8] = [
     (Op::Remove, "remove"),
 ];
 
-/// How it goes wrong.
+/// The way in which an operation goes wrong.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Effect {
-    /// It takes this much longer, or until the rules are cleared.
+    /// The operation is delayed for this long, or until the rules are cleared.
     Delay(Duration),
-    /// It is not done: EIO.
+    /// The operation fails with EIO.
     Broken,
-    /// It is not done: ENOSPC.
+    /// The operation fails with ENOSPC.
     Full,
-    /// A write stores at most this many bytes and says so, which is no error.
+    /// A write stores at most this many bytes and returns that count, without an error.
     Short(usize),
-    /// A write stores at most this many bytes and then fails: EIO.
+    /// A write stores at most this many bytes and then fails with EIO.
     Cut(usize),
 }
 
 impl Effect {
-    /// The error that the caller gets, if it gets one.
+    /// Returns the error that the caller sees, if any.
     pub(super) fn error(self) -> Option<io::Error> {
         match self {
             Effect::Delay(_) | Effect::Short(_) => None,
@@ -62,8 +62,8 @@ impl Effect {
     }
 }
 
-/// One fault. As text, on one line: `delay=1000 sync raft/log 1`, that is effect (a delay in
-/// milliseconds), operation, path, and how often if not always.
+/// One fault. Its text form is a line such as `delay=1000 sync raft/log 1`: the effect (delays are
+/// in milliseconds), the operation, the path, and optionally the number of times to apply it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Rule {
     pub(super) effect: Effect,
@@ -72,15 +72,15 @@ pub struct Rule {
     pub(super) times: Option<u64>,
 }
 
-/// A line that is no rule.
+/// The error for a line that isn't a valid rule.
 #[derive(Debug, thiserror::Error)]
 #[error("{0:?} is no rule; write one as `delay=1000 sync raft/log 1`")]
 pub struct RuleError(String);
 
 impl Rule {
-    /// `effect` on every `op` on what has `part` in its path's last two components, as
-    /// `raft/log-`, `raft/vote`, `certificates/swarm-node.key`, `node.pb`. A file keeps the name
-    /// that it was opened under.
+    /// Applies `effect` to every `op` on a path whose last two components contain `part`, such as
+    /// `raft/log-`, `raft/vote`, `certificates/swarm-node.key`, or `node.pb`. An open file is
+    /// matched by the name that it was opened with.
     #[must_use]
     pub fn new(effect: Effect, op: Op, part: &str) -> Rule {
         Rule {
@@ -91,7 +91,7 @@ impl Rule {
         }
     }
 
-    /// Only this often.
+    /// Limits how many times the rule applies.
     #[must_use]
     pub fn times(self, times: u64) -> Rule {
         Rule {

@@ -1,4 +1,4 @@
-//! Wall clocks that are wrong, of single processes; their monotonic clocks are not.
+//! Skews the wall clock of individual processes. Their monotonic clocks aren't affected.
 
 use std::{fs, path::PathBuf};
 
@@ -7,10 +7,10 @@ use time::Duration;
 
 use crate::{DaemonOptions, Scene, fault::CLOCK_VARIABLE, require};
 
-/// Makes a process see times that are so far off: `-3h`, `+100d`.
+/// Returns the environment that shifts a process's clock by `offset`, such as `-3h` or `+100d`.
 ///
 /// # Errors
-/// When the library that does it is missing.
+/// Fails if libfaketime is missing.
 pub fn clock_environment(offset: &str) -> Result<Vec<(&'static str, String)>> {
     require("faketime", "faketime")?;
     let library = fs::read_dir("/usr/lib")?
@@ -25,18 +25,18 @@ pub fn clock_environment(offset: &str) -> Result<Vec<(&'static str, String)>> {
     ])
 }
 
-/// The wall clock of a daemon that is set while it runs: libfaketime shows several threads the
-/// true time now and then when it is told of another.
+/// A daemon's wall clock that can be set while the daemon runs. libfaketime can't do this reliably,
+/// because multithreaded programs occasionally see the real time when its offset changes.
 #[derive(Debug)]
 pub struct DaemonClock {
     file: PathBuf,
 }
 
 impl DaemonClock {
-    /// One that is so far off.
+    /// Creates a clock with this offset.
     ///
     /// # Errors
-    /// When it cannot be set.
+    /// Fails if the offset can't be set.
     pub fn new(scene: &Scene, name: &str, offset: Duration) -> Result<DaemonClock> {
         let file = scene.dir().join(format!("clock-{name}"));
         let clock = DaemonClock { file };
@@ -44,26 +44,26 @@ impl DaemonClock {
         Ok(clock)
     }
 
-    /// Sets it.
+    /// Sets the clock's offset.
     ///
     /// # Errors
-    /// When the file cannot be written.
+    /// Fails if the file can't be written.
     pub fn set(&self, offset: Duration) -> Result<()> {
-        // Read at any moment, whole.
+        // Replace the file atomically, because the daemon may read it at any time.
         let new = self.file.with_extension("new");
         fs::write(&new, offset.whole_seconds().to_string())?;
         fs::rename(&new, &self.file).with_context(|| self.file.display().to_string())
     }
 
-    /// Sets it right.
+    /// Resets the clock to the real time.
     ///
     /// # Errors
-    /// When the file cannot be written.
+    /// Fails if the file can't be written.
     pub fn set_right(&self) -> Result<()> {
         self.set(Duration::ZERO)
     }
 
-    /// For a daemon that is to have it.
+    /// Returns the options for a daemon that uses this clock.
     #[must_use]
     pub fn options(&self) -> DaemonOptions {
         DaemonOptions {

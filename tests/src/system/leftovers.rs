@@ -1,4 +1,4 @@
-//! What a scratch directory still has: processes and mounts.
+//! Finds and removes processes and mounts left in a scratch directory.
 
 use std::{fs, path::Path};
 
@@ -8,10 +8,10 @@ use rustix::{
     process::{Pid, Signal, kill_process},
 };
 
-/// Mount points at or below `dir`, the newest first, as this process sees them.
+/// Returns the mount points at or below `dir` that this process can see, newest first.
 ///
 /// # Errors
-/// When the mount table cannot be read.
+/// Fails if the mount table can't be read.
 pub fn mounts_below(dir: &Path) -> Result<Vec<String>> {
     let table = fs::read_to_string("/proc/self/mounts")?;
     let points = table.lines().filter_map(|line| line.split(' ').nth(1));
@@ -23,10 +23,10 @@ pub fn mounts_below(dir: &Path) -> Result<Vec<String>> {
     Ok(points)
 }
 
-/// Processes that name `dir` in their command line or work in it.
+/// Returns the processes that have `dir` in their command line, or their working directory in it.
 ///
 /// # Errors
-/// When /proc cannot be read.
+/// Fails if /proc can't be read.
 pub fn processes_below(dir: &Path) -> Result<Vec<(u32, String)>> {
     let text = dir.to_string_lossy();
     let mut found = Vec::new();
@@ -61,7 +61,7 @@ fn is_zombie(proc: &Path) -> bool {
         .is_none_or(|rest| rest.starts_with(['Z', 'X']))
 }
 
-/// Kills what still runs below `dir` and unmounts what is still mounted there.
+/// Kills all processes still running under `dir`, and unmounts anything still mounted there.
 pub fn clear(dir: &Path) {
     for _ in 0..20 {
         let running = processes_below(dir).unwrap_or_default();

@@ -1,4 +1,4 @@
-//! What the machine must have.
+//! Locates the programs that scenarios require.
 
 use std::{
     env,
@@ -12,7 +12,7 @@ use anyhow::{Context, Result, anyhow, bail, ensure};
 pub(crate) const NO_DOCKER: &str =
     "a local scenario can't use Docker; use the waxseal CLI, or call `scenario` instead";
 
-/// Whether the long runs are asked for: `WAXSEAL_LONG=1`, which `tests/run --long` sets.
+/// Returns true if long runs are enabled with `WAXSEAL_LONG=1`, which `tests/run --long` sets.
 #[must_use]
 pub fn long_run() -> bool {
     env::var("WAXSEAL_LONG").is_ok_and(|value| value == "1")
@@ -21,7 +21,7 @@ pub fn long_run() -> bool {
 /// Paths of the programs that scenarios use.
 #[derive(Debug)]
 pub struct Machine {
-    /// Our binary, from the same build as the test.
+    /// The `waxseal` binary from the same build as the test.
     pub waxseal: PathBuf,
     docker: Option<&'static Docker>,
 }
@@ -29,12 +29,12 @@ pub struct Machine {
 /// Paths of the installed Docker programs.
 #[derive(Debug)]
 pub struct Docker {
-    /// The stock engine.
+    /// The stock Docker Engine.
     pub dockerd: PathBuf,
-    /// The stock CLI.
+    /// The stock Docker CLI.
     pub cli: PathBuf,
-    /// The one that stands last on the PATH: the distribution's, which may be years older than
-    /// one that was put before it.
+    /// The last Docker CLI on the PATH. This is the distribution's CLI, which may be years older
+    /// than the first.
     pub last_cli: PathBuf,
 }
 
@@ -70,11 +70,11 @@ impl Machine {
         self.docker.context(NO_DOCKER)
     }
 
-    /// The same command on a disk with faults. It is an example, so that `cargo install` finds one
-    /// package with programs in this repository.
+    /// Returns the path of the binary with fault injection. It is built as an example, so that
+    /// `cargo install` finds only one package with binaries in this repository.
     ///
     /// # Errors
-    /// When it is not built.
+    /// Fails if the binary hasn't been built.
     pub fn waxseal_fault(&self) -> Result<PathBuf> {
         built("examples/waxseal-fault")
     }
@@ -101,7 +101,7 @@ impl Docker {
     }
 }
 
-/// A program of the workspace, beside the test executable's directory.
+/// Returns the path of a workspace binary, located relative to the test executable.
 fn built(name: &str) -> Result<PathBuf> {
     let test = env::current_exe()?;
     let profile = test
@@ -117,7 +117,7 @@ fn built(name: &str) -> Result<PathBuf> {
     Ok(binary)
 }
 
-/// Where a program is, in the order of the PATH.
+/// Returns every location of a program, in PATH order.
 fn candidates(program: &str) -> impl Iterator<Item = PathBuf> + '_ {
     let path = env::var_os("PATH").unwrap_or_default();
     let system = ["/usr/sbin", "/sbin"].map(PathBuf::from);
@@ -126,10 +126,10 @@ fn candidates(program: &str) -> impl Iterator<Item = PathBuf> + '_ {
     found.filter(|path| path.is_file())
 }
 
-/// The path of a program.
+/// Returns the path of a required program.
 ///
 /// # Errors
-/// Names the Debian package to install.
+/// Fails with the name of the Debian package to install.
 pub fn require(program: &str, package: &str) -> Result<PathBuf> {
     match candidates(program).next() {
         Some(path) => Ok(path),

@@ -1,4 +1,4 @@
-//! A network of its own for engines that make bridges and tunnels.
+//! An isolated network for engines that create bridges and tunnels.
 
 use std::{fs, process::Command, time::Duration};
 
@@ -6,18 +6,18 @@ use anyhow::{Result, ensure};
 
 use crate::{Running, Scene, eventually, require};
 
-/// A network namespace with nothing but loopback. Unix sockets reach across it. Dropped, it
-/// goes with the last process in it.
+/// A network namespace with only a loopback interface. Unix sockets still work across it. After it
+/// is dropped, it disappears when its last process exits.
 #[derive(Debug)]
 pub struct NetworkNamespace {
     holder: Running,
 }
 
 impl NetworkNamespace {
-    /// A new one.
+    /// Creates a namespace.
     ///
     /// # Errors
-    /// When the kernel does not give one, or `ip` is missing.
+    /// Fails if the kernel doesn't allow it, or `ip` is missing.
     pub fn new(scene: &Scene) -> Result<NetworkNamespace> {
         let ip = require("ip", "iproute2")?;
         let log = scene.dir().join("namespace.log");
@@ -46,13 +46,13 @@ impl NetworkNamespace {
         Ok(namespace)
     }
 
-    /// The process that holds it.
+    /// Returns the PID of the process that keeps the namespace alive.
     #[must_use]
     pub fn pid(&self) -> u32 {
         self.holder.pid()
     }
 
-    /// The words that start a program in it.
+    /// Returns the command prefix that runs a program in this namespace.
     #[must_use]
     pub fn enter(&self) -> Vec<String> {
         let path = format!("--net=/proc/{}/ns/net", self.holder.pid());

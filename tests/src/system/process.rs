@@ -1,4 +1,4 @@
-//! Child processes: bounded runs, and daemons with their output in a file.
+//! Runs child processes, either as commands with a timeout or as daemons that log to a file.
 
 use std::{
     ffi::OsStr,
@@ -17,21 +17,21 @@ use rustix::process::{Pid, Signal, kill_process, set_parent_process_death_signal
 
 use crate::{Output, checks::wait::stretched};
 
-/// Between two looks at a child.
+/// Interval for polling a child process.
 const PAUSE: Duration = Duration::from_millis(5);
 
-/// Runs a command to its end, without input.
+/// Runs a command to completion, without input.
 ///
 /// # Errors
-/// When it cannot be started or is not done within `limit`; it is killed then.
+/// Fails if the command can't be started, or doesn't finish within `limit` and is killed.
 pub fn run(command: &mut Command, limit: Duration) -> Result<Output> {
     run_with_input(command, &[], limit)
 }
 
-/// Runs a command to its end, with `input` on its standard input.
+/// Runs a command to completion, with `input` on its standard input.
 ///
 /// # Errors
-/// When it cannot be started or is not done within `limit`; it is killed then.
+/// Fails if the command can't be started, or doesn't finish within `limit` and is killed.
 pub fn run_with_input(command: &mut Command, input: &[u8], limit: Duration) -> Result<Output> {
     let name = describe(command);
     let limit = stretched(limit);
@@ -44,7 +44,7 @@ pub fn run_with_input(command: &mut Command, input: &[u8], limit: Duration) -> R
     let begin = Instant::now();
     if let Some(mut stdin) = child.stdin.take() {
         let input = input.to_vec();
-        // A child that does not read ends the pipe; that is its business.
+        // Ignore write errors, because the child may close the pipe without reading.
         thread::spawn(move || stdin.write_all(&input));
     }
     let stdout = collect(child.stdout.take());
@@ -90,14 +90,14 @@ fn collect(pipe: Option<impl Read + Send + 'static>) -> mpsc::Receiver<Vec<u8>> 
     receiver
 }
 
-/// What was read; a grandchild that holds the pipe is not waited for long.
+/// Returns the collected output. Waits only briefly if a grandchild keeps the pipe open.
 fn rest(receiver: &mpsc::Receiver<Vec<u8>>) -> Vec<u8> {
     receiver
         .recv_timeout(Duration::from_secs(5))
         .unwrap_or_default()
 }
 
-/// A daemon that runs, its output appended to a file. Dropped, it is killed.
+/// A running daemon whose output is appended to a file. It is killed when dropped.
 #[derive(Debug)]
 pub struct Running {
     child: Child,
@@ -105,10 +105,11 @@ pub struct Running {
 }
 
 impl Running {
-    /// Starts a program, given by its words; it dies with the thread that started it.
+    /// Starts the command line in `words`. The process is killed when the thread that started it
+    /// exits.
     ///
     /// # Errors
-    /// When it cannot be started.
+    /// Fails if the process can't be started.
     pub fn start(words: &[String], environment: &[(&str, &str)], log: &Path) -> Result<Running> {
         let (program, arguments) = words.split_first().context("the command is empty")?;
         let mut command = Command::new(program);
@@ -123,10 +124,10 @@ impl Running {
         Running::start_command(&mut command, log)
     }
 
-    /// Starts a command as it is.
+    /// Starts a command without wrapping it.
     ///
     /// # Errors
-    /// When it cannot be started.
+    /// Fails if the process can't be started.
     pub fn start_command(command: &mut Command, log: &Path) -> Result<Running> {
         let output = OpenOptions::new().create(true).append(true).open(log)?;
         let name = describe(command);
@@ -142,7 +143,7 @@ impl Running {
         })
     }
 
-    /// The process.
+    /// Returns the process ID.
     #[must_use]
     pub fn pid(&self) -> u32 {
         self.child.id()
@@ -151,24 +152,24 @@ impl Running {
     /// Sends a signal.
     ///
     /// # Errors
-    /// When it is gone.
+    /// Fails if the process no longer exists.
     pub fn signal(&self, signal: Signal) -> Result<()> {
         let pid = Pid::from_child(&self.child);
         kill_process(pid, signal).with_context(|| format!("send {signal:?} to {}", self.pid()))
     }
 
-    /// How it ended, if it did.
+    /// Returns the exit status, or `None` if the process is still running.
     ///
     /// # Errors
-    /// Of wait(2).
+    /// Fails if wait(2) fails.
     pub fn ended(&mut self) -> Result<Option<ExitStatus>> {
         Ok(self.child.try_wait()?)
     }
 
-    /// Waits for its end.
+    /// Waits for the process to exit.
     ///
     /// # Errors
-    /// When it still runs after `limit`.
+    /// Fails if the process is still running after `limit`.
     pub fn wait(&mut self, limit: Duration) -> Result<ExitStatus> {
         let limit = stretched(limit);
         let begin = Instant::now();
@@ -187,17 +188,17 @@ impl Running {
         }
     }
 
-    /// SIGKILL, and waits for the end.
+    /// Sends SIGKILL and waits for the process to exit.
     ///
     /// # Errors
-    /// Of wait(2).
+    /// Fails if wait(2) fails.
     pub fn kill(&mut self) -> Result<()> {
         let _ = self.child.kill();
         self.child.wait()?;
         Ok(())
     }
 
-    /// The end of its log.
+    /// Returns the tail of the process's log.
     #[must_use]
     pub fn tail(&self) -> String {
         tail(&self.log)
@@ -210,7 +211,7 @@ impl Drop for Running {
     }
 }
 
-/// The last lines of a file.
+/// Returns the last lines of a file.
 fn tail(path: &Path) -> String {
     const BYTES: usize = 2000;
     let mut bytes = Vec::new();

@@ -1,4 +1,4 @@
-//! Hosts with addresses of their own, whose connections can be cut.
+//! Hosts with their own addresses, on a network that can be partitioned.
 
 use std::{net::Ipv4Addr, process::Command, time::Duration};
 
@@ -6,10 +6,10 @@ use anyhow::{Result, ensure};
 
 use crate::{DaemonOptions, NetworkNamespace, Scene, require, run};
 
-/// One command of `ip` or `iptables`.
+/// Timeout for one `ip` or `iptables` command.
 const LIMIT: Duration = Duration::from_secs(10);
 
-/// Hosts on one Ethernet segment, each in a network namespace of its own. Unix sockets reach across.
+/// Hosts on one Ethernet segment, each in its own network namespace. Unix sockets work across them.
 #[derive(Debug)]
 pub struct Switch {
     segment: NetworkNamespace,
@@ -23,10 +23,10 @@ struct Host {
 }
 
 impl Switch {
-    /// A segment with so many hosts.
+    /// Creates a segment with this many hosts.
     ///
     /// # Errors
-    /// When the kernel gives no bridge, or `ip` or `iptables` is missing.
+    /// Fails if the kernel can't create a bridge, or `ip` or `iptables` is missing.
     pub fn new(scene: &Scene, hosts: u8) -> Result<Switch> {
         require("iptables", "iptables")?;
         let segment = NetworkNamespace::new(scene)?;
@@ -54,25 +54,26 @@ impl Switch {
         })
     }
 
-    /// The namespace of the wires between hosts: `h0` leads to the first one.
+    /// Returns the namespace that holds the links between hosts. `h0` is the link to the first
+    /// host.
     #[must_use]
     pub fn segment(&self) -> &NetworkNamespace {
         &self.segment
     }
 
-    /// A host's network namespace.
+    /// Returns a host's network namespace.
     #[must_use]
     pub fn space(&self, host: u8) -> &NetworkNamespace {
         &self.host(host).space
     }
 
-    /// A host's address.
+    /// Returns a host's address.
     #[must_use]
     pub fn address(&self, host: u8) -> Ipv4Addr {
         self.host(host).address
     }
 
-    /// For a daemon on a host.
+    /// Returns the options for running a daemon on a host.
     #[must_use]
     pub fn options(&self, host: u8) -> DaemonOptions {
         DaemonOptions {
@@ -86,10 +87,10 @@ impl Switch {
         &self.hosts[usize::from(host)]
     }
 
-    /// Gives a host another address; nobody has the former one then.
+    /// Gives a host a new address, and leaves its previous address unused.
     ///
     /// # Errors
-    /// When it cannot be set.
+    /// Fails if the address can't be set.
     pub fn renumber(&mut self, host: u8, last: u8) -> Result<Ipv4Addr> {
         let host = &mut self.hosts[usize::from(host)];
         host.address = Ipv4Addr::new(10, 99, 0, last);
@@ -98,10 +99,10 @@ impl Switch {
         Ok(host.address)
     }
 
-    /// Nothing that `from` sends reaches `to` any more; silently, as when a cable is cut.
+    /// Silently drops all traffic from `from` to `to`, as if a cable were cut.
     ///
     /// # Errors
-    /// When the rule cannot be set.
+    /// Fails if the rule can't be added.
     pub fn cut_one_way(&self, from: u8, to: u8) -> Result<()> {
         let source = self.host(from).address;
         inside(
@@ -110,19 +111,19 @@ impl Switch {
         )
     }
 
-    /// Two hosts do not reach each other any more.
+    /// Drops all traffic between two hosts.
     ///
     /// # Errors
-    /// When the rules cannot be set.
+    /// Fails if the rules can't be added.
     pub fn cut(&self, one: u8, other: u8) -> Result<()> {
         self.cut_one_way(one, other)?;
         self.cut_one_way(other, one)
     }
 
-    /// A host reaches no other any more.
+    /// Cuts a host off from all other hosts.
     ///
     /// # Errors
-    /// When the rules cannot be set.
+    /// Fails if the rules can't be added.
     pub fn isolate(&self, host: u8) -> Result<()> {
         let others = (0..self.hosts.len()).filter_map(|other| u8::try_from(other).ok());
         for other in others.filter(|other| *other != host) {
@@ -131,19 +132,19 @@ impl Switch {
         Ok(())
     }
 
-    /// A host answers no connection to this port any more.
+    /// Makes a host reject all connections to this port.
     ///
     /// # Errors
-    /// When the rule cannot be set.
+    /// Fails if the rule can't be added.
     pub fn close_port(&self, host: u8, port: u16) -> Result<()> {
         let words = format!("iptables -A INPUT -p tcp --dport {port} -j REJECT");
         inside(&self.host(host).space, &words)
     }
 
-    /// All reach all again.
+    /// Restores connectivity between all hosts.
     ///
     /// # Errors
-    /// When the rules cannot be removed.
+    /// Fails if the rules can't be removed.
     pub fn heal(&self) -> Result<()> {
         for host in &self.hosts {
             inside(&host.space, "iptables -F INPUT")?;
@@ -153,7 +154,7 @@ impl Switch {
 }
 
 impl Host {
-    /// In a private network that nothing outside the namespaces sees.
+    /// Assigns the host's address, which is in a private network that only the namespaces can see.
     fn take_address(&self) -> Result<()> {
         let words = format!("ip address add {}/24 dev eth0", self.address);
         inside(&self.space, &words)

@@ -1,7 +1,7 @@
-//! What the workspace depends on keeps the rules of `.deny.toml`.
+//! Checks that the workspace's dependencies follow the rules in `.deny.toml`.
 //!
-//! cargo-deny reads the same file; here it is read without it and without a network, so
-//! advisories alone are not looked at. A rule that is not understood fails.
+//! cargo-deny reads the same file. This test works without cargo-deny and without a network, so it
+//! checks everything except advisories. An unrecognized rule fails the test.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -63,7 +63,7 @@ struct Sources {
     unknown_git: Deny,
 }
 
-/// The only level that is used.
+/// The only lint level in use.
 #[derive(Deserialize)]
 #[serde(rename_all = "lowercase")]
 enum Deny {
@@ -78,7 +78,7 @@ struct Package {
 }
 
 impl Package {
-    /// Whether `name@1.2` means it.
+    /// Returns true if a spec such as `name@1.2` matches this package.
     fn is(&self, spec: &str) -> bool {
         let (name, version) = spec.split_once('@').unwrap_or((spec, ""));
         let rest = self.version.strip_prefix(version);
@@ -131,7 +131,7 @@ fn compiled(selection: &[&str]) -> Result<BTreeSet<String>> {
         .collect())
 }
 
-/// Every package that a build for the targets takes, the tests' included, as locked.
+/// Returns every locked package that a build for these targets uses, including test dependencies.
 fn packages(targets: &[String]) -> Result<Vec<Package>> {
     let targets = targets
         .iter()
@@ -159,7 +159,7 @@ fn dependencies_keep_the_rules() -> Result<()> {
     let rules = rules()?;
     let packages = packages(&rules.graph.targets)?;
     ensure!(packages.len() > 100, "{} packages only", packages.len());
-    // No other level is read, so this is what holds for all three.
+    // No other level can be parsed, so all three settings are `deny`.
     let Sources {
         unknown_registry: Deny::Deny,
         unknown_git: Deny::Deny,
@@ -187,7 +187,8 @@ fn dependencies_keep_the_rules() -> Result<()> {
     Ok(())
 }
 
-/// Packages in several versions, but for those that are skipped; and skips of nothing.
+/// Reports packages that have several versions and aren't skipped, and skip entries that match
+/// nothing.
 fn duplicates(packages: &[Package], skip: &[Named]) -> Vec<String> {
     let mut versions = BTreeMap::<&str, Vec<&str>>::new();
     for package in packages {
@@ -215,9 +216,9 @@ fn duplicates(packages: &[Package], skip: &[Named]) -> Vec<String> {
         .collect()
 }
 
-/// Whether an SPDX expression can be met by licences of the list.
+/// Returns true if the allowed licenses satisfy an SPDX expression.
 fn licensed(expression: &str, allowed: &BTreeSet<String>) -> Result<bool> {
-    // The form before SPDX, which some crates still have.
+    // Some crates still use the pre-SPDX syntax.
     let text = expression
         .replace('/', " OR ")
         .replace('(', " ( ")

@@ -1,10 +1,11 @@
-//! Programs from elsewhere, in environments of their own under the target directory.
+//! Locates third-party programs, each installed in its own environment under the target directory.
 
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
 
-/// The path of one, below the target directory; `script` installs it, which `tests/run` runs.
+/// Returns a program's path under the target directory. `tests/run` installs it by running
+/// `script`.
 pub(crate) fn installed(program: &str, script: &str) -> Result<PathBuf> {
     let target = Path::new(env!("CARGO_TARGET_TMPDIR")).parent();
     let path = target.context("a target directory")?.join(program);

@@ -1,4 +1,4 @@
-//! All scenarios, one subject per file, in one binary.
+//! All scenarios in one binary, with one subject per file.
 
 mod api;
 mod certificates;

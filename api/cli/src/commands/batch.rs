@@ -7,7 +7,7 @@ use crate::{
     output::{self, Format},
 };
 
-/// Shows as many objects as possible. Returns the last failure and prints the others.
+/// Prints each object, continuing after errors. Returns the last failure and prints the others.
 pub(crate) async fn inspect_each<E: Into<Failure>>(
     names: &[String],
     format: Format,
@@ -29,14 +29,14 @@ pub(crate) async fn inspect_each<E: Into<Failure>>(
     outcome
 }
 
-/// Replaces the failure of an earlier object and prints it.
+/// Stores `failure` in `outcome`, and prints the failure that it replaces.
 fn keep_last(outcome: &mut Result<(), Failure>, failure: Failure) {
     if let Err(earlier) = std::mem::replace(outcome, Err(failure)) {
         output::report(&earlier);
     }
 }
 
-/// Removes as many objects as possible. Returns the last failure and prints the others.
+/// Removes each object, continuing after errors. Returns the last failure and prints the others.
 pub(crate) async fn remove_each(
     client: &Client,
     route: &str,

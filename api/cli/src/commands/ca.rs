@@ -18,15 +18,16 @@ use crate::{
 };
 
 const ROUTE: &str = "/waxseal/v1/ca";
-/// Interval between checks of a rotation that is watched.
+/// Polling interval while watching a rotation.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Characters of the progress bar.
+/// Width of the progress bar, in characters.
 const BAR_WIDTH: usize = 32;
 
 /// Rotate the cluster's root certificate
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
-    /// Replace the root certificate: all nodes renew theirs, then the join tokens change
+    /// Replace the root certificate; all nodes renew their certificates, then the join tokens
+    /// change
     Rotate(Box<RotateArgs>),
     /// Show the root certificate and, during a rotation, the nodes that have not renewed and why
     Status(StatusArgs),
@@ -34,52 +35,53 @@ pub(crate) enum Verb {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Laggards {
-    /// Wait for them
+    /// Keep waiting for the nodes
     Wait,
-    /// Finish without them; they rejoin with their old key when they come back
+    /// Finish without the nodes, which rejoin with their old key when they are back online
     Quarantine,
-    /// Remove workers, quarantine managers
+    /// Remove workers and quarantine managers
     Evict,
 }
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-For example:
-  waxseal ca rotate --plan           see which nodes are away
-  waxseal ca rotate --deadline 1h    rotate, and wait an hour for them")]
+Examples:
+  waxseal ca rotate --plan           show which nodes are offline
+  waxseal ca rotate --deadline 1h    rotate, and wait up to an hour for offline nodes")]
 pub(crate) struct RotateArgs {
-    /// Show which nodes would renew and which would delay the rotation; changes nothing
+    /// Show which nodes would renew and which would delay the rotation, without changing anything
     #[arg(long, conflicts_with_all = ["abort", "running", "cert"])]
     plan: bool,
     /// Finish after this time, such as 90s, 10m or 2h, even if some nodes have not renewed
     /// [default: 10m with --compromised or --laggards, else none]
     #[arg(long, value_name = "TIME", value_parser = duration)]
     deadline: Option<Duration>,
-    /// What to do about nodes that have not renewed by the deadline [default: quarantine with
+    /// How to handle nodes that have not renewed by the deadline [default: quarantine with
     /// --deadline or --compromised, else wait]
     #[arg(long, value_enum)]
     laggards: Option<Laggards>,
-    /// How many nodes may renew at the same time; by default the leader decides
+    /// Maximum number of nodes that renew at the same time; by default, the leader chooses
     #[arg(long, value_name = "NODES", value_parser = clap::value_parser!(u32).range(1..=100_000))]
     pace: Option<u32>,
-    /// The key of the present root or issuer has leaked: the old root does not sign the new one, and
-    /// nodes that miss the deadline have to join again
+    /// Treat the current root or issuer key as leaked: the old root doesn't cross-sign the new one,
+    /// and nodes that miss the deadline must join again
     #[arg(long)]
     compromised: bool,
-    /// Change the deadline, laggards or pace of the running rotation
+    /// Change --deadline, --laggards, or --pace for the rotation in progress
     #[arg(long, conflicts_with_all = ["abort", "cert"])]
     running: bool,
-    /// Cancel the running rotation and keep the present root
+    /// Cancel the rotation in progress and keep the current root
     #[arg(long, conflicts_with_all = ["deadline", "laggards", "pace", "compromised", "cert"])]
     abort: bool,
-    /// Your own root certificate; or an intermediate below the present root, with its chain, which
-    /// signs from now on while the root and the join tokens stay
+    /// Your own root certificate, or an intermediate certificate (with its chain) issued by the
+    /// current root. An intermediate takes over signing without changing the root or the join
+    /// tokens
     #[arg(long, value_name = "FILE", requires = "key")]
     cert: Option<PathBuf>,
-    /// The private key of the certificate in --cert, without passphrase
+    /// Unencrypted private key for the certificate in --cert
     #[arg(long, value_name = "FILE", requires = "cert")]
     key: Option<PathBuf>,
-    /// Do not wait until the rotation is finished
+    /// Exit immediately instead of waiting for the rotation to finish
     #[arg(long, short)]
     detach: bool,
     #[arg(long, value_enum, default_value_t)]
@@ -88,7 +90,7 @@ pub(crate) struct RotateArgs {
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct StatusArgs {
-    /// Update the display until the rotation is finished
+    /// Show progress until the rotation finishes
     #[arg(long, short)]
     watch: bool,
     #[arg(long, value_enum, default_value_t)]
@@ -97,9 +99,9 @@ pub(crate) struct StatusArgs {
 
 fn issuer_line(issuer: &OpenIssuer) -> String {
     let what = match (issuer.was_target, issuer.compromised) {
-        (true, _) => "a root that was given up",
+        (true, _) => "an abandoned root",
         (false, true) => "a compromised issuer",
-        (false, false) => "a former issuer",
+        (false, false) => "a previous issuer",
     };
     let end = match &issuer.closes_at {
         Some(at) => format!(" until {}, or", shown(at)),
@@ -107,11 +109,11 @@ fn issuer_line(issuer: &OpenIssuer) -> String {
     };
     let ids: Vec<_> = issuer.kept_open_by.iter().map(|id| shown(id)).collect();
     let held_by = match ids.is_empty() {
-        true => "the leader has looked".to_owned(),
-        false => format!("these have renewed: {}", ids.join(" ")),
+        true => "the leader's next check".to_owned(),
+        false => format!("these nodes have renewed: {}", ids.join(" ")),
     };
     let digest = shown(&issuer.digest);
-    format!("Certificates of {what} ({digest}) count{end} until {held_by}")
+    format!("Certificates from {what} ({digest}) are accepted{end} until {held_by}")
 }
 
 pub(crate) async fn run(client: &Client, verb: Verb) -> Result<(), Failure> {
@@ -128,7 +130,8 @@ async fn rotate(client: &Client, args: RotateArgs) -> Result<(), Failure> {
     if args.abort {
         client.post_empty(&format!("{ROUTE}/abort")).await?;
         return output::line(
-            "the present root stays; nodes that had renewed do so once more, see `waxseal ca status`",
+            "the rotation was canceled, and the current root is kept; nodes that had already \
+             renewed will renew again (see `waxseal ca status`)",
         );
     }
     let laggards = args.laggards.map(|laggards| match laggards {
@@ -153,7 +156,7 @@ async fn rotate(client: &Client, args: RotateArgs) -> Result<(), Failure> {
         .await?;
     if args.detach {
         return output::line(
-            "the rotation has started; `waxseal ca status --watch` shows its progress",
+            "the rotation has started; run `waxseal ca status --watch` to follow its progress",
         );
     }
     watch(client).await
@@ -168,7 +171,7 @@ async fn plan(client: &Client, format: Format) -> Result<(), Failure> {
     let trouble = |node: &&NodeProgress| node.contact != "here" || node.progress == "silent";
     let hindered = status.nodes.iter().filter(trouble).count();
     output::line(format!(
-        "{} would renew, {hindered} of them cannot now",
+        "{} would need to renew, and {hindered} of them can't right now",
         counted(status.nodes.len(), "node")
     ))?;
     let mut table = Table::new(&["ID", "HOSTNAME", "ROLE", "KIND", "NOW", "SINCE", "PROBLEM"]);
@@ -205,7 +208,8 @@ fn show(status: &RootStatus) -> Result<(), Failure> {
     output::line(format!("Signer: {}", shown(&status.signer)))?;
     if let Some(trouble) = &status.signer_trouble {
         output::line(format!(
-            "Problem: no certificates have been signed since {}: {}; nodes keep those they have",
+            "Problem: no certificates have been signed since {}: {}; nodes keep their current \
+             certificates",
             shown(&trouble.since),
             shown(&trouble.error)
         ))?;
@@ -214,11 +218,11 @@ fn show(status: &RootStatus) -> Result<(), Failure> {
         output::line(issuer_line(issuer))?;
     }
     if !status.rotating {
-        output::line("No rotation runs")?;
+        output::line("No rotation is in progress")?;
         if status.nodes_done == status.nodes_total {
             return Ok(());
         }
-        // This is shown after an abort, or while another issuer takes over below the same root.
+        // Reached after an abort, or while switching to another issuer under the same root.
         output::line(format!("Renewed: {}", bar(status)))?;
         return not_done(status);
     }
@@ -232,7 +236,7 @@ fn show(status: &RootStatus) -> Result<(), Failure> {
         shown(&status.laggards)
     ))?;
     if status.compromised {
-        output::line("The present root counts as compromised")?;
+        output::line("The current root is treated as compromised")?;
     }
     if let Some(end) = &status.estimated_end {
         output::line(format!("Estimated end: {}", shown(end)))?;
@@ -243,7 +247,7 @@ fn show(status: &RootStatus) -> Result<(), Failure> {
     not_done(status)
 }
 
-/// Lists the nodes without a certificate of the present issuer, and why.
+/// Lists the nodes that don't have a certificate from the current issuer yet, with the reason.
 fn not_done(status: &RootStatus) -> Result<(), Failure> {
     let mut table = Table::new(&["ID", "HOSTNAME", "ROLE", "PROGRESS", "SINCE", "REASON"]);
     for node in status.nodes.iter().filter(|node| node.progress != "done") {
@@ -259,7 +263,7 @@ fn not_done(status: &RootStatus) -> Result<(), Failure> {
     table.print()
 }
 
-/// Prints the progress until no rotation runs.
+/// Prints progress until the rotation finishes.
 async fn watch(client: &Client) -> Result<(), Failure> {
     let mut last = String::new();
     loop {
@@ -292,19 +296,19 @@ fn bar(status: &RootStatus) -> String {
 
 fn progress_line(status: &RootStatus) -> String {
     match &status.waits_for {
-        Some(wait) => format!("{} waits for {}", bar(status), shown(wait)),
+        Some(wait) => format!("{} waiting for {}", bar(status), shown(wait)),
         None => bar(status),
     }
 }
 
-/// A whole number with its unit: s, m, h or d.
+/// Parses an integer followed by a unit: s, m, h, or d.
 fn duration(text: &str) -> Result<Duration, &'static str> {
     let digits = text.bytes().take_while(u8::is_ascii_digit).count();
     match (digits, &text[digits..]) {
         (1.., "s" | "m" | "h" | "d") => {
-            humantime::parse_duration(text).map_err(|_| "that is too long")
+            humantime::parse_duration(text).map_err(|_| "the duration is too long")
         }
-        _ => Err("say a number with its unit, as 90s, 10m or 2h"),
+        _ => Err("expected a number and a unit, such as 90s, 10m, or 2h"),
     }
 }
 

@@ -13,31 +13,31 @@ use crate::{
 };
 
 const ROUTE: &str = "/waxseal/v1/certificates";
-/// Digits of a serial in the table; they suffice for `inspect` and `revoke`.
+/// Number of serial digits shown in the table, which is enough for `inspect` and `revoke`.
 const SHORT_SERIAL_DIGITS: usize = 16;
 
-/// List and revoke the certificates of nodes
+/// List and revoke node certificates
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
-    /// List certificates, the newest first
+    /// List certificates, newest first
     #[command(visible_alias = "list")]
     Ls(ListArgs),
-    /// Show all details of certificates, such as the address and the token of the request
+    /// Show certificate details, including the address and token used for the request
     Inspect(InspectArgs),
-    /// Revoke certificates: all managers refuse them and close their connections
+    /// Revoke certificates; all managers reject them and close the connections that use them
     Revoke(RevokeArgs),
 }
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct ListArgs {
-    /// Only certificates of this node: name, id or start of an id
+    /// Show only this node's certificates (name, ID, or ID prefix)
     #[arg(long, value_name = "NODE")]
     node: Option<String>,
-    /// Only matching certificates: node, role, standing (valid, revoked, superseded, expired,
-    /// requested), origin (join, renewal, operator, rotation, return, founding), token, serial
+    /// Filter by node, role, standing (valid, revoked, superseded, expired, requested), origin
+    /// (join, renewal, operator, rotation, return, founding), token, or serial
     #[arg(short, long = "filter", value_name = "KEY=VALUE")]
     filters: Vec<String>,
-    /// Show at most this many
+    /// Maximum number of certificates to show
     #[arg(long, default_value_t = 1000, value_name = "COUNT")]
     limit: u32,
     #[command(flatten)]
@@ -46,7 +46,7 @@ pub(crate) struct ListArgs {
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct InspectArgs {
-    /// Serials in hexadecimal, or starts of them
+    /// Serial numbers or their prefixes, in hexadecimal
     #[arg(required = true, value_name = "SERIAL")]
     serials: Vec<String>,
     #[arg(long, value_enum, default_value_t)]
@@ -55,28 +55,28 @@ pub(crate) struct InspectArgs {
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-A node whose newest certificate is revoked cannot renew it and loses the cluster. To bring it back,
-run `waxseal swarm leave --force` on it, join it again with a token, and remove its old entry with
-`waxseal node rm --force NODE`. If only its key leaked and you trust the node, run
-`waxseal node renew NODE` first, and then revoke the former certificate.
+If you revoke a node's newest certificate, the node can't renew it and loses access to the cluster.
+To add it again, run `waxseal swarm leave --force` on it, join with a token, and remove its old
+entry with `waxseal node rm --force NODE`. If the key leaked but you still trust the node, run
+`waxseal node renew NODE` first, and then revoke the previous certificate.
 
-Only managers check for revoked certificates. If the key of a manager leaked, rotate the root
-certificate as well, with `waxseal ca rotate --compromised`.")]
+Only managers check for revoked certificates. If a manager's key leaked, also rotate the root
+certificate with `waxseal ca rotate --compromised`.")]
 pub(crate) struct RevokeArgs {
-    /// Serials in hexadecimal, or starts of them
+    /// Serial numbers or their prefixes, in hexadecimal
     #[arg(
         required_unless_present = "node",
         conflicts_with = "node",
         value_name = "SERIAL"
     )]
     serials: Vec<String>,
-    /// All valid certificates of this node: name, id or start of an id
+    /// Revoke all of this node's valid certificates (name, ID, or ID prefix)
     #[arg(long, value_name = "NODE")]
     node: Option<String>,
-    /// Reason to keep with the revocation
+    /// Reason to record with the revocation
     #[arg(long, default_value = "", hide_default_value = true)]
     reason: String,
-    /// Also revoke the newest certificate of a manager, which then loses contact with the others
+    /// Allow revoking a manager's newest certificate, which disconnects it from the other managers
     #[arg(short, long)]
     force: bool,
 }
@@ -124,7 +124,8 @@ async fn list(client: &Client, args: ListArgs) -> Result<(), Failure> {
     table.print()?;
     match count < total {
         true => output::line(format!(
-            "the newest {count} of {total}; narrow it with --filter, or raise --limit"
+            "showing the newest {count} of {total}; use --filter to narrow the list, or raise \
+             --limit"
         )),
         false => Ok(()),
     }
@@ -183,8 +184,9 @@ async fn revoke(client: &Client, args: RevokeArgs) -> Result<(), Failure> {
             false => String::new(),
         };
         output::line(format!(
-            "node {node} is cut off. To bring it back: `docker swarm leave --force` on it, join it \
-             with a token, and here {demote}`docker node rm --force {node}`"
+            "node {node} has lost access to the cluster. To add it again, run `docker swarm leave \
+             --force` on it and join with a token. On this node, run {demote}`docker node rm \
+             --force {node}`"
         ))?;
     }
     Ok(())

@@ -6,9 +6,9 @@ use crate::{failure::Failure, output};
 
 /// Print the completion script for a shell
 #[derive(Debug, clap::Args)]
-#[command(after_help = "For example: waxseal completions bash >/etc/bash_completion.d/waxseal")]
+#[command(after_help = "Example: waxseal completions bash >/etc/bash_completion.d/waxseal")]
 pub(crate) struct Args {
-    /// The shell
+    /// Shell to generate completions for
     #[arg(value_enum)]
     shell: Shell,
 }

@@ -12,21 +12,21 @@ use crate::{
     output::{self, Format},
 };
 
-/// Limit for a line of the stream; an event has a few hundred bytes.
+/// Maximum line length. A typical event is a few hundred bytes.
 const MAX_LINE_BYTES: usize = 1 << 20;
 
-/// Show changes in the cluster as they happen
+/// Stream cluster events in real time
 #[derive(Debug, clap::Args)]
-#[command(after_help = "For example: waxseal events --since 1h --filter type=node")]
+#[command(after_help = "Example: waxseal events --since 1h --filter type=node")]
 pub(crate) struct Args {
-    /// Begin with past events since this time: 10m for ten minutes ago, 2026-02-18T09:00:00Z, or
-    /// unix seconds
+    /// Include past events since this time: a duration such as 10m, a timestamp such as
+    /// 2026-02-18T09:00:00Z, or Unix seconds
     #[arg(long, value_name = "TIME")]
     since: Option<String>,
-    /// End at this time, in the same forms
+    /// Stop at this time, in the same formats as --since
     #[arg(long, value_name = "TIME")]
     until: Option<String>,
-    /// Only matching events: type, event, secret, config, node, service
+    /// Filter by type, event, secret, config, node, or service
     #[arg(short, long = "filter", value_name = "KEY=VALUE")]
     filters: Vec<String>,
     #[arg(long, value_enum, default_value_t)]
@@ -55,7 +55,7 @@ struct Actor {
     attributes: BTreeMap<String, String>,
 }
 
-/// The last line of a stream that the daemon ended.
+/// The last line of a stream that the daemon closed with an error.
 #[derive(Deserialize)]
 struct Ended {
     error: String,
@@ -81,7 +81,9 @@ pub(crate) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
             show(args.format, &line)?;
         }
         if pending.len() > MAX_LINE_BYTES {
-            return Err(Failure::refused("the daemon sent an event without an end"));
+            return Err(Failure::refused(
+                "the daemon sent an event that is too long",
+            ));
         }
     }
     Ok(())
@@ -108,7 +110,7 @@ fn show(format: Format, line: &[u8]) -> Result<(), Failure> {
     )))
 }
 
-/// Converts a time to the form of the API.
+/// Converts a time argument to the Unix timestamp that the API expects.
 fn unix_time(flag: &str, text: &str) -> Result<String, Failure> {
     if text
         .split('.')
@@ -122,8 +124,9 @@ fn unix_time(flag: &str, text: &str) -> Result<String, Failure> {
     match humantime::parse_duration(text) {
         Ok(span) => Ok(seconds(output::now() - span)),
         Err(_) => Err(
-            Failure::usage(format!("--{flag} {text}: this is no point of time")).hint(
-                "write unix seconds, 2026-02-18T09:00:00Z, or a span back from now such as 10m",
+            Failure::usage(format!("--{flag} {text}: invalid time")).hint(
+                "use Unix seconds, a timestamp such as 2026-02-18T09:00:00Z, or a duration before \
+                 now such as 10m",
             ),
         ),
     }

@@ -1,4 +1,4 @@
-//! `waxseal join-token`: tokens with limits.
+//! `waxseal join-token`: manages limited tokens.
 
 use clap::Subcommand;
 use serde_json::Value;
@@ -21,7 +21,7 @@ use crate::{
 
 const ROUTE: &str = "/waxseal/v1/join-tokens";
 
-/// Create join tokens that expire, or admit only some nodes
+/// Manage join tokens that expire or admit only certain nodes
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
     /// Create a token and print the join command; the token is shown only once
@@ -29,31 +29,29 @@ pub(crate) enum Verb {
     /// List limited join tokens
     #[command(visible_alias = "list")]
     Ls(ListArgs),
-    /// Revoke tokens; joins that are not complete are cancelled
+    /// Revoke tokens and cancel their incomplete joins
     Revoke(RevokeArgs),
 }
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-For example: waxseal join-token create --uses 3 --ttl 30m --cidr 10.0.0.0/8
+Example: waxseal join-token create --uses 3 --ttl 30m --cidr 10.0.0.0/8
 
-A use is spent once the node is connected; a join that is not complete after 10 minutes gives it \
-back. A rotation of the root certificate ends the token. `waxseal swarm join-token` prints the \
-cluster's own tokens, which have no limits.")]
+A use is consumed when the node connects. If a join doesn't complete within 10 minutes, its use is released. Rotating the root certificate invalidates the token. To print the cluster's regular tokens, which have no limits, run `waxseal swarm join-token`.")]
 pub(crate) struct CreateArgs {
-    /// Role of the nodes that join; Docker Engines can only be workers
+    /// Role of the joining nodes; a stock Docker Engine can only be a worker
     #[arg(long, default_value = "worker", value_parser = ["worker", "manager"])]
     role: String,
-    /// Lifetime of the token, such as 30m, 1h or 7days; at most a year
+    /// Token lifetime, such as 30m, 1h, or 7days; the maximum is one year
     #[arg(long, default_value = "1h", value_parser = humantime::parse_duration)]
     ttl: std::time::Duration,
-    /// Number of nodes that may join
+    /// Number of nodes that can join with the token
     #[arg(long, default_value_t = 1, value_name = "COUNT")]
     uses: u32,
-    /// Accept joins from this network only (repeatable)
+    /// Accept joins only from this network (repeatable)
     #[arg(long = "cidr", value_name = "NETWORK")]
     cidrs: Vec<String>,
-    /// A label of the token (repeatable)
+    /// Set a label on the token (repeatable)
     #[arg(short, long = "label", value_name = "KEY=VALUE")]
     labels: Vec<String>,
     /// Print only the token
@@ -71,7 +69,7 @@ pub(crate) struct ListArgs {
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct RevokeArgs {
-    /// Ids, or starts of them
+    /// Token IDs or ID prefixes
     #[arg(required = true, value_name = "ID")]
     ids: Vec<String>,
 }
@@ -108,7 +106,7 @@ async fn create(client: &Client, args: CreateArgs) -> Result<(), Failure> {
     let local = SwarmInfo::read(client).await?;
     let address = manager_address(client, &local.node_id).await?;
     output::line(format!(
-        "token {}, shown only once; to join a node, run this on it:\n",
+        "created token {}, which is shown only once; to add a node, run this command on it:\n",
         shown(&id)
     ))?;
     output::line(match body.role.as_str() {

@@ -1,4 +1,4 @@
-//! `waxseal manager`: lists the managers, and tells this node the address of one.
+//! `waxseal manager`: lists the managers and points this node to a manager's new address.
 
 use clap::Subcommand;
 use serde_json::Value;
@@ -12,13 +12,13 @@ use crate::{
 
 const ROUTE: &str = "/waxseal/v1/managers";
 
-/// List the managers, or tell a node the address of one
+/// List managers, or give this node a manager's new address
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
-    /// List managers, the leader and the quorum; works without a leader
+    /// List the managers, the leader, and the quorum; works even without a leader
     #[command(visible_alias = "list")]
     Ls(ListArgs),
-    /// Tell this node the new address of a manager, after the managers have moved
+    /// Point this node to a manager after the managers' addresses have changed
     Peer(PeerArgs),
 }
 
@@ -29,19 +29,21 @@ pub(crate) struct ListArgs {
 }
 
 #[derive(Debug, clap::Args)]
-#[command(after_help = "For example: waxseal manager peer 10.0.0.2:2377")]
+#[command(after_help = "Example: waxseal manager peer 10.0.0.2:2377")]
 pub(crate) struct PeerArgs {
-    /// Any running manager; the port is optional
+    /// Address of any running manager; the port is optional
     #[arg(value_name = "HOST:PORT")]
     addr: String,
 }
 
-/// The leader, or a text that there is none.
+/// Returns the leader's ID, or a message if there is no leader.
 pub(super) fn leader_text(leader: Option<&str>) -> String {
-    leader.map_or_else(|| "none: nothing can be changed".to_owned(), shown)
+    leader.map_or_else(
+        || "none: the cluster can't accept changes".to_owned(),
+        shown,
+    )
 }
 
-/// The number of managers for a quorum.
 pub(super) fn quorum_text(quorum: &Quorum) -> String {
     format!("{} of {} managers must be up", quorum.needed, quorum.voters)
 }
@@ -88,7 +90,8 @@ async fn peer(client: &Client, args: PeerArgs) -> Result<(), Failure> {
     let body = PeerRequest { addr: args.addr };
     client.post_quietly(&format!("{ROUTE}/peer"), &body).await?;
     output::line(format!(
-        "this node now connects to the manager at {}; `waxseal status` shows whether it succeeds",
+        "this node is now connecting to the manager at {}; run `waxseal status` to check the \
+         result",
         shown(&body.addr)
     ))
 }
@@ -120,7 +123,7 @@ mod tests {
         .unwrap();
         assert_eq!(
             leader_text(group.leader.as_deref()),
-            "none: nothing can be changed"
+            "none: the cluster can't accept changes"
         );
         assert_eq!(quorum_text(&group.quorum), "2 of 3 managers must be up");
     }

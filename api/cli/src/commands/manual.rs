@@ -1,10 +1,10 @@
-//! `waxseal manual`: the manual pages, for packages.
+//! `waxseal manual`: generates man pages for packaging.
 
 use std::path::PathBuf;
 
 use crate::failure::Failure;
 
-/// Write the manual pages of all verbs into a directory
+/// Write man pages for all commands to a directory
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     #[arg(value_name = "DIR")]
@@ -14,7 +14,7 @@ pub(crate) struct Args {
 pub(crate) fn run(args: &Args, command: clap::Command) -> Result<(), Failure> {
     clap_mangen::generate_to(command, &args.dir).map_err(|error| {
         Failure::refused(format!(
-            "the manual pages cannot be written to {}: {error}",
+            "cannot write the man pages to {}: {error}",
             args.dir.display()
         ))
     })

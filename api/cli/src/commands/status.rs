@@ -16,9 +16,9 @@ use crate::{
     output::{self, Format, Pairs, ago, shown, typed, until},
 };
 
-/// Show the state of the local node and the next steps
+/// Show the local node's state and what to do next
 ///
-/// The exit code is 4 if this node is a manager that is locked.
+/// Exits with code 4 if this node is a locked manager.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     #[arg(long, value_enum, default_value_t)]
@@ -38,7 +38,7 @@ pub(crate) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
     }
 }
 
-/// The state of the local node as a word.
+/// Returns the local node's state, such as `active` or `locked`.
 pub(crate) async fn state(client: &Client) -> Result<String, Failure> {
     Ok(client.get::<NodeStatus>("/waxseal/v1/status").await?.state)
 }
@@ -80,7 +80,7 @@ fn print(status: &NodeStatus) -> Result<(), Failure> {
             "Restored",
             group
                 .and_then(|group| group.backup_at.as_deref())
-                .map(|at| format!("from a backup made {}", ago(at))),
+                .map(|at| format!("from a backup created {}", ago(at))),
         )
         .add_all(
             "Opens with",
@@ -88,7 +88,7 @@ fn print(status: &NodeStatus) -> Result<(), Failure> {
                 let works = if way.works {
                     ""
                 } else {
-                    "does not work now, see below; "
+                    "currently not working, see below; "
                 };
                 format!("{}: {works}{}", way.from, way.protection)
             }),
@@ -116,34 +116,34 @@ fn print(status: &NodeStatus) -> Result<(), Failure> {
         .try_for_each(|step| output::line(format!("  {}", shown(step))))
 }
 
-/// The number of managers for a quorum, and the number of managers.
+/// Describes the quorum and, if known, how many managers are reachable.
 fn quorum(group: &GroupStatus) -> String {
     match group.managers_up {
-        Some(up) => format!("{}, {up} can be reached", quorum_text(&group.quorum)),
+        Some(up) => format!("{}, {up} reachable", quorum_text(&group.quorum)),
         None => quorum_text(&group.quorum),
     }
 }
 
-/// The effect of autolock on a stolen disk.
+/// Describes the autolock setting, with a warning if it is off.
 fn autolock(group: &GroupStatus) -> &'static str {
     match group.autolock {
         None => "",
         Some(true) => "on",
         Some(false) => {
-            "off: a copy of a manager's disk holds every key and secret; `waxseal swarm \
-             update --autolock true` seals it"
+            "off: a copy of a manager's disk exposes every key and secret; encrypt it with \
+             `waxseal swarm update --autolock true`"
         }
     }
 }
 
-/// The age of the last backup. Returns `None` if the manager couldn't read the cluster's state.
+/// Returns the age of the last backup, or `None` if the manager couldn't read the cluster state.
 fn last_backup(group: &GroupStatus) -> Option<String> {
     let at = group.last_backup_at.as_deref();
     let age = at.map_or_else(|| "none recorded".to_owned(), ago);
     group.managers_up.is_some().then_some(age)
 }
 
-/// The daemon's own hints, or the usual next steps for a healthy member.
+/// Returns the daemon's suggested next steps, or the default ones for a healthy node.
 fn next(status: &NodeStatus) -> Vec<String> {
     if !status.next.is_empty() {
         return status.next.clone();
@@ -153,19 +153,23 @@ fn next(status: &NodeStatus) -> Vec<String> {
     let is_cut_off = |warning: &String| warning.contains("no session with a manager");
     if codes.any(|code| code == WarningCode::NoSession) || status.warnings.iter().any(is_cut_off) {
         return vec![
-            "solve the problem in the warning above; waxseal node ls on a manager shows whether the cluster still has this node".to_owned(),
-            "waxseal manager peer HOST:PORT, with the new address of a manager, if their addresses changed".to_owned(),
+            "fix the problem in the warning above; run `waxseal node ls` on a manager to check \
+             that this node is still in the cluster"
+                .to_owned(),
+            "if the managers' addresses have changed, run `waxseal manager peer HOST:PORT` with a \
+             new address"
+                .to_owned(),
         ];
     }
     let is_only = |group: &GroupStatus| group.quorum.voters == 1;
     let usual: &[&str] = match status.role.as_deref() {
         Some("manager") if status.group.as_ref().is_some_and(is_only) => &[
-            "waxseal swarm join-token worker, to add a node",
-            "waxseal swarm join-token manager, to add two managers: the cluster then survives the loss of one",
+            "to add a node: waxseal swarm join-token worker",
+            "to survive the loss of a manager, add two more: waxseal swarm join-token manager",
             CREATE,
         ],
-        Some("manager") => &["waxseal swarm join-token worker, to add a node", CREATE],
-        _ => &["commands about the cluster run on its managers"],
+        Some("manager") => &["to add a node: waxseal swarm join-token worker", CREATE],
+        _ => &["run cluster commands on a manager"],
     };
     let attach = (status.role.is_some() && status.engine.is_none()).then_some(&ATTACH);
     usual
@@ -175,9 +179,9 @@ fn next(status: &NodeStatus) -> Vec<String> {
         .collect()
 }
 
-const ATTACH: &str = "waxseal engine attach, to run containers on this node";
-const CREATE: &str =
-    "waxseal secret create NAME -, then waxseal service create --secret NAME -- COMMAND";
+const ATTACH: &str = "to run containers on this node: waxseal engine attach";
+const CREATE: &str = "to use a secret: waxseal secret create NAME -, then waxseal service create --secret NAME -- \
+     COMMAND";
 
 #[cfg(test)]
 mod tests {

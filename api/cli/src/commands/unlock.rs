@@ -12,16 +12,17 @@ use waxseal_client::Client;
 
 use crate::{failure::Failure, input::KeyFile, objects::SwarmInfo, output};
 
-/// Unlock a locked manager with the cluster's unlock key
+/// Unlock a manager with the cluster's unlock key
 ///
-/// The key comes from a hidden prompt or from standard input, never from the command line, which
-/// every user of the host can see.
+/// The key is read from a hidden prompt or from standard input. You can't pass it as an argument,
+/// because every user on the host can see command lines.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "For example: ssh vault cat swarm-key | waxseal unlock
+#[command(after_help = "Example: ssh vault cat swarm-key | waxseal unlock
 
-An unlock key that is kept on this host's disk protects nothing on it.")]
+Don't store the unlock key on this host's disk, or it won't protect the data on that disk.")]
 pub(crate) struct Args {
-    /// Add one share of the key, from `waxseal unlock-key split`; enough of them unlock the manager
+    /// Enter one share from `waxseal unlock-key split`; the manager unlocks once it has enough
+    /// shares
     #[arg(long)]
     share: bool,
     #[arg(hide = true)]
@@ -36,25 +37,30 @@ struct Body<'a> {
 
 pub(crate) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
     if !args.key_on_the_command_line.is_empty() {
-        return Err(Failure::usage("the unlock key is not taken from the command line, which every user can see")
-            .hint("type it when asked, or send it on standard input; rotate it with `waxseal swarm unlock-key --rotate` if others could see it"));
+        return Err(Failure::usage(
+            "the unlock key cannot be passed on the command line, where every user can see it",
+        )
+        .hint(
+            "enter the key at the prompt or pipe it to standard input; if anyone could have seen \
+             it, rotate it with `waxseal swarm unlock-key --rotate`",
+        ));
     }
-    // There is no prompt if no key is needed.
+    // Don't prompt unless a key is needed.
     match SwarmInfo::read(client).await?.state.as_str() {
         "locked" => {}
         "inactive" => {
             return Err(Failure::refused(
-                "this node is in no cluster, so there is nothing to unlock",
+                "this node is not part of a cluster, so there is nothing to unlock",
             )
-            .hint("`waxseal status` shows what to do next"));
+            .hint("run `waxseal status` for the next steps"));
         }
         _ => {
             return Err(Failure::refused("this node is not locked")
-                .hint("`waxseal status` shows its state"));
+                .hint("run `waxseal status` to see its state"));
         }
     }
     let (what, kind) = if args.share {
-        ("share of the unlock key", EntryKind::Share)
+        ("unlock key share", EntryKind::Share)
     } else {
         ("unlock key", EntryKind::UnlockKey)
     };
@@ -104,12 +110,11 @@ async fn add_share(client: &Client, share: &str) -> Result<bool, Failure> {
         missing => format!("{missing} more are needed"),
     };
     output::line(format!(
-        "share {number} is kept in this manager's memory until it stops; {missing}"
+        "share {number} was accepted and is kept in memory until this manager stops; {missing}"
     ))?;
     Ok(false)
 }
 
-/// Sends a key.
 pub(crate) async fn with_key(client: &Client, key: &str) -> Result<(), Failure> {
     let body = Body { unlock_key: key };
     Ok(client.post_quietly("/swarm/unlock", &body).await?)

@@ -1,4 +1,4 @@
-//! `waxseal unlock-key`: the key itself, its shares, and managers that unlock each other.
+//! `waxseal unlock-key`: manages the unlock key, its shares, and peer unlocking.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use crate::{
     output::{self, Format, Pairs, Table, ago, shown, typed},
 };
 
-/// Print, replace or split the unlock key, or let managers unlock each other
+/// Print, rotate, or split the unlock key, or let managers unlock each other
 #[derive(Debug, clap::Args)]
 #[command(args_conflicts_with_subcommands = true)]
 pub(crate) struct Args {
@@ -31,24 +31,24 @@ enum Verb {
     Log(LogArgs),
 }
 
-/// Split the unlock key into shares, some of which together unlock a manager
+/// Split the unlock key into shares, a set number of which can unlock a manager
 ///
-/// The shares are shown only once. `waxseal unlock --share` asks for them one at a time. A rotation
-/// of the unlock key makes them void.
+/// The shares are shown only once. Enter them one at a time with `waxseal unlock --share`. Rotating
+/// the unlock key invalidates them.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-For example: waxseal unlock-key split --shares 5 --threshold 3
+Example: waxseal unlock-key split --shares 5 --threshold 3
 
-Protects from: one keeper, or a thief of one share, who learns nothing about the key.
-Does not protect from: as many keepers as the threshold, who can unlock every manager.")]
+A single share reveals nothing about the key, even if it is stolen. However, anyone who collects
+the threshold number of shares can unlock every manager.")]
 struct SplitArgs {
-    /// Number of shares, each for another person or place; at most 16
+    /// Number of shares to create, one for each person or location; the maximum is 16
     #[arg(long, default_value_t = 5, value_name = "COUNT")]
     shares: u8,
-    /// Number of shares that are needed to unlock
+    /// Number of shares required to unlock a manager
     #[arg(long, default_value_t = 3, value_name = "COUNT")]
     threshold: u8,
-    /// Print only the shares, a line for each
+    /// Print only the shares, one per line
     #[arg(short, long)]
     quiet: bool,
 }
@@ -56,37 +56,39 @@ struct SplitArgs {
 const DEFAULT_MAX_ABSENCE_SECS: u64 = 24 * 60 * 60;
 const DEFAULT_PER_DAY: u32 = 5;
 
-/// Show or set when managers unlock another one that restarts
+/// Show or set the policy for managers to unlock each other after a restart
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-For example: waxseal unlock-key peers --enable --max-absence 4h --per-day 3
+Example: waxseal unlock-key peers --enable --max-absence 4h --per-day 3
 
-Protects from: a copied or stolen disk that is started at another address or on other hardware,
-while its manager runs, later than --max-absence, or after a rotation of the unlock key.
-Does not protect from: who takes the disk and its address within that time, and reaches the others.
-While more than half of the managers are down, a person or another way has to unlock some.")]
+A copied or stolen disk is not unlocked if it is started at another address, on other hardware,
+while the original manager is running, after --max-absence, or after an unlock key rotation.
+This doesn't stop an attacker who takes over both the disk and its address within that time and can
+reach the other managers. If more than half of the managers are down, you must unlock some of them
+manually or with another method.")]
 struct PeersArgs {
-    /// Let managers unlock each other, with the limits below
+    /// Let managers unlock each other, within the limits below
     #[arg(long, conflicts_with = "disable")]
     enable: bool,
-    /// Managers no longer unlock each other
+    /// Stop managers from unlocking each other
     #[arg(long)]
     disable: bool,
-    /// Longest absence after which a manager is unlocked [default: unchanged, initially 24h]
+    /// Maximum time a manager can be offline and still be unlocked [default: unchanged, initially
+    /// 24h]
     #[arg(long, value_parser = humantime::parse_duration, value_name = "TIME", requires = "enable")]
     max_absence: Option<Duration>,
-    /// Number of times that a manager is unlocked within 24 hours [default: unchanged, initially 5]
+    /// Maximum number of unlocks per manager in 24 hours [default: unchanged, initially 5]
     #[arg(long, value_name = "COUNT", requires = "enable")]
     per_day: Option<u32>,
-    /// Unlock managers only in these networks (repeatable) [default: unchanged, initially only at
-    /// the address that each had]
+    /// Unlock only managers in these networks (repeatable) [default: unchanged, initially only each
+    /// manager's previous address]
     #[arg(long = "network", value_name = "NETWORK", requires = "enable")]
     networks: Vec<String>,
     #[arg(long, value_enum, default_value_t)]
     format: Format,
 }
 
-/// List when and how this manager was unlocked
+/// Show when and how this manager was unlocked
 #[derive(Debug, clap::Args)]
 struct LogArgs {
     #[arg(long, value_enum, default_value_t)]
@@ -110,8 +112,8 @@ async fn split(client: &Client, args: &SplitArgs) -> Result<(), Failure> {
     let made: UnlockShares = client.post("/waxseal/v1/unlock-key/split", &body).await?;
     if !args.quiet {
         output::line(format!(
-            "any {} of these {} shares unlock a manager; give each to another person, and keep them off \
-             the managers' disks:\n",
+            "any {} of these {} shares can unlock a manager; give each share to a different \
+             person, and don't store them on the managers' disks:\n",
             args.threshold, args.shares
         ))?;
     }
@@ -122,8 +124,8 @@ async fn split(client: &Client, args: &SplitArgs) -> Result<(), Failure> {
     match args.quiet {
         true => Ok(()),
         false => output::line(
-            "\n`waxseal unlock --share` asks for one at a time on a locked manager; a rotation of the \
-             unlock key makes them void",
+            "\nto unlock a manager, enter the shares one at a time with `waxseal unlock --share`; \
+             rotating the unlock key invalidates them",
         ),
     }
 }
@@ -168,7 +170,8 @@ async fn peers(client: &Client, args: PeersArgs) -> Result<(), Failure> {
 fn print_policy(policy: &PeerUnlock) -> Result<(), Failure> {
     if !policy.enabled {
         return output::line(
-            "managers do not unlock each other; `waxseal unlock-key peers --enable` lets them",
+            "managers do not unlock each other; to turn this on, run `waxseal unlock-key peers \
+             --enable`",
         );
     }
     let absence = humantime::format_duration(Duration::from_secs(policy.max_absence_secs));
@@ -177,7 +180,7 @@ fn print_policy(policy: &PeerUnlock) -> Result<(), Failure> {
         .add("Longest absence", absence.to_string())
         .add("Times a day", policy.per_day.to_string());
     match policy.networks.is_empty() {
-        true => pairs.add("Networks", "only the address that each manager had"),
+        true => pairs.add("Networks", "only each manager's previous address"),
         false => pairs.add_all("Networks", &policy.networks),
     };
     let managers = policy.managers.iter().map(|machine| {
@@ -186,7 +189,7 @@ fn print_policy(policy: &PeerUnlock) -> Result<(), Failure> {
             let times = waxseal_cluster::counted(machine.unlocks.len(), "time");
             let at = ago(&unlock.at);
             format!(
-                ", unlocked {times} since yesterday, last {at} at {}",
+                ", unlocked {times} in the last day, most recently {at} from {}",
                 unlock.addr
             )
         });

@@ -8,14 +8,14 @@ use crate::{
     output::{self, Format, Pairs},
 };
 
-/// Show the versions of this command and of the daemon
+/// Show the client and daemon versions
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     #[arg(long, value_enum, default_value_t)]
     format: Format,
 }
 
-/// `GET /version`.
+/// Response of `GET /version`.
 #[derive(Debug, Deserialize, Serialize)]
 #[serde(rename_all = "PascalCase")]
 struct Server {
@@ -38,8 +38,8 @@ struct Component {
 }
 
 impl Server {
-    /// The daemon's own version. With a Docker Engine behind it the answer is the engine's, and the
-    /// daemon is a component of its own.
+    /// Returns the daemon's version if it has a Docker Engine attached. In that case, the response
+    /// comes from the engine, and the daemon is listed as a component.
     fn daemon(&self) -> Option<&str> {
         let own = self.components.iter().find(|part| part.name == "Waxseal");
         own.map(|own| own.version.as_str())
@@ -53,7 +53,7 @@ struct Both<'a> {
     server: Option<&'a Server>,
 }
 
-/// Prints the client's version also if no daemon answers, which is still a failure.
+/// Prints the versions. If the daemon doesn't respond, prints the client version and then fails.
 pub(crate) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
     let ours = env!("CARGO_PKG_VERSION");
     let server = client.get::<Server>("/version").await;
@@ -74,7 +74,7 @@ pub(crate) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
                     .add(
                         "API",
                         format!(
-                            "{} (from {} on)",
+                            "{} (minimum version {})",
                             server.api_version, server.min_api_version
                         ),
                     )

@@ -7,119 +7,119 @@ use waxseal_native::{OrphanPolicy, UserPolicy};
 use super::log::{Level, LogFormat};
 
 const ABOUT: &str = "\
-Run the daemon: the local node, and the manager if this host is one.
+Run the Waxseal daemon, which operates this host as a worker or a manager.
 
-Everyone who can open its socket is root on the cluster: they can run a service as root on any
-node, and a service can read any secret. The socket has mode 0660 and belongs to the group docker,
-if there is one, or to the group that --group names. -H can be repeated, to serve several sockets.
-While autolock is off, a copy of a manager's data root holds every key of the cluster.
+Anyone who can open the daemon's socket has root access to the cluster: they can run a service as
+root on any node, and a service can read any secret. The socket has mode 0660 and belongs to the
+group set with --group, or to the docker group if it exists. Repeat -H to serve several sockets.
+While autolock is off, a copy of a manager's data root contains all of the cluster's keys.
 
-SIGTERM and SIGINT stop the daemon; the third one stops it at once. Native tasks keep running, and
-the next start finds them. On SIGHUP the daemon reads its configuration file again; on SIGUSR1 it
-logs the state of the node and its tasks.";
+SIGTERM and SIGINT stop the daemon, and a third signal forces it to exit immediately. Native tasks
+keep running, and the daemon reconnects to them when it starts again. SIGHUP reloads the
+configuration file. SIGUSR1 logs the state of the node and its tasks.";
 
-/// Run the daemon: the local node, and the manager if this host is one
+/// Run the Waxseal daemon, which operates this host as a worker or a manager
 #[derive(Clone, Debug, Default, clap::Args)]
-// The last value of a repeated flag is used, as in dockerd; lists grow.
+// As in dockerd, the last value of a repeated flag wins, and list flags accumulate.
 #[command(long_about = ABOUT, args_override_self = true)]
 pub(crate) struct Args {
-    /// Directory of the node's state and its tasks' logs [default: /var/lib/waxseal]
+    /// Directory for the node's state and task logs [default: /var/lib/waxseal]
     #[arg(long, value_name = "DIR")]
     pub(super) data_root: Option<String>,
     /// Directory for the sockets of running tasks; it must be empty after a reboot
     /// [default: /run/waxseal/exec]
     #[arg(long, value_name = "DIR")]
     pub(super) exec_root: Option<String>,
-    /// File for the process id
+    /// Path to use for the daemon's PID file
     #[arg(short, long, value_name = "FILE")]
     pub(super) pidfile: Option<String>,
-    /// Group of the sockets, by name or number; its members are root on the cluster
-    /// [default: docker, if there is one]
+    /// Group for the Unix sockets, by name or GID; its members have root access to the cluster
+    /// [default: docker, if it exists]
     #[arg(short = 'G', long, value_name = "GROUP")]
     pub(super) group: Option<String>,
-    /// Socket of this host's Docker Engine, which then runs the containers of this node:
-    /// unix:///PATH; auto finds the usual one, none leaves the engine alone
-    /// [default: $WAXSEAL_ENGINE, else none]
+    /// Socket of the local Docker Engine that runs this node's containers: unix:///PATH, auto to
+    /// detect it, or none to run without an engine [default: $WAXSEAL_ENGINE, else none]
     #[arg(long, value_name = "SOCKET")]
     pub(super) engine: Option<String>,
-    /// An engine label of this node (repeatable)
+    /// Set an engine label on this node (repeatable)
     #[arg(long = "label", value_name = "KEY=VALUE")]
     pub(super) labels: Vec<String>,
-    /// Generic resources of this node, such as gpu=2 or gpu=UUID, which services reserve with
+    /// Advertise a generic resource, such as gpu=2 or gpu=UUID, that services can reserve with
     /// --generic-resource (repeatable)
     #[arg(long = "node-generic-resource", value_name = "KIND=NUMBER|KIND=NAME")]
     pub(super) generic_resources: Vec<String>,
-    /// Log more; the same as -l debug
+    /// Enable debug logging; same as -l debug
     #[arg(short = 'D', long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
     pub(super) debug: Option<bool>,
     /// Log level [default: info]
     #[arg(short, long, value_enum, ignore_case = true, value_name = "LEVEL")]
     pub(super) log_level: Option<Level>,
-    /// Format of the log [default: text]
+    /// Log format [default: text]
     #[arg(long, value_enum, value_name = "FORMAT")]
     pub(super) log_format: Option<LogFormat>,
-    /// Address or interface to advertise if `swarm init` or `swarm join` names none
+    /// Address or interface to advertise if `swarm init` or `swarm join` doesn't specify one
     #[arg(long, value_name = "ADDRESS")]
     pub(super) swarm_default_advertise_addr: Option<String>,
-    /// JSON file with settings, whose keys are the names of these flags (hosts, labels,
-    /// node-generic-resources, insecure-registries and registry-mirrors are lists); a setting can
-    /// be a flag or in the file, not both [default: /etc/waxseal/daemon.json, if it exists]
+    /// JSON configuration file, with these flag names as keys (hosts, labels,
+    /// node-generic-resources, insecure-registries, and registry-mirrors are lists). You can't set
+    /// an option both as a flag and in the file [default: /etc/waxseal/daemon.json, if it exists]
     #[arg(long, value_name = "FILE")]
     pub(super) config_file: Option<String>,
-    /// Seconds that a stop may take; -1 means no limit [default: 15]
+    /// Shutdown timeout in seconds, or -1 for no limit [default: 15]
     #[arg(long, value_name = "SECONDS", allow_negative_numbers = true)]
     pub(super) shutdown_timeout: Option<i64>,
     /// Users that native tasks (image host) may run as on this node [default: any]
     #[arg(long, value_enum, value_name = "WHO")]
     pub(super) native_tasks: Option<NativeTasks>,
-    /// What to do with tasks that have had no daemon for 24 hours, or whose node was removed
+    /// What to do with tasks after 24 hours without a daemon, or when their node is removed
     /// [default: keep]
     #[arg(long, value_enum, value_name = "WHAT")]
     pub(super) orphan_tasks: Option<OrphanTasks>,
-    /// Registry to ask for digests of images without TLS, or despite an unknown certificate:
+    /// Allow image digest lookups from this registry without TLS or with an untrusted certificate:
     /// HOST:PORT, or a network such as 10.0.0.0/8 (repeatable)
     #[arg(long = "insecure-registry", value_name = "REGISTRY")]
     pub(super) insecure_registries: Vec<String>,
-    /// Registry to ask before Docker Hub (repeatable)
+    /// Registry mirror to try before Docker Hub (repeatable)
     #[arg(long = "registry-mirror", value_name = "URL")]
     pub(super) registry_mirrors: Vec<String>,
-    /// Serve metrics for Prometheus at http://HOST:PORT/metrics, to everyone who can reach it
+    /// Serve Prometheus metrics at http://HOST:PORT/metrics, without authentication
     #[arg(long, value_name = "HOST:PORT")]
     pub(super) metrics_addr: Option<String>,
-    /// File with the unlock key, so that a restarted manager unlocks itself, or credential:NAME for
-    /// one from systemd; the daemon updates a file when the key is rotated
+    /// Unlock this manager automatically with the key in this file, or with a systemd credential
+    /// (credential:NAME). The daemon updates the file when the key is rotated
     #[arg(long, value_name = "FILE")]
     pub(super) unlock_key_file: Option<String>,
-    /// Program that prints the unlock key, so that a restarted manager unlocks itself, as from a KMS
+    /// Unlock this manager automatically with the key that this command prints, such as from a KMS
     #[arg(long, value_name = "COMMAND")]
     pub(super) unlock_key_command: Option<String>,
-    /// Program that stores a rotated unlock key for the above; it reads it from standard input
+    /// Command that reads a rotated unlock key from standard input and stores it for
+    /// --unlock-key-command or a systemd credential
     #[arg(long, value_name = "COMMAND")]
     pub(super) unlock_key_save_command: Option<String>,
-    /// Accept TLS 1.2 from old Docker Engines and from old clients over TCP; `docker info` warns
-    /// about it
+    /// Accept TLS 1.2 from older Docker Engines and TCP clients; `docker info` shows a warning
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
     pub(super) tls12: Option<bool>,
-    /// Only false is accepted, as TLS without --tlsverify would serve every client
+    /// Must be false unless --tlsverify is set, because TLS alone would accept any client
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
     pub(super) tls: Option<bool>,
-    /// Serve tcp:// addresses, to clients with a certificate from a CA in --tlscacert
+    /// Serve tcp:// addresses, and require a client certificate signed by a CA in --tlscacert
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
     pub(super) tlsverify: Option<bool>,
-    /// CA certificates for clients; everyone with a certificate from them is root on the cluster
+    /// CA certificates for verifying clients; anyone with a certificate from these CAs has root
+    /// access to the cluster
     #[arg(long, value_name = "FILE")]
     pub(super) tlscacert: Option<String>,
-    /// The daemon's certificate for tcp:// addresses
+    /// Server certificate for tcp:// addresses
     #[arg(long, value_name = "FILE")]
     pub(super) tlscert: Option<String>,
-    /// The private key of that certificate
+    /// Private key for --tlscert
     #[arg(long, value_name = "FILE")]
     pub(super) tlskey: Option<String>,
-    /// Start with the intact part of a damaged Raft log; later entries are lost, and the daemon's
-    /// log names the last one that is left. Use it for one start only
+    /// Start from the intact part of a damaged Raft log. Later entries are lost, and the daemon
+    /// logs the last entry that it kept. Use this flag for one start only
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
     pub(super) recover_log: Option<bool>,
-    /// Check the configuration and exit
+    /// Validate the configuration and exit
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
     pub(super) validate: Option<bool>,
 }
@@ -129,12 +129,12 @@ fn switch(text: &str) -> Result<bool, &'static str> {
     match text {
         "1" | "t" | "T" | "true" | "TRUE" | "True" => Ok(true),
         "0" | "f" | "F" | "false" | "FALSE" | "False" => Ok(false),
-        _ => Err("write true or false"),
+        _ => Err("expected true or false"),
     }
 }
 
 impl Args {
-    /// The settings from flags, by their keys in the configuration file.
+    /// Returns the flags that were set, by their keys in the configuration file.
     pub(super) fn given(&self, hosts: &[String]) -> Vec<(&'static str, String)> {
         let list = |values: &[String]| (!values.is_empty()).then(|| values.join(" "));
         let text = |value: &Option<String>| value.clone();
@@ -182,7 +182,7 @@ impl Args {
     }
 }
 
-/// The text of a value on the command line.
+/// Returns the command-line spelling of a value.
 fn word<V: ValueEnum>(value: V) -> String {
     let value = value.to_possible_value();
     value.map_or_else(String::new, |value| value.get_name().to_owned())
@@ -192,21 +192,21 @@ fn word<V: ValueEnum>(value: V) -> String {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum NativeTasks {
-    /// No native tasks run here
+    /// Don't run native tasks on this node
     Off,
-    /// Any user but root
+    /// Any user except root
     Nonroot,
-    /// Any user; root unless the service names another, as in a container
+    /// Any user; as in a container, the default is root
     Any,
 }
 
-/// Policy for tasks whose daemon stays away.
+/// Policy for tasks whose daemon stays offline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum OrphanTasks {
-    /// They continue to run, as on a Docker Engine
+    /// Keep the tasks running, as Docker Engine does
     Keep,
-    /// They are stopped
+    /// Stop the tasks
     Stop,
 }
 

@@ -1,4 +1,4 @@
-//! The setting `--engine`: where the Docker Engine of this host listens.
+//! The `--engine` setting, which locates this host's Docker Engine socket.
 
 use std::{
     env,
@@ -10,19 +10,18 @@ use waxseal_daemon::{ENGINE_SOCKET_BEHIND as BEHIND, ENGINE_SOCKET_USUAL as USUA
 
 use crate::failure::Failure;
 
-/// The setting's default, which `waxseal engine attach` sets. Unlike a flag it does not conflict with the
-/// configuration file.
+/// Environment variable with the default value, set by `waxseal engine attach`. Unlike a flag, it
+/// doesn't conflict with the configuration file.
 const VARIABLE: &str = "WAXSEAL_ENGINE";
-/// The usual socket on hosts where `/var/run` is a directory of its own.
+/// The standard socket on hosts where `/var/run` is a separate directory.
 const USUAL_IN_VAR: &str = "/var/run/docker.sock";
 
-/// The default of the setting.
 pub(super) fn from_environment() -> Option<String> {
     env::var(VARIABLE).ok().filter(|text| !text.is_empty())
 }
 
-/// The engine's socket; `None` if the daemon leaves the engine alone. `hosts` are the daemon's own
-/// sockets.
+/// Returns the engine's socket, or `None` if the daemon runs without an engine. `hosts` lists the
+/// daemon's own sockets.
 pub(super) fn socket(
     setting: Option<String>,
     hosts: &[PathBuf],
@@ -34,28 +33,28 @@ pub(super) fn socket(
             Socket::Unix(path) => path,
             Socket::Tcp(_) => {
                 return Err(Failure::usage(format!(
-                    "--engine: {text} is no unix socket, and only the engine of this host can run \
+                    "--engine: {text} is not a Unix socket; only the engine on this host can run \
                      this node's containers"
                 ))
-                .hint(format!("write it as unix://{USUAL}")));
+                .hint(format!("use a Unix socket, such as unix://{USUAL}")));
             }
         },
     };
     match hosts.iter().any(|own| is_same(own, &path)) {
         false => Ok(Some(path)),
         true => Err(Failure::usage(format!(
-            "--engine: {} is the socket of this daemon itself",
+            "--engine: {} is this daemon's own socket",
             path.display()
         ))
         .hint(format!(
-            "let the engine listen elsewhere, as on unix://{BEHIND}: `waxseal engine attach` does \
-             that"
+            "run `waxseal engine attach`, or configure the engine to listen on another socket, \
+             such as unix://{BEHIND}"
         ))),
     }
 }
 
-/// The first usual socket that exists and is not the daemon's own. An engine that `is_installed` may
-/// start after the daemon, and is expected in the usual place that is free.
+/// Returns the first standard socket that exists and isn't the daemon's own. An installed engine
+/// may start after the daemon, so `is_installed` falls back to the first unused standard path.
 fn usual(hosts: &[PathBuf], exists: impl Fn(&Path) -> bool, is_installed: bool) -> Option<PathBuf> {
     let is_free = |path: &PathBuf| !hosts.iter().any(|own| is_same(own, path));
     let free = |paths: [&'static str; 3]| paths.into_iter().map(PathBuf::from).filter(is_free);
@@ -69,7 +68,7 @@ fn is_installed() -> bool {
     env::split_paths(&path).any(|dir| dir.join("dockerd").is_file())
 }
 
-/// Returns true for two names of one socket: `/var/run` is `/run`.
+/// Returns true if both paths name the same socket, treating `/var/run` as `/run`.
 fn is_same(one: &Path, other: &Path) -> bool {
     let plain = |path: &Path| match path.strip_prefix("/var/run") {
         Ok(rest) => Path::new("/run").join(rest),

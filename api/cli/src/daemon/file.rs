@@ -1,4 +1,4 @@
-//! The configuration file: JSON with dockerd's key names.
+//! The JSON configuration file, which uses dockerd's key names.
 
 use std::{
     fs::{File, Metadata, OpenOptions},
@@ -17,12 +17,11 @@ use super::{
 };
 use crate::failure::Failure;
 
-/// The default path; the file is optional.
+/// Default path. The file doesn't have to exist.
 pub(super) const DEFAULT: &str = "/etc/waxseal/daemon.json";
-/// Limit for the size of the file.
 const MAX_BYTES: u64 = 1 << 20;
 
-/// The keys of the file; flags and defaults replace missing ones.
+/// Settings in the file. Missing ones come from flags or defaults.
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "kebab-case", default)]
 pub(super) struct FileSettings {
@@ -55,7 +54,7 @@ pub(super) struct FileSettings {
     pub(super) tlskey: Option<String>,
 }
 
-/// All keys, for the error about an unknown one.
+/// All valid keys, used to detect and report unknown ones.
 pub const KEYS: [&str; 27] = [
     "hosts",
     "data-root",
@@ -86,20 +85,20 @@ pub const KEYS: [&str; 27] = [
     "tlskey",
 ];
 
-/// The settings of a file, and the keys that it has.
+/// A configuration file's parsed settings and raw keys.
 #[derive(Debug, Default)]
 pub(super) struct ConfigFile {
     pub(super) settings: FileSettings,
     pub(super) keys: Map<String, Value>,
 }
 
-/// The text of a flag or the file; an empty one counts as unset, as in dockerd.
+/// Returns the value from the flag or the file. As in dockerd, an empty value means unset.
 pub(super) fn text(flag: &Option<String>, file: &Option<String>) -> Option<String> {
     let given = flag.as_ref().or(file.as_ref());
     given.filter(|text| !text.is_empty()).cloned()
 }
 
-/// Reads the file. `None` is the default one, which may be missing; an empty name means no file.
+/// Reads the file. `None` selects the optional default file, and an empty path selects no file.
 pub(super) fn read(path: Option<&str>) -> Result<ConfigFile, Failure> {
     if path == Some("") {
         return Ok(ConfigFile::default());
@@ -107,7 +106,7 @@ pub(super) fn read(path: Option<&str>) -> Result<ConfigFile, Failure> {
     let named = Path::new(path.unwrap_or(DEFAULT));
     let refused = |why: &dyn std::fmt::Display| {
         Failure::usage(format!(
-            "the configuration file {} cannot be used: {why}",
+            "cannot use the configuration file {}: {why}",
             named.display()
         ))
     };
@@ -115,12 +114,14 @@ pub(super) fn read(path: Option<&str>) -> Result<ConfigFile, Failure> {
         Err(error) if error.kind() == io::ErrorKind::NotFound && path.is_none() => {
             return Ok(ConfigFile::default());
         }
-        Err(error) => return Err(refused(&error).hint("--config-file names another")),
+        Err(error) => return Err(refused(&error).hint("specify another file with --config-file")),
         Ok(file) => file,
     };
     let metadata = file.metadata().map_err(|error| refused(&error))?;
     if !metadata.is_file() && !is_null(&metadata) {
-        return Err(refused(&"it is no regular file").hint("--config-file names another"));
+        return Err(
+            refused(&"it is not a regular file").hint("specify another file with --config-file")
+        );
     }
     let mut text = Vec::new();
     let read = file.take(MAX_BYTES + 1).read_to_end(&mut text);
@@ -128,18 +129,18 @@ pub(super) fn read(path: Option<&str>) -> Result<ConfigFile, Failure> {
     if text.len() as u64 > MAX_BYTES {
         return Err(
             refused(&format_args!("it is larger than {MAX_BYTES} bytes"))
-                .hint("is it the right file?"),
+                .hint("make sure that this is the right file"),
         );
     }
     parse(&text).map_err(|why| {
         refused(&why).hint(format!(
-            "it is a JSON object with the keys {}",
+            "the file must contain a JSON object; valid keys are {}",
             KEYS.join(", ")
         ))
     })
 }
 
-/// Opens a file without blocking: a pipe would wait for a writer.
+/// Opens a file without blocking, because opening a pipe would wait for a writer.
 fn open(path: &Path) -> io::Result<File> {
     OpenOptions::new()
         .read(true)
@@ -152,9 +153,9 @@ fn is_null(metadata: &Metadata) -> bool {
     metadata.rdev() == libc::makedev(1, 3)
 }
 
-/// Parses the text of a file. The error names all unknown keys.
+/// Parses the file's contents. The error lists all unknown keys.
 fn parse(bytes: &[u8]) -> Result<ConfigFile, String> {
-    let text = saved_text(bytes).ok_or("its text is neither UTF-8 nor UTF-16")?;
+    let text = saved_text(bytes).ok_or("it is not valid UTF-8 or UTF-16")?;
     if text.trim_ascii().is_empty() {
         return Ok(ConfigFile::default());
     }
@@ -171,7 +172,7 @@ fn parse(bytes: &[u8]) -> Result<ConfigFile, String> {
             unknown.join(", ")
         ));
     }
-    // Keys are read one by one, so that an error can name its key.
+    // Parse each key separately so that an error can name the key.
     for (key, value) in &keys {
         let mut alone = Map::new();
         alone.insert(key.clone(), value.clone());
@@ -240,7 +241,7 @@ mod tests {
             "/dev/zero",
         ] {
             let message = read(Some(path)).unwrap_err().message;
-            assert!(message.ends_with("it is no regular file"), "{message}");
+            assert!(message.ends_with("it is not a regular file"), "{message}");
         }
         assert!(read(Some("/dev/null")).unwrap().keys.is_empty());
     }

@@ -14,17 +14,15 @@ use tracing_subscriber::{
 use self::rate_limit::RateLimited;
 use crate::failure::Failure;
 
-/// The thread that writes the log, and the queue of its lines.
 pub(super) use log_thread::{LogQueue, LogThread};
 
-/// Overrides the level, with the directives of `tracing-subscriber`.
+/// Environment variable that overrides the log level with `tracing-subscriber` directives.
 const VARIABLE: &str = "WAXSEAL_LOG";
 
-/// Target of reports that an operator requested with a signal; they are logged at any level.
+/// Log target for reports that an operator requests with a signal. Enabled at every level.
 pub(super) const TARGET: &str = "waxseal_report";
 
-/// Log levels. `fatal` comes from dockerd, where it is `error` without faults that the daemon
-/// survives.
+/// Log levels. `fatal` comes from dockerd, where it logs only errors that stop the daemon.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum, Deserialize)]
 #[serde(try_from = "String")]
 pub(crate) enum Level {
@@ -42,15 +40,15 @@ pub(crate) enum Level {
 impl TryFrom<String> for Level {
     type Error = String;
 
-    /// The configuration file has the words of the flag.
+    /// Accepts the same values in the configuration file as on the command line.
     fn try_from(text: String) -> Result<Level, String> {
         Level::from_str(&text, true).map_err(|_| {
-            format!("{text} is no level; write trace, debug, info, warn, error or fatal")
+            format!("{text} is not a log level; use trace, debug, info, warn, error, or fatal")
         })
     }
 }
 
-/// Format of the log.
+/// Log output format.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum LogFormat {
@@ -59,7 +57,6 @@ pub(crate) enum LogFormat {
     Json,
 }
 
-/// Settings of the log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Log {
     pub(super) level: Level,
@@ -67,10 +64,10 @@ pub(super) struct Log {
 }
 
 impl Log {
-    /// Our own crates log at the configured level, libraries one step less, as their finest
-    /// messages are about bytes, not about the cluster. The consensus engine would report an absent
-    /// manager five times a second, which the leader reports once. Reports that were requested with
-    /// a signal are logged at any level.
+    /// Returns the filter directives. Waxseal's crates log at the configured level. Libraries log
+    /// one level less, because their most detailed messages are about bytes, not the cluster.
+    /// openraft's replication log is off because it reports an offline manager five times a second,
+    /// while the leader reports it once. Reports requested with a signal are always logged.
     fn directives(&self) -> &'static str {
         match self.level {
             Level::Trace => "debug,waxseal=trace",
@@ -86,7 +83,7 @@ impl Log {
             Ok(directives) if !directives.is_empty() => {
                 EnvFilter::try_new(&directives).map_err(|error| {
                     Failure::usage(format!("{VARIABLE}: {error}"))
-                        .hint("write it as info, or as info,waxseal_manager=debug")
+                        .hint("use a value such as info or info,waxseal_manager=debug")
                 })
             }
             _ => Ok(EnvFilter::new(self.directives())),
@@ -94,27 +91,29 @@ impl Log {
     }
 }
 
-/// Changes the filter of a running log.
+/// Handle for changing the log filter at runtime.
 #[derive(Debug)]
 pub(super) struct Filter(reload::Handle<EnvFilter, Registry>);
 
 impl Filter {
-    /// Applies another level; `WAXSEAL_LOG` still overrides it.
+    /// Applies a new log level. `WAXSEAL_LOG` still overrides it.
     pub(super) fn follow(&self, log: &Log) -> Result<(), Failure> {
         let changed = self.0.reload(log.filter()?);
-        changed.map_err(|error| Failure::refused(format!("the log's level stays: {error}")))
+        changed
+            .map_err(|error| Failure::refused(format!("failed to change the log level: {error}")))
     }
 }
 
-/// Starts logging until the returned thread is dropped.
+/// Starts logging, which continues until the returned thread is dropped.
 pub(super) fn start(log: &Log) -> Result<(Filter, LogThread), Failure> {
     let failed =
-        |error: &dyn Display| Failure::refused(format!("the log could not be started: {error}"));
+        |error: &dyn Display| Failure::refused(format!("failed to start logging: {error}"));
     let thread = LogThread::start().map_err(|error| failed(&error))?;
     let (filter, handle) = reload::Layer::new(log.filter()?);
     let lines = tracing_subscriber::fmt::layer()
         .with_writer(RateLimited::new(thread.queue(), log.format))
-        // Otherwise its errors go to standard error, and end the logging thread if that fails.
+        // By default, these errors go to standard error, and the calling thread panics if that
+        // fails.
         .log_internal_errors(false)
         .with_ansi(std::io::stderr().is_terminal());
     let log_to = tracing_subscriber::registry().with(filter);

@@ -1,4 +1,4 @@
-//! `waxseal daemon`: turns flags and file into a configuration for the daemon library.
+//! `waxseal daemon`: builds the daemon's configuration from flags and the configuration file.
 
 mod args;
 mod engine;
@@ -24,10 +24,10 @@ use crate::{
 pub(crate) use args::Args;
 pub use file::KEYS as CONFIG_KEYS;
 
-/// Threads for disk syncs and file reads; syncs are batched, so few wait at once.
+/// Thread limit for disk syncs and file reads. Syncs are batched, so few run concurrently.
 const MAX_BLOCKING_THREADS: usize = 32;
 
-/// A manager of some thousand nodes needs more open files than this.
+/// A manager with thousands of nodes needs more open files than this.
 const MIN_OPEN_FILES: u64 = 8192;
 
 /// Runs a daemon until it is stopped.
@@ -38,8 +38,10 @@ pub(crate) fn run(
     hardened: io::Result<()>,
 ) -> Result<(), Failure> {
     hardened.map_err(|error| {
-        Failure::refused(format!("the memory of this process could not be protected: {error}"))
-            .hint("the kernel must allow prctl(PR_SET_DUMPABLE), RLIMIT_CORE and close_range (5.11 or newer)")
+        Failure::refused(format!("failed to protect this process's memory: {error}")).hint(
+            "the kernel must allow prctl(PR_SET_DUMPABLE), RLIMIT_CORE, and close_range (Linux \
+             5.11 or later)",
+        )
     })?;
     let clock = Arc::clone(&underlay.clock);
     let settings = settings::Settings::from_flags(&args, &hosts, underlay)?;
@@ -72,7 +74,7 @@ pub(crate) fn run(
     });
     signals::answer(signals::Daemon {
         reload: reload
-            .map_err(|error| Failure::refused(format!("a thread could not be started: {error}")))?,
+            .map_err(|error| Failure::refused(format!("failed to start a thread: {error}")))?,
         report: Arc::clone(&settings.daemon.report),
         stop: Arc::clone(&stop),
         runtime: runtime.handle().clone(),
@@ -84,20 +86,24 @@ pub(crate) fn run(
         running.await.map_err(|error| {
             let failure = Failure::refused(chain(&error));
             match chain(&error).contains("ermission denied") {
-                true => failure.hint("run as root, or give directories of your own with -H, --data-root and --exec-root"),
+                true => failure.hint(
+                    "run as root, or use -H, --data-root, and --exec-root to choose paths that \
+                     you can write to",
+                ),
                 false => failure,
             }
         })
     })
 }
 
-/// Raises the limit on open files, and with it on connections of nodes.
+/// Raises the open file limit, which also limits the number of node connections.
 fn raise_open_files() {
     let files = waxseal_native::raise_open_files();
     if let Some(files) = files.filter(|files| *files < MIN_OPEN_FILES) {
         tracing::warn!(
-            "this process may open {files} files at most, one for each node that it manages and some; \
-             give it more (`ulimit -Hn`, LimitNOFILE= of its service) if there are many nodes"
+            "the open file limit is only {files}, and a manager needs one file per node plus a \
+             few more; for a large cluster, raise the limit (`ulimit -Hn`, or LimitNOFILE= in the \
+             systemd unit)"
         );
     }
 }

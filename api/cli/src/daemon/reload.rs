@@ -19,7 +19,7 @@ use super::{
 };
 use crate::{Underlay, failure::Failure};
 
-/// Keys of the file that take effect without a restart.
+/// Configuration keys that take effect without a restart.
 const FOLLOWED: [&str; 10] = [
     "debug",
     "log-level",
@@ -33,25 +33,24 @@ const FOLLOWED: [&str; 10] = [
     "unlock-key-save-command",
 ];
 
-/// The configuration at the start, and the parts that follow a change.
+/// The startup configuration, and the handles for applying changes to it.
 pub(super) struct Configuration {
     pub(super) args: Args,
     pub(super) hosts: Vec<String>,
-    /// The keys of the file at the last reload.
+    /// The file's keys and values as of the last reload.
     pub(super) keys: Map<String, Value>,
     pub(super) live: watch::Sender<LiveConfig>,
     pub(super) filter: Filter,
 }
 
-/// Requests reloads from a separate thread, so that a file on a network disk that hangs delays
-/// nothing else.
+/// Runs reloads on a separate thread, so that a hung network file system blocks nothing else.
 pub(super) struct Reload(SyncSender<()>);
 
 impl Reload {
-    /// Starts the thread.
+    /// Starts the reload thread.
     ///
     /// # Errors
-    /// If the system cannot start a thread.
+    /// Fails if the thread can't be spawned.
     pub(super) fn start(mut configuration: Configuration) -> io::Result<Reload> {
         Reload::of(move || notify::reloading(|| configuration.read_again()))
     }
@@ -65,22 +64,22 @@ impl Reload {
         Ok(Reload(ask))
     }
 
-    /// Requests a reload. Any number of requests during a reload cause one more.
+    /// Requests a reload. Requests that arrive during a reload are coalesced into one more reload.
     pub(super) fn ask(&self) {
         let _one_waits_already = self.0.try_send(());
     }
 }
 
 impl Configuration {
-    /// Applies changes of the file. A file that cannot be used changes nothing.
+    /// Applies changes from the file. If the file is invalid, nothing changes.
     pub(super) fn read_again(&mut self) {
         if let Err(failure) = self.try_read() {
             let hint = failure
                 .hint
                 .as_deref()
-                .unwrap_or("correct it and send SIGHUP again");
+                .unwrap_or("fix the configuration and send SIGHUP again");
             tracing::error!(
-                "the configuration stays as it is: {}; {hint}",
+                "failed to reload the configuration: {}; {hint}",
                 failure.message
             );
         }
@@ -94,18 +93,18 @@ impl Configuration {
         self.filter.follow(&settings.log)?;
         self.live.send_replace(settings.live.borrow().clone());
         let what = match followed.join(", ") {
-            none if none.is_empty() => "no setting that takes effect at once".to_owned(),
+            none if none.is_empty() => "no reloadable settings".to_owned(),
             keys => keys,
         };
-        tracing::info!(target: TARGET, "the configuration was read again; changed: {what}");
+        tracing::info!(target: TARGET, "reloaded the configuration; changed: {what}");
         if !fixed.is_empty() {
             let keys = fixed.join(", ");
             tracing::warn!(
                 target: TARGET,
-                "{keys} changed in the configuration, which counts from the next start"
+                "changes to {keys} take effect after the daemon restarts"
             );
         }
-        // The others are reported again at the next reload.
+        // Keys that need a restart keep their old values, so the next reload reports them again.
         for key in followed {
             match settings.keys.get(&key) {
                 Some(value) => self.keys.insert(key, value.clone()),
@@ -116,7 +115,7 @@ impl Configuration {
     }
 }
 
-/// The keys whose values differ, in alphabetical order.
+/// Returns the keys whose values differ, in alphabetical order.
 fn changed(former: &Map<String, Value>, now: &Map<String, Value>) -> Vec<String> {
     let keys: BTreeSet<&String> = former.keys().chain(now.keys()).collect();
     let is_changed = |key: &&String| former.get(*key) != now.get(*key);
@@ -147,7 +146,7 @@ mod tests {
         finish.send(()).unwrap();
         readings.recv_timeout(limit).unwrap();
         finish.send(()).unwrap();
-        // The thread ends when all senders are dropped.
+        // The thread exits when all senders are dropped.
         drop(reload);
         assert_eq!(
             readings.recv_timeout(limit),

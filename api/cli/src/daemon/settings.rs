@@ -1,4 +1,4 @@
-//! A daemon's settings from flags and file; each setting may only be in one of them.
+//! Merges daemon settings from flags and the configuration file. A setting can't appear in both.
 
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
@@ -20,21 +20,20 @@ use crate::{Underlay, failure::Failure};
 
 const DATA_ROOT: &str = "/var/lib/waxseal";
 const EXEC_ROOT: &str = "/run/waxseal/exec";
-/// The default of dockerd.
+/// Same default as dockerd.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(15);
-/// The timeout that stands for no limit.
+/// The timeout used for "no limit".
 const MAX_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 
-/// The settings of a daemon.
 #[derive(Debug)]
 pub(super) struct Settings {
     pub(super) daemon: DaemonConfig,
     pub(super) log: Log,
-    /// `--validate`.
+    /// True with `--validate`.
     pub(super) is_only_checked: bool,
-    /// Sends the settings that change while the daemon runs.
+    /// Publishes the settings that can change at runtime.
     pub(super) live: watch::Sender<LiveConfig>,
-    /// The keys of the configuration file.
+    /// Raw keys and values from the configuration file.
     pub(super) keys: Map<String, Value>,
 }
 
@@ -114,7 +113,7 @@ fn list<'a>(flags: &'a [String], file: &'a Option<Vec<String>>) -> &'a [String] 
     }
 }
 
-/// An empty group means the daemon's own, as in dockerd.
+/// As in dockerd, an empty name selects the daemon's own group.
 fn group(given: Option<&String>) -> Option<String> {
     given.map(|group| match group.as_str() {
         "" => rustix::process::getegid().as_raw().to_string(),
@@ -135,13 +134,14 @@ fn log(args: &Args, file: &FileSettings) -> Log {
     Log { level, format }
 }
 
-/// The settings that a running daemon follows.
+/// Builds the settings that can be reloaded at runtime.
 fn live(args: &Args, file: &FileSettings, level: Level) -> Result<LiveConfig, Failure> {
     let labels = list(&args.labels, &file.labels);
     check_labels(labels)?;
     let generic = list(&args.generic_resources, &file.node_generic_resources);
     let generic_resources = parse_generic_resources(generic).map_err(|error| {
-        Failure::usage(error.to_string()).hint("write KIND=NUMBER once, or KIND=NAME for each name")
+        Failure::usage(error.to_string())
+            .hint("use a single KIND=NUMBER, or one KIND=NAME for each name")
     })?;
     let timeout = args.shutdown_timeout.or(file.shutdown_timeout);
     Ok(LiveConfig {
@@ -161,14 +161,14 @@ fn live(args: &Args, file: &FileSettings, level: Level) -> Result<LiveConfig, Fa
         )
         .map_err(|error| {
             Failure::usage(error.to_string()).hint(
-                "write a mirror as https://HOST[:PORT] or http://HOST[:PORT], an insecure registry \
-                 as HOST[:PORT] or a network",
+                "use https://HOST[:PORT] or http://HOST[:PORT] for a mirror, and HOST[:PORT] or a \
+                 network for an insecure registry",
             )
         })?,
     })
 }
 
-/// Refuses settings that are in both places, as dockerd does, because either may be meant.
+/// Rejects options set both as a flag and in the file. Like dockerd, it doesn't guess which wins.
 fn refuse_both(args: &Args, hosts: &[String], file: &ConfigFile) -> Result<(), Failure> {
     let both: Vec<String> = args
         .given(hosts)
@@ -185,18 +185,17 @@ fn refuse_both(args: &Args, hosts: &[String], file: &ConfigFile) -> Result<(), F
         "the following directives are specified both as a flag and in the configuration file: {}",
         both.join(", ")
     ))
-    .hint("leave each out in one of the two places"))
+    .hint("remove each of these options from either the command line or the file"))
 }
 
-/// The sockets to serve.
 struct Sockets {
     hosts: Vec<PathBuf>,
     tcp: Vec<String>,
-    /// `fd://`: those that systemd passes.
+    /// True for `fd://`, which selects the sockets passed by systemd.
     activated: bool,
 }
 
-/// The sockets to serve without duplicates: paths, TCP addresses, and those of systemd.
+/// Sorts the hosts into paths, TCP addresses, and systemd sockets, and removes duplicates.
 fn sockets(hosts: &[String]) -> Result<Sockets, Failure> {
     let mut all = Sockets {
         hosts: Vec::new(),
@@ -222,9 +221,8 @@ fn sockets(hosts: &[String]) -> Result<Sockets, Failure> {
     Ok(all)
 }
 
-/// Settings of mutual TLS.
 struct Tls {
-    /// `--tls`, which accepts any client, unlike `verify`.
+    /// `--tls`, which accepts any client unless `verify` is set.
     any_client: bool,
     verify: bool,
     ca: Option<String>,
@@ -233,16 +231,16 @@ struct Tls {
 }
 
 impl Tls {
-    /// Requires all settings of TLS for TCP addresses, and refuses them without one.
+    /// Requires all TLS settings if there are TCP addresses, and rejects them if there are none.
     fn for_addresses(
         self,
         addresses: Vec<String>,
     ) -> Result<Option<(Vec<String>, TlsFiles)>, Failure> {
         if self.any_client && !self.verify {
             return Err(Failure::usage(
-                "--tls alone serves the API to whoever connects, who would be root on the cluster",
+                "--tls without --tlsverify would give any client root access to the cluster",
             )
-            .hint("use --tlsverify, with which only clients with a certificate are served"));
+            .hint("use --tlsverify to accept only clients that have a certificate"));
         }
         let flags = [
             ("--tlsverify", self.verify),
@@ -258,9 +256,12 @@ impl Tls {
             return match named(true) {
                 given if given.is_empty() => Ok(None),
                 given => Err(Failure::usage(format!(
-                    "{given} is for the API over TCP, and no address with tcp:// is given"
+                    "cannot use {given} without a tcp:// address"
                 ))
-                .hint("add -H tcp://HOST:2376, or leave it out; nodes need no files of yours")),
+                .hint(
+                    "add -H tcp://HOST:2376, or remove the TLS options; nodes don't need them to \
+                     connect to each other",
+                )),
             };
         }
         match (self.verify, self.ca, self.cert, self.key) {
@@ -273,10 +274,13 @@ impl Tls {
                 Ok(Some((addresses, files)))
             }
             _ => Err(Failure::usage(format!(
-                "the API over TCP needs mutual TLS: {} is missing",
+                "serving the API over TCP requires mutual TLS; missing {}",
                 named(false)
             ))
-            .hint("give --tlsverify with --tlscacert, --tlscert and --tlskey, or use a unix socket and reach it from elsewhere with `ssh -L LOCAL.sock:/run/waxseal/waxseal.sock HOST`")),
+            .hint(
+                "set --tlsverify, --tlscacert, --tlscert, and --tlskey, or use a Unix socket and \
+                 forward it with `ssh -L LOCAL.sock:/run/waxseal/waxseal.sock HOST`",
+            )),
         }
     }
 }
@@ -284,7 +288,7 @@ impl Tls {
 fn metrics_address(given: Option<String>) -> Result<Option<MetricsAddress>, Failure> {
     let address = given.map(|given| given.parse()).transpose();
     address.map_err(|error: NotAnAddress| {
-        Failure::usage(error.to_string()).hint("write HOST:PORT, as 127.0.0.1:9323")
+        Failure::usage(error.to_string()).hint("use HOST:PORT, such as 127.0.0.1:9323")
     })
 }
 
@@ -295,14 +299,13 @@ fn check_labels(labels: &[String]) -> Result<(), Failure> {
     {
         None => Ok(()),
         Some(label) => Err(Failure::usage(format!("bad attribute format: {label}"))
-            .hint("write a label as KEY=VALUE")),
+            .hint("labels must have the form KEY=VALUE")),
     }
 }
 
-/// Makes a path independent of the working directory.
 fn absolute(path: PathBuf) -> Result<PathBuf, Failure> {
     std::path::absolute(&path)
-        .map_err(|error| Failure::usage(format!("{} is no path: {error}", path.display())))
+        .map_err(|error| Failure::usage(format!("{} is not a valid path: {error}", path.display())))
 }
 
 #[cfg(test)]

@@ -1,6 +1,6 @@
-//! Signals of a running daemon.
+//! Signal handling for the daemon.
 //!
-//! A separate thread handles them, so that a daemon that hangs can still be asked for a report, and
+//! Signals are handled on a dedicated thread, so a hung daemon can still log a report and be
 //! stopped.
 
 use std::{io, ops::RangeInclusive, sync::Arc, thread};
@@ -14,12 +14,12 @@ use tokio::{
 use super::{log::LogQueue, notify, reload::Reload, threads};
 use crate::failure::Failure;
 
-/// This many stop signals end the daemon immediately, as in dockerd.
+/// Number of stop signals that forces an immediate exit, as in dockerd.
 const FORCED_STOP_SIGNALS: u32 = 3;
 
-/// Ignored signals, which would end the process otherwise: SIGUSR2, SIGALRM, SIGVTALRM, SIGPROF,
-/// SIGIO, SIGPWR, SIGSTKFLT, which no kernel sends, and those of limits, for which a system call
-/// fails as well (SIGXCPU, SIGXFSZ).
+/// Signals that are ignored because they would otherwise terminate the process. The kernel never
+/// sends SIGSTKFLT. With the resource limit signals (SIGXCPU, SIGXFSZ), a system call fails as
+/// well.
 const IGNORED: [i32; 9] = [
     libc::SIGUSR2,
     libc::SIGALRM,
@@ -34,19 +34,17 @@ const IGNORED: [i32; 9] = [
 
 /// The parts of the daemon that signals act on.
 pub(super) struct Daemon {
-    /// Requested at SIGHUP.
+    /// Triggered by SIGHUP.
     pub(super) reload: Reload,
     /// Notified when the daemon should log its state.
     pub(super) report: Arc<Notify>,
     /// Notified when the daemon should stop.
     pub(super) stop: Arc<Notify>,
-    /// The daemon's runtime.
     pub(super) runtime: Handle,
-    /// The log, which has to be written before the process ends.
+    /// The log queue, which must be flushed before the process exits.
     pub(super) log: LogQueue,
 }
 
-/// The handled signals.
 struct Signals {
     terminate: Signal,
     interrupt: Signal,
@@ -55,9 +53,10 @@ struct Signals {
     report: Signal,
 }
 
-/// Handles signals from here on; before, most of them end the process.
+/// Installs the signal handlers. Until this is called, most signals terminate the process.
 pub(super) fn answer(daemon: Daemon) -> Result<(), Failure> {
-    let refused = |error: io::Error| Failure::refused(format!("signals cannot be caught: {error}"));
+    let refused =
+        |error: io::Error| Failure::refused(format!("failed to install signal handlers: {error}"));
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_io()
         .build()
@@ -71,18 +70,18 @@ pub(super) fn answer(daemon: Daemon) -> Result<(), Failure> {
     thread.spawn(answering).map(drop).map_err(refused)
 }
 
-/// Real-time signals, which are ignored, too, as in dockerd. The C library reserves two more.
+/// Returns the real-time signals, which are ignored as in dockerd. The C library reserves two more.
 fn real_time() -> RangeInclusive<i32> {
     libc::SIGRTMIN()..=libc::SIGRTMAX()
 }
 
 impl Signals {
     fn catch() -> io::Result<Signals> {
-        // A terminal may stop a background process that writes to it (`stty tostop`), which would
-        // stop a manager at its next line of the log.
+        // With `stty tostop`, a terminal suspends a background process that writes to it. That
+        // would suspend a manager at its next log line.
         waxseal_mount::signals::ignore(libc::SIGTTOU)?;
         for number in IGNORED.into_iter().chain(real_time()) {
-            // Once caught, a signal no longer ends the process, even without a listener.
+            // The handler stays installed after the listener is dropped, so the signal is ignored.
             drop(signal(SignalKind::from_raw(number))?);
         }
         Ok(Signals {
@@ -102,7 +101,7 @@ impl Signals {
                 _ = self.interrupt.recv() => ("SIGINT", libc::SIGINT),
                 _ = self.quit.recv() => {
                     threads::report(&daemon.runtime);
-                    tracing::error!("ending at once, as SIGQUIT asks");
+                    tracing::error!("received SIGQUIT, exiting immediately");
                     daemon.log.finish();
                     std::process::exit(128 + libc::SIGQUIT);
                 }
@@ -118,13 +117,15 @@ impl Signals {
             };
             stops += 1;
             if stops == FORCED_STOP_SIGNALS {
-                tracing::warn!("ending at once, after {stops} signals to stop");
+                tracing::warn!("received {stops} stop signals, exiting immediately");
                 daemon.log.finish();
                 std::process::exit(128 + number);
             }
             match stops {
-                1 => tracing::info!("stopping, as {name} asks"),
-                _ => tracing::info!("stopping already; one more signal ends the daemon at once"),
+                1 => tracing::info!("received {name}, shutting down"),
+                _ => tracing::info!(
+                    "already shutting down; one more signal forces an immediate exit"
+                ),
             }
             notify::stopping();
             daemon.stop.notify_one();

@@ -1,4 +1,4 @@
-//! Logs what the daemon's threads are doing, at SIGUSR1 and SIGQUIT.
+//! Logs the state of the daemon's threads on SIGUSR1 and SIGQUIT.
 
 use std::{collections::BTreeMap, fs};
 
@@ -6,12 +6,12 @@ use tokio::runtime::Handle;
 
 use super::log::TARGET;
 
-/// Logs how much work waits, and where the threads are in the kernel.
+/// Logs the runtime's backlog and where each thread is waiting in the kernel.
 pub(super) fn report(runtime: &Handle) {
     let metrics = runtime.metrics();
     let (workers, jobs) = (metrics.num_workers(), metrics.num_alive_tasks());
     let waiting = metrics.global_queue_depth();
-    tracing::info!(target: TARGET, workers, jobs, waiting, "the process");
+    tracing::info!(target: TARGET, workers, jobs, waiting, "runtime state");
     let mut alike: BTreeMap<_, usize> = BTreeMap::new();
     for thread in fs::read_dir("/proc/self/task")
         .into_iter()
@@ -25,11 +25,11 @@ pub(super) fn report(runtime: &Handle) {
             .or_default() += 1;
     }
     for ((thread, state, waits_in), count) in alike {
-        tracing::info!(target: TARGET, thread, %state, waits_in, count, "its threads");
+        tracing::info!(target: TARGET, thread, %state, waits_in, count, "thread state");
     }
 }
 
-/// The state letter of proc_pid_stat(5), after the name in brackets.
+/// Returns the state letter from proc_pid_stat(5), which follows the name in parentheses.
 fn state(stat: &str) -> char {
     let behind = stat.rsplit_once(") ");
     behind

@@ -10,10 +10,10 @@ use super::{
 };
 use crate::failure::Failure;
 
-/// Prefix of the name of a systemd credential.
+/// Prefix that selects a systemd credential.
 const CREDENTIAL: &str = "credential:";
 
-/// The ways to unlock this node's manager without a human.
+/// Builds the settings for unlocking this node's manager automatically.
 pub(super) fn settings(
     args: &Args,
     file: &FileSettings,
@@ -34,10 +34,9 @@ pub(super) fn settings(
         && !matches!(settings.key_file, Some(KeyPlace::Credential { .. }));
     if stores_nowhere {
         return Err(Failure::usage(
-            "--unlock-key-save-command stores the key for --unlock-key-command or a systemd \
-             credential, and neither is given",
+            "--unlock-key-save-command requires --unlock-key-command or a systemd credential",
         )
-        .hint("leave it out; the daemon itself updates the file of --unlock-key-file"));
+        .hint("remove the flag; the daemon updates the file in --unlock-key-file automatically"));
     }
     Ok(settings)
 }
@@ -48,14 +47,15 @@ fn place(given: &str, credentials: Option<OsString>) -> Result<KeyPlace, Failure
     };
     if given.starts_with("SWMKEY-") {
         return Err(refused(
-            "this is a key, and every user can see it here",
-            "name a file that holds it, and rotate this key: waxseal swarm unlock-key --rotate",
+            "the value is an unlock key instead of a path, and other users can see it",
+            "rotate the key with `waxseal swarm unlock-key --rotate`, and specify a file that \
+             contains the new key",
         ));
     }
     match given.strip_prefix(CREDENTIAL) {
         Some(name) if name.is_empty() || name.contains('/') => Err(refused(
-            &format!("'{name}' is no name of a systemd credential"),
-            "write credential:NAME, with the name from LoadCredentialEncrypted=NAME:FILE",
+            &format!("'{name}' is not a valid systemd credential name"),
+            "use credential:NAME, with the name from LoadCredentialEncrypted=NAME:FILE",
         )),
         Some(name) => Ok(KeyPlace::Credential {
             name: name.to_owned(),
@@ -63,8 +63,8 @@ fn place(given: &str, credentials: Option<OsString>) -> Result<KeyPlace, Failure
         }),
         None if given.starts_with('/') => Ok(KeyPlace::File(PathBuf::from(given))),
         None => Err(refused(
-            &format!("'{given}' is no full path"),
-            "write /PATH/TO/FILE or credential:NAME",
+            &format!("'{given}' is not an absolute path"),
+            "use /PATH/TO/FILE or credential:NAME",
         )),
     }
 }
@@ -73,7 +73,7 @@ fn command_line(flag: &str, given: Option<String>) -> Result<Option<CommandLine>
     let line = given.map(|given| given.parse()).transpose();
     line.map_err(|error: waxseal_daemon::NotACommandLine| {
         Failure::usage(format!("{flag}: {error}"))
-            .hint("write the full path of a program and its arguments, with spaces between them")
+            .hint("specify the program's absolute path and its arguments, separated by spaces")
     })
 }
 

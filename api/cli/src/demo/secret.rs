@@ -50,16 +50,12 @@ impl Workload<'_> {
         let new_file = " || (echo x >/run/secrets/new) 2>/dev/null";
         let new_file = if self.is_native() { new_file } else { "" };
         format!(
-            "f=/run/secrets/{SECRET_NAME}; \
-             report() {{ echo \"sha256 $(sha256sum <$f | cut -c1-64)\"; \
-             while read -r _ point kind options _; do \
-             case $point in /run/secrets*) echo \"mount $point $kind $options\";; esac; \
-             done </proc/self/mounts; \
-             if (echo x >$f) 2>/dev/null{new_file}; \
-             then echo 'write allowed'; else echo 'write denied'; fi; \
-             echo '{END_OF_REPORT}'; }}; \
-             trap report HUP; trap exit TERM; report; \
-             while :; do sleep 86400 & wait; done"
+            "f=/run/secrets/{SECRET_NAME}; report() {{ echo \"sha256 $(sha256sum <$f | cut \
+             -c1-64)\"; while read -r _ point kind options _; do case $point in /run/secrets*) \
+             echo \"mount $point $kind $options\";; esac; done </proc/self/mounts; if (echo x \
+             >$f) 2>/dev/null{new_file}; then echo 'write allowed'; else echo 'write denied'; fi; \
+             echo '{END_OF_REPORT}'; }}; trap report HUP; trap exit TERM; report; while :; do \
+             sleep 86400 & wait; done"
         )
     }
 }

@@ -1,4 +1,4 @@
-//! Parts of `GET /info` and of objects that several verbs read.
+//! API response types that several commands share.
 
 mod node;
 
@@ -12,14 +12,14 @@ use crate::failure::Failure;
 
 pub(crate) use node::Node;
 
-/// The parts of `GET /info` that the verbs use.
+/// The fields of `GET /info` that the commands use.
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub(crate) struct Info {
     pub(crate) swarm: SwarmInfo,
 }
 
-/// The local node.
+/// The local node's swarm state.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 pub(crate) struct SwarmInfo {
@@ -37,14 +37,14 @@ impl SwarmInfo {
     }
 }
 
-/// The version of an object, which an update has to name.
+/// An object's version, which an update must include.
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub(crate) struct Version {
     pub(crate) index: u64,
 }
 
-/// Secrets and configs as lists show them.
+/// A secret or config in a list response.
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub(crate) struct Named {
@@ -55,7 +55,7 @@ pub(crate) struct Named {
     pub(crate) spec: NamedSpec,
 }
 
-/// Name and labels; no response has the data of a secret.
+/// Name and labels. Responses never include secret data.
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub(crate) struct NamedSpec {
@@ -63,7 +63,7 @@ pub(crate) struct NamedSpec {
     pub(crate) labels: Labels,
 }
 
-/// Labels; engines sometimes send `null` instead of an empty map.
+/// A label map. Engines sometimes send `null` instead of an empty map.
 #[derive(Debug, Default, Deserialize)]
 #[serde(from = "Option<BTreeMap<String, String>>")]
 pub(crate) struct Labels(pub(crate) BTreeMap<String, String>);
@@ -74,7 +74,7 @@ impl From<Option<BTreeMap<String, String>>> for Labels {
     }
 }
 
-/// A part of a specification, created if it is missing.
+/// Returns the nested object at `path` in a spec, creating it if necessary.
 pub(crate) fn part<'a>(spec: &'a mut Value, path: &[&str]) -> &'a mut Value {
     path.iter().fold(spec, |value, key| {
         if !value.is_object() {
@@ -88,7 +88,7 @@ pub(crate) fn part<'a>(spec: &'a mut Value, path: &[&str]) -> &'a mut Value {
     })
 }
 
-/// Response to a creation.
+/// Response to a create request.
 #[derive(Debug, Default, Deserialize)]
 pub(crate) struct Created {
     #[serde(rename = "ID", default)]

@@ -4,7 +4,7 @@ use serde::Deserialize;
 
 use super::{Labels, Version};
 
-/// The displayed fields of a node.
+/// The node fields that the CLI displays.
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub(crate) struct Node {
@@ -19,7 +19,7 @@ pub(crate) struct Node {
     pub(crate) clock: Option<Clock>,
 }
 
-/// A node's clock compared with its manager's.
+/// Offset of a node's clock from its manager's clock.
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub(crate) struct Clock {

@@ -1,7 +1,7 @@
-//! Kinds of this host's network interfaces, as the kernel reports them.
+//! Classifies this host's network interfaces.
 //!
-//! They come from rtnetlink(7), which answers for the daemon's own network namespace; `/sys` may be
-//! mounted from another one.
+//! The data comes from rtnetlink(7), which describes the daemon's own network namespace. `/sys` may
+//! be mounted from a different namespace.
 
 use std::{collections::BTreeMap, io, time::Duration};
 
@@ -10,17 +10,17 @@ use rustix::net::{
     sockopt::{Timeout, set_socket_timeout},
 };
 
-/// The kernel answers immediately.
+/// The kernel normally responds immediately.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
-/// Largest part of a dump, by the kernel's own limit.
+/// The kernel's maximum size for one part of a dump.
 const PART_BYTES: usize = 32 << 10;
-/// Limit on the parts that are read; one holds about twenty interfaces.
+/// Maximum number of parts to read. Each part holds about 20 interfaces.
 const MAX_PARTS: usize = 4096;
 
-/// Bytes of `nlmsghdr` and of `ifinfomsg`.
+/// Sizes of `nlmsghdr` and `ifinfomsg`.
 const HEADER_BYTES: usize = 16;
 const INFO_BYTES: usize = 16;
-/// `linux/netlink.h`, `linux/rtnetlink.h`, `linux/if_link.h`.
+/// From `linux/netlink.h`, `linux/rtnetlink.h`, and `linux/if_link.h`.
 const NLMSG_ERROR: u16 = 2;
 const NLMSG_DONE: u16 = 3;
 const RTM_NEWLINK: u16 = 16;
@@ -34,38 +34,37 @@ const IFLA_INFO_KIND: u16 = 1;
 const TYPE_MASK: u16 = 0x3fff;
 const IFF_UP: u32 = 1;
 
-/// The kind of an interface, as far as it matters for the choice of an address.
+/// Interface categories that matter when choosing an address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Link {
-    /// Hardware, also if it is emulated by a virtual machine monitor.
+    /// Hardware, including hardware emulated by a hypervisor.
     Device,
-    /// A virtual interface: a bond, a tunnel, one end of a pair, a bridge with hardware in it.
+    /// A virtual interface, such as a bond, tunnel, veth, or bridge with a hardware port.
     Virtual,
-    /// A bridge inside this host, which others cannot reach: of virtual machines, or of an engine's
-    /// network with a custom name.
+    /// A host-internal bridge that other hosts can't reach, such as one for virtual machines or for
+    /// a Docker network with a custom bridge name.
     Inner,
-    /// The bridge of a Docker Engine's network, whose addresses other hosts cannot reach.
+    /// A Docker network's bridge, which other hosts can't reach.
     Engine,
-    /// Not in use.
     Down,
 }
 
-/// An interface as the kernel describes it.
+/// An interface as reported by the kernel.
 #[derive(Debug)]
 struct Described {
     name: String,
     index: u32,
-    /// Index of the bridge or bond that it is part of.
+    /// Index of the bridge or bond that this interface belongs to.
     master: Option<u32>,
-    /// Driver of a virtual interface; `None` for hardware.
+    /// Driver name for a virtual interface, or `None` for hardware.
     kind: Option<String>,
     is_up: bool,
 }
 
-/// All interfaces by name.
+/// Returns all interfaces by name.
 ///
 /// # Errors
-/// If the kernel does not answer.
+/// Fails if the kernel doesn't respond.
 pub(super) fn read() -> io::Result<BTreeMap<String, Link>> {
     let flags = SocketFlags::CLOEXEC;
     let socket = socket_with(AddressFamily::NETLINK, SocketType::RAW, flags, None)?;
@@ -83,7 +82,7 @@ pub(super) fn read() -> io::Result<BTreeMap<String, Link>> {
     Err(io::ErrorKind::InvalidData.into())
 }
 
-/// `RTM_GETLINK` for all interfaces.
+/// Builds an `RTM_GETLINK` request for all interfaces.
 fn request() -> [u8; HEADER_BYTES + INFO_BYTES] {
     let mut request = [0; HEADER_BYTES + INFO_BYTES];
     let length = request.len() as u32;
@@ -93,7 +92,7 @@ fn request() -> [u8; HEADER_BYTES + INFO_BYTES] {
     request
 }
 
-/// Adds the interfaces of a part to `links`. Returns true if it was the last part.
+/// Adds the interfaces in one part of the dump to `links`. Returns true for the last part.
 fn take(mut part: &[u8], links: &mut Vec<Described>) -> io::Result<bool> {
     while !part.is_empty() {
         let (kind, message, rest) = split_message(part).ok_or(io::ErrorKind::InvalidData)?;
@@ -108,7 +107,7 @@ fn take(mut part: &[u8], links: &mut Vec<Described>) -> io::Result<bool> {
     Ok(false)
 }
 
-/// Type and content of the first message, and the bytes after it.
+/// Returns the first message's type and payload, and the remaining bytes.
 fn split_message(part: &[u8]) -> Option<(u16, &[u8], &[u8])> {
     let length = usize::try_from(u32_at(part, 0)?).ok()?;
     let message = part.get(HEADER_BYTES..length)?;
@@ -116,7 +115,7 @@ fn split_message(part: &[u8]) -> Option<(u16, &[u8], &[u8])> {
     Some((u16_at(part, 4)?, message, rest))
 }
 
-/// The interface in a message.
+/// Parses an `RTM_NEWLINK` message.
 fn describe(message: &[u8]) -> Option<Described> {
     let attributes = message.get(INFO_BYTES..)?;
     let kind =
@@ -130,7 +129,6 @@ fn describe(message: &[u8]) -> Option<Described> {
     })
 }
 
-/// The kind of each interface, by name.
 fn classify(links: &[Described]) -> BTreeMap<String, Link> {
     let leads_out = |bridge: &Described| {
         let is_inner = |kind: &str| matches!(kind, "veth" | "tun" | "dummy");
@@ -152,14 +150,14 @@ fn classify(links: &[Described]) -> BTreeMap<String, Link> {
     named.collect()
 }
 
-/// Returns true for names that a Docker Engine gives its bridges: `docker0`, `docker_gwbridge`, and
-/// `br-` with the first twelve digits of a network's id.
+/// Returns true for Docker's bridge names: `docker0`, `docker_gwbridge`, and `br-` followed by the
+/// first 12 digits of a network ID.
 pub(super) fn is_of_engine(name: &str) -> bool {
     let is_id = |id: &str| id.len() == 12 && id.bytes().all(|byte| byte.is_ascii_hexdigit());
     matches!(name, "docker0" | "docker_gwbridge") || name.strip_prefix("br-").is_some_and(is_id)
 }
 
-/// The content of the first attribute of a type.
+/// Returns the payload of the first attribute with the given type.
 fn attribute(mut attributes: &[u8], wanted: u16) -> Option<&[u8]> {
     loop {
         let length = usize::from(u16_at(attributes, 0)?);
@@ -224,7 +222,7 @@ mod tests {
         for end in 1..whole.len() {
             assert!(take(&whole[..end], &mut Vec::new()).is_err(), "{end}");
         }
-        // Attributes and messages of length 0 would never end.
+        // Zero-length attributes and messages must not cause an infinite loop.
         assert_eq!(attribute(&[0; 64], 1), None);
         assert!(take(&[0; 64], &mut Vec::new()).is_err());
     }

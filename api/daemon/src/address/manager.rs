@@ -1,4 +1,4 @@
-//! The addresses of this node's manager: at its start, and after its host moved.
+//! Chooses the addresses for this node's manager, at startup and after the host's address changes.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
@@ -11,7 +11,6 @@ use crate::{
     files::node_file::NodeFile,
 };
 
-/// The listen address and the advertised address of a manager.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ManagerAddresses {
     pub(crate) listen: SocketAddr,
@@ -19,15 +18,15 @@ pub(crate) struct ManagerAddresses {
 }
 
 impl ManagerAddresses {
-    /// Writes them to the content of `node.pb`.
+    /// Copies the addresses into `file`.
     pub(crate) fn record(&self, file: &mut NodeFile) {
         file.listen_addr = self.listen.to_string();
         file.advertise_addr = self.advertise.to_string();
     }
 }
 
-/// The addresses of a node that becomes a manager: the requested ones, else the local address from
-/// which it reaches `remotes`.
+/// Returns the addresses for a node that is becoming a manager. If none were requested, advertises
+/// the local address that routes to `remotes`.
 pub(crate) fn manager_addresses(
     context: &DaemonContext,
     listen_asked: &str,
@@ -56,14 +55,14 @@ fn addresses_among(
     Ok(ManagerAddresses { listen, advertise })
 }
 
-/// Returns true if this host has the address; behind address translation it does not.
+/// Returns true if the address is assigned to this host, which isn't the case behind NAT.
 pub(crate) fn is_local(address: &SocketAddr) -> bool {
     let local = local_addresses().unwrap_or_default();
     local.iter().any(|entry| entry.address == address.ip())
 }
 
-/// The addresses of a manager that starts again. They stay the same, unless this host had the
-/// advertised address and has lost it.
+/// Returns new addresses for a restarting manager if its advertised address used to be assigned to
+/// this host but no longer is. Otherwise returns `None`.
 pub(crate) fn restart_addresses(
     context: &DaemonContext,
     file: &NodeFile,
@@ -85,7 +84,7 @@ fn moved_addresses(
     if is_here(former.ip()) || !file.advertise_local {
         return None;
     }
-    // An address that was requested by number no longer exists; an interface is looked up again.
+    // A requested IP address is gone by now, but an interface name can be resolved again.
     let asked = match is_by_number(&file.advertise_asked) {
         true => "",
         false => file.advertise_asked.as_str(),
@@ -103,7 +102,7 @@ fn moved_addresses(
     (advertise != former).then_some(ManagerAddresses { listen, advertise })
 }
 
-/// Returns true if an address was requested by number, not as an interface or not at all.
+/// Returns true if the requested address is an IP address, rather than an interface or empty.
 fn is_by_number(asked: &str) -> bool {
     let host = asked.rsplit_once(':').map_or(asked, |(host, _)| host);
     let host = host.trim_matches(['[', ']']);
@@ -140,7 +139,7 @@ mod tests {
         for file in [
             file("10.0.0.2:2377", any, "", true),
             file("10.0.0.2:2377", any, "eth0", true),
-            // The address is translated on the way, or was written by format 1.
+            // The address is behind NAT, or the file was written in format 1.
             file("192.0.2.1:2377", any, "192.0.2.1", false),
             file("[2001:db8::1]:7000", any, "[2001:db8::1]:7000", false),
             file("192.0.2.1:2377", any, "", false),
@@ -172,8 +171,8 @@ mod tests {
             moved(&file, None, None),
             new("10.0.0.9:7000", "10.0.0.9:7000")
         );
-        // The manager takes the address that the others see, or the requested one; between two it
-        // does not guess.
+        // The manager uses the address that its peers see, or the requested one. If there are two
+        // candidates, it doesn't guess.
         assert_eq!(
             moved(&file, None, Some("10.1.0.9")),
             new("10.1.0.9:7000", "10.1.0.9:7000")

@@ -11,66 +11,52 @@ use std::{
 pub(crate) use interfaces::Link;
 use waxseal_api::ClusterError;
 
-/// Default port between hosts.
+/// Default port for traffic between nodes.
 pub(crate) const DEFAULT_PORT: u16 = 2377;
 
-/// Reasons why an address cannot be used, with the texts of the Docker Engine.
+/// Address errors, with the same messages as Docker Engine.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub(crate) enum AddressError {
-    /// The listen address is empty.
     #[error("invalid ListenAddr \"\": invalid empty address")]
     EmptyListen,
-    /// The listen address is neither an address nor an interface.
     #[error(
         "listen address must be an IP address or network interface (with optional port number)"
     )]
     Listen,
-    /// The advertised address is neither an address that others can reach nor an interface.
     #[error(
-        "advertise address must be a non-zero IP address or network interface (with optional port number)"
+        "advertise address must be a non-zero IP address or network interface (with optional port \
+         number)"
     )]
     Advertise,
-    /// The address of the data path is neither an address nor an interface.
     #[error(
-        "data path address must be a non-zero IP address or network interface (without a port number)"
+        "data path address must be a non-zero IP address or network interface (without a port \
+         number)"
     )]
     DataPath,
-    /// One interface has several addresses.
     #[error(
-        "could not choose an IP address to advertise since this system has multiple addresses on interface {interface} ({first} and {second})"
+        "could not choose an IP address to advertise since this system has multiple addresses on \
+         interface {interface} ({first} and {second})"
     )]
     SeveralOnInterface {
-        /// The interface.
         interface: String,
-        /// One address.
         first: IpAddr,
-        /// Another.
         second: IpAddr,
     },
-    /// Several interfaces have an address.
     #[error(
-        "could not choose an IP address to advertise since this system has multiple addresses on different interfaces ({first} on {first_interface} and {second} on {second_interface})"
+        "could not choose an IP address to advertise since this system has multiple addresses on \
+         different interfaces ({first} on {first_interface} and {second} on {second_interface})"
     )]
     SeveralInterfaces {
-        /// One address.
         first: IpAddr,
-        /// Its interface.
         first_interface: String,
-        /// Another.
         second: IpAddr,
-        /// Its interface.
         second_interface: String,
     },
-    /// The system has no address to advertise.
     #[error("could not find the system's IP address")]
     None,
-    /// The kernel does not list the addresses.
     #[error("cannot list local addresses: {reason}")]
-    Interfaces {
-        /// The kernel's error.
-        reason: String,
-    },
+    Interfaces { reason: String },
 }
 
 impl From<AddressError> for ClusterError {
@@ -85,24 +71,23 @@ impl From<AddressError> for ClusterError {
 /// A local address and its interface.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct LocalAddress {
-    /// `eth0`, …
+    /// Interface name, such as `eth0`.
     pub(crate) interface: String,
-    /// The address.
     pub(crate) address: IpAddr,
-    /// The kind of interface.
     pub(crate) link: Link,
 }
 
-/// The addresses of this host's interfaces.
+/// Returns the addresses of this host's interfaces.
 ///
 /// # Errors
-/// [`AddressError::Interfaces`].
+/// Returns [`AddressError::Interfaces`] if they can't be listed.
 pub(crate) fn local_addresses() -> Result<Vec<LocalAddress>, AddressError> {
     let interfaces = if_addrs::get_if_addrs().map_err(|error| AddressError::Interfaces {
         reason: error.to_string(),
     })?;
     let links = interfaces::read().unwrap_or_else(|error| {
-        tracing::debug!(%error, "the kernel does not list kinds of interfaces; their names are used instead");
+        tracing::debug!(%error, "failed to read interface types from the kernel; classifying interfaces by name \
+             instead");
         BTreeMap::new()
     });
     let link = |name: &str| match links.get(name) {
@@ -123,7 +108,8 @@ pub(crate) fn local_addresses() -> Result<Vec<LocalAddress>, AddressError> {
 /// Parses a listen address: `ADDRESS[:PORT]` or `INTERFACE[:PORT]`.
 ///
 /// # Errors
-/// [`AddressError::EmptyListen`], [`AddressError::Listen`] or an ambiguous interface.
+/// Returns [`AddressError::EmptyListen`], [`AddressError::Listen`], or an error for an interface
+/// with several addresses.
 pub(crate) fn resolve_listen(
     text: &str,
     local: &[LocalAddress],
@@ -139,11 +125,12 @@ pub(crate) fn resolve_listen(
     Ok(SocketAddr::new(address, port))
 }
 
-/// The address at which others reach this node: the requested one, else the listen address if it is
-/// a single address, else `default` (the daemon's flag), else the system's only address.
+/// Chooses the address to advertise. In order of preference, it uses the requested address,
+/// `default` (the daemon's flag), the listen address unless it is a wildcard, or the system's only
+/// address.
 ///
 /// # Errors
-/// [`AddressError::Advertise`] and the reasons why none could be chosen.
+/// Returns [`AddressError::Advertise`], or the reason that no address could be chosen.
 pub(crate) fn resolve_advertise(
     text: &str,
     default: Option<&str>,
@@ -162,7 +149,7 @@ pub(crate) fn resolve_advertise(
         return Ok(SocketAddr::new(system_address(local)?, listen.port()));
     }
     let (host, port) = split(text, listen.port()).ok_or(AddressError::Advertise)?;
-    // Port 0 cannot be reached. A Docker Engine also replaces it with its listen port.
+    // Port 0 is unreachable, so use the listen port instead, as Docker Engine does.
     let port = if port == 0 { listen.port() } else { port };
     let address = match host.parse::<IpAddr>() {
         Ok(address) => address,
@@ -174,10 +161,10 @@ pub(crate) fn resolve_advertise(
     Ok(SocketAddr::new(address, port))
 }
 
-/// Checks the address or interface that the traffic of containers uses.
+/// Validates the address or interface for container traffic.
 ///
 /// # Errors
-/// [`AddressError::DataPath`] or an ambiguous interface.
+/// Returns [`AddressError::DataPath`], or an error for an interface with several addresses.
 pub(crate) fn check_data_path(text: &str, local: &[LocalAddress]) -> Result<(), AddressError> {
     let address = match text.parse::<IpAddr>() {
         Ok(address) => Some(address),
@@ -189,7 +176,7 @@ pub(crate) fn check_data_path(text: &str, local: &[LocalAddress]) -> Result<(), 
     }
 }
 
-/// Adds port 2377 to a remote without a port.
+/// Adds port 2377 to a remote address that has no port.
 pub(crate) fn with_default_port(remote: &str) -> String {
     if remote.parse::<SocketAddr>().is_ok() {
         return remote.to_owned();
@@ -203,9 +190,9 @@ pub(crate) fn with_default_port(remote: &str) -> String {
     }
 }
 
-/// The local address from which the first remote is reached; `None` if the remote is a host name, as
-/// its lookup may take long, and the connection shows the address later. Connecting a datagram socket sends
-/// nothing.
+/// Returns the local address that routes to the first remote. Connecting a UDP socket sends no
+/// packets. Returns `None` for a hostname, because the lookup may be slow and the real connection
+/// reveals the address later.
 pub(crate) fn source_address(remotes: &[String]) -> Option<IpAddr> {
     let remote: SocketAddr = with_default_port(remotes.first()?).parse().ok()?;
     let any: IpAddr = match remote {
@@ -217,7 +204,7 @@ pub(crate) fn source_address(remotes: &[String]) -> Option<IpAddr> {
     Some(socket.local_addr().ok()?.ip())
 }
 
-/// Splits `HOST[:PORT]`, where an IPv6 address with a port is in brackets.
+/// Splits `HOST[:PORT]`. An IPv6 address with a port must be in brackets.
 fn split(text: &str, default_port: u16) -> Option<(&str, u16)> {
     if text.parse::<IpAddr>().is_ok() {
         return Some((text, default_port));
@@ -237,7 +224,7 @@ fn split(text: &str, default_port: u16) -> Option<(&str, u16)> {
     }
 }
 
-/// The only address of an interface, IPv4 before IPv6; `None` if there is no such interface.
+/// Returns an interface's only address, preferring IPv4, or `None` if there is no such interface.
 fn interface_address(
     interface: &str,
     local: &[LocalAddress],
@@ -249,9 +236,9 @@ fn interface_address(
     only_one(entries().filter(|entry| entry.address.is_ipv6() && !is_link_local(&entry.address)))
 }
 
-/// The system's only address that others can reach, IPv4 before IPv6. As in a Docker Engine,
-/// hardware interfaces come first. Without them, as in a container, virtual interfaces are used,
-/// bridges inside this host last, and those of the host's engine never.
+/// Returns the system's only reachable address, preferring IPv4. As in Docker Engine, hardware
+/// interfaces come first. If there are none, such as in a container, virtual interfaces are next,
+/// followed by host-internal bridges. Docker's own bridges are never used.
 fn system_address(local: &[LocalAddress]) -> Result<IpAddr, AddressError> {
     for link in [Link::Device, Link::Virtual, Link::Inner] {
         for v4 in [true, false] {
@@ -266,7 +253,7 @@ fn system_address(local: &[LocalAddress]) -> Result<IpAddr, AddressError> {
     Err(AddressError::None)
 }
 
-/// The address if there is exactly one; with several the operator has to choose.
+/// Returns the only candidate, if any. Fails if there are several, so that the operator chooses.
 fn only_one<'a>(
     mut candidates: impl Iterator<Item = &'a LocalAddress>,
 ) -> Result<Option<IpAddr>, AddressError> {
@@ -289,7 +276,7 @@ fn only_one<'a>(
     }
 }
 
-/// Returns true if other hosts may reach an address.
+/// Returns true if the address could be reachable from other hosts.
 fn is_reachable(address: &IpAddr) -> bool {
     !address.is_loopback() && !is_link_local(address)
 }
@@ -301,7 +288,7 @@ fn is_link_local(address: &IpAddr) -> bool {
     }
 }
 
-/// The host of `host:port`; an address without a port is a host.
+/// Returns the host part of `host:port`. An address without a port is returned unchanged.
 pub(crate) fn host_of(address: &str) -> String {
     match address.parse::<SocketAddr>() {
         Ok(address) => address.ip().to_string(),
@@ -395,7 +382,7 @@ mod tests {
         let with = |others: &[(&str, &str)]| chosen(&[&[bridge], others].concat()).unwrap();
         assert_eq!(with(&[("eth0", "10.0.0.1")]), "10.0.0.1");
         assert_eq!(with(&[("eth0", "fd00::1"), ("eth0", "fe80::1")]), "fd00::1");
-        // Hardware comes before tunnels, and both before interfaces that are down.
+        // Physical interfaces are preferred over tunnels, and both over interfaces that are down.
         assert_eq!(
             with(&[("wg0", "10.9.0.1"), ("eth0", "10.0.0.1")]),
             "10.0.0.1"

@@ -1,4 +1,4 @@
-//! Places this host's Docker Engine where its node is.
+//! Keeps this host's Docker Engine in the same cluster as its node.
 
 use std::time::Duration;
 
@@ -11,15 +11,15 @@ use waxseal_engine::Membership;
 
 use crate::{daemon::Daemon, files::node_file::NodeFile, member::engine::engine_address};
 
-/// Timeout for an engine that leaves: its service tasks have 10 s to end.
+/// Timeout for the engine to leave. Its service tasks get 10 s to stop.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(13);
-/// Timeout for an engine that joins, which takes a second if the host is not busy.
+/// Timeout for the engine to join, which takes about a second on an idle host.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(15);
-/// Interval between checks whether the managers know of it.
+/// Polling interval while waiting for the managers to learn about the engine.
 const KNOWN_INTERVAL: Duration = Duration::from_millis(50);
 
 impl Daemon {
-    /// Has the engine run the containers of this node.
+    /// Assigns the engine to run this node's containers.
     pub(crate) fn give_engine(&self, node: &NodeFile) {
         let Some(gate) = &self.context.gate else {
             return;
@@ -31,13 +31,14 @@ impl Daemon {
             })),
             None => tracing::warn!(
                 address = %node.advertise_addr,
-                "the Docker Engine of this host joins no cluster, as this node's address is no IP address"
+                "this host's Docker Engine can't join the cluster because this node's address is \
+                 not an IP address"
             ),
         }
     }
 
-    /// Waits until the engine runs the containers of a new member, so that services can follow at once
-    /// on `docker swarm init` and `join`. An engine that is off is not waited for.
+    /// Waits until the engine can run a new member's containers, so that services can be created
+    /// right after `docker swarm init` or `join`. Doesn't wait for an engine that isn't running.
     pub(crate) async fn engine_joined(&self) {
         let Some(gate) = &self.context.gate else {
             return;
@@ -54,12 +55,14 @@ impl Daemon {
             }
         };
         if tokio::time::timeout(JOIN_TIMEOUT, joined).await.is_err() {
-            tracing::warn!("the Docker Engine of this host has not joined yet; it still does");
+            tracing::warn!(
+                "this host's Docker Engine hasn't joined yet; the join continues in the background"
+            );
         }
     }
 
-    /// Waits until the engine has left with its node, so that nothing of the cluster is left when
-    /// `docker swarm leave` ends.
+    /// Waits until the engine has also left, so that nothing from the cluster remains when `docker
+    /// swarm leave` returns.
     pub(crate) async fn engine_left(&self) {
         if let Some(gate) = &self.context.gate
             && tokio::time::timeout(LEAVE_TIMEOUT, gate.left())
@@ -67,12 +70,13 @@ impl Daemon {
                 .is_err()
         {
             tracing::warn!(
-                "the Docker Engine of this host has not left its swarm yet; it still does"
+                "this host's Docker Engine hasn't finished leaving its swarm; it will finish in \
+                 the background"
             );
         }
     }
 
-    /// Has the engine leave, as this host is in no cluster.
+    /// Makes the engine leave, because this host is not part of a cluster.
     pub(crate) fn release_engine(&self) {
         if let Some(gate) = &self.context.gate {
             gate.set_membership(None);
@@ -80,7 +84,7 @@ impl Daemon {
     }
 }
 
-/// Returns true if the managers know that an engine runs containers there.
+/// Returns true if the node's description reports an engine that runs containers.
 fn has_engine(node: &Node) -> bool {
     let description = node.description.as_ref();
     let engine = description.and_then(|description| description.engine.as_ref());

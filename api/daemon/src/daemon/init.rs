@@ -36,13 +36,13 @@ use crate::{
 pub(crate) struct Addresses {
     pub(crate) listen: SocketAddr,
     pub(crate) advertise: SocketAddr,
-    /// As the operator put them.
+    /// The addresses as the operator specified them.
     pub(crate) listen_asked: String,
     pub(crate) advertise_asked: String,
 }
 
 impl Addresses {
-    /// Validates what an operator asks for.
+    /// Validates and resolves the requested addresses.
     pub(crate) fn resolve(
         context: &DaemonContext,
         listen: &str,
@@ -114,10 +114,10 @@ pub(crate) async fn create_cluster(
     .await
 }
 
-/// Starts the first manager of a cluster that is new or restored.
+/// Starts the first manager of a new or restored cluster.
 ///
-/// The log with the state is durable before a certificate is written to a file. Until `node.pb` says
-/// member, the next start after a crash removes everything.
+/// The log with the initial state is durable before a certificate is written to disk. If the daemon
+/// crashes before `node.pb` marks the node as a member, the next start removes everything.
 pub(crate) async fn start_first(
     context: &Arc<DaemonContext>,
     addresses: &Addresses,
@@ -137,18 +137,18 @@ pub(crate) async fn start_first(
         incarnation,
         ..NodeFile::joining(&header.cluster_id, &header.node_id)
     };
-    // 1. The mark of an init in progress, then the keys that the log needs.
+    // 1. Mark the init as in progress, then write the keys that the log needs.
     context.write_node_file(&node_file).map_err(internal)?;
     let disk = &context.config.disk;
     let keys =
         Keys::create(disk, &context.root.swarm(), first.keys, unlock_key).map_err(internal)?;
     keys.save_trust(first.trust.pem()).map_err(internal)?;
-    // 2. The log with the state, and the manager on it.
+    // 2. Write the initial state to the log and start the manager.
     let chain_pem = first.credentials.chain_pem().to_owned();
     let local_manager = LocalManager::new(context, keys, first.trust, first.credentials)?;
     local_manager.start_first(start).await?;
     let mut member = Member::start(local_manager).await?;
-    // 3. The certificate, then the mark that this is a member.
+    // 3. Write the certificate, then mark the node as a member.
     let shown = async {
         let keys = member.local_manager.keys.lock().await;
         keys.save_certificate(&chain_pem).map_err(internal)?;
@@ -169,13 +169,12 @@ pub(crate) async fn start_first(
     }
 }
 
-/// A random unlock key.
 pub(crate) fn new_unlock_key() -> Result<UnlockKey, ClusterError> {
     UnlockKey::generate(|bytes| getrandom::fill(bytes)).map_err(internal)
 }
 
-/// The root of a new cluster: a new one, one from the operator with its key, or an intermediate
-/// below a root whose key stays with the operator.
+/// Returns a new cluster's CA: a generated root, the operator's root and key, or an intermediate
+/// whose root key stays with the operator.
 fn authority(
     request: &InitRequest,
     now: time::OffsetDateTime,
@@ -212,7 +211,7 @@ fn new_state(
     Ok((cluster, first))
 }
 
-/// Makes the keys of a cluster's first manager, its certificate and its record.
+/// Generates the keys, certificate, and node record for a cluster's first manager.
 pub(crate) fn first_node(
     context: &DaemonContext,
     cluster: &Cluster,
@@ -325,8 +324,7 @@ fn cluster_object(
             ca_cert_hash: digest.to_string(),
             join_tokens: Some(new_tokens(authority)?),
             root_rotation: None,
-            // The root is new, so these settings must not request another one when they are sent
-            // back.
+            // The root is new, so sending this spec back must not trigger a rotation.
             last_forced_rotation: forced,
         },
         spec,

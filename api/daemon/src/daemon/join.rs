@@ -27,13 +27,13 @@ use crate::{
     unlock::cluster_key::fetch_unlock_key,
 };
 
-/// Refusal of a join without a token.
+/// Error message for a join without a token.
 const NO_TOKEN: &str =
     "rpc error: code = InvalidArgument desc = A valid join token is necessary to join this cluster";
-/// Timeout for a new member's first session; it is a member without one, too.
+/// How long to wait for a new member's first session. The join succeeds even without one.
 const FIRST_SESSION_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Timeout for a caller of join; the join itself continues, as in a Docker Engine.
+/// How long the caller waits for a join. As in Docker Engine, the join continues afterward.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
 
 impl Daemon {
@@ -76,8 +76,8 @@ impl Daemon {
         }
     }
 
-    /// Takes over the result of a join. A transition that cancels the join holds the control lock
-    /// and waits for this, so this does not wait for that lock.
+    /// Applies the result of a join. A transition that cancels the join holds the control lock
+    /// while it waits for this function, so cancellation must interrupt the wait for that lock.
     async fn join_ended(
         self: &Arc<Daemon>,
         told: &CancellationToken,
@@ -91,8 +91,7 @@ impl Daemon {
         };
         match (control, joined) {
             (Some(mut control), Ok(member)) => {
-                // A manager that still asks to join the Raft group is reported like one that is
-                // slow.
+                // Report a manager that is still joining the Raft group as a slow join.
                 let goes_on =
                     member.local_manager.is_manager() && member.local_manager.manager().is_none();
                 self.became_member(&mut control, member);
@@ -102,7 +101,7 @@ impl Daemon {
                 }
             }
             (Some(mut control), Err(error)) if asked.is_closed() => {
-                // The caller got an error that points to the node's status for the result.
+                // The caller timed out and was told to check the node's status for the result.
                 let addr = self.view().node_addr.clone();
                 self.clear_files();
                 self.failed_with(&mut control, chain_text(&error), false, &addr);
@@ -122,23 +121,23 @@ impl Daemon {
     }
 }
 
-/// Cancels a join and waits until it has ended.
+/// Cancels a join and waits for it to stop.
 pub(crate) async fn give_up(cancel: CancellationToken, task: JoinHandle<()>) {
     cancel.cancel();
     if let Err(error) = task.await {
-        tracing::warn!(%error, "the join ended with an error");
+        tracing::warn!(%error, "the join task failed");
     }
 }
 
-/// Joins and starts the role that the token gives this node.
+/// Joins a cluster and starts the role that the token grants.
 ///
-/// A failed join is reported to the managers, which remove its record. Until `node.pb` says member,
-/// the next start after a crash removes the files: the record that the manager created has no
-/// session and is removed there after a day. A manager that may be in the Raft group keeps asking
-/// instead, see [`Phase::JoiningRaft`].
+/// A failed join is reported to the managers, which remove the node's record. If the daemon crashes
+/// before `node.pb` marks the node as a member, the next start removes the files, and the managers
+/// remove the record after a day without a session. A manager that may already be in the Raft group
+/// keeps retrying instead; see [`Phase::JoiningRaft`].
 ///
-/// Cancelling `cancelled` ends the join early, but not while a manager starts: that has its own
-/// timeouts, and a manager that is half started would continue to write.
+/// `cancelled` aborts the join, except while a manager is starting. That step has its own timeouts,
+/// and a partially started manager would keep writing.
 async fn join(
     context: &Arc<DaemonContext>,
     request: JoinRequest,
@@ -159,21 +158,21 @@ async fn join(
     let limited = tokio::time::timeout(FIRST_SESSION_TIMEOUT, registered);
     if let Some(Err(_)) = cancelled.run_until_cancelled(limited).await {
         tracing::warn!(
-            "this node has joined but has no session with a manager yet; it keeps trying"
+            "this node has joined but has no session with a manager yet; still trying to connect"
         );
     }
     Ok(member)
 }
 
 fn join_cancelled() -> ClusterError {
-    ClusterError::Internal("the join was cancelled".to_owned())
+    ClusterError::Internal("the join was canceled".to_owned())
 }
 
 async fn begin(
     context: &Arc<DaemonContext>,
     mut request: JoinRequest,
 ) -> Result<(WrittenJoin, Withdrawal), ClusterError> {
-    // The request is checked before any manager is called.
+    // Validate the request before contacting any manager.
     Addresses::of(context, &request)?;
     if request.join_token.is_empty() {
         return Err(ClusterError::InvalidArgument(NO_TOKEN.to_owned()));
@@ -194,8 +193,8 @@ async fn begin(
         .await
         .map_err(|error| join_error(&error))?;
     let withdrawal = Withdrawal::of(&joined, &context.clock);
-    // If the name has several addresses, only now it is known which one answers, and from which
-    // local address this node reaches the manager.
+    // A hostname can have several addresses. Only now do we know which one responded, and therefore
+    // which local address routes to the manager.
     request.remote_addrs = vec![joined.manager_address.to_string()];
     let addresses = Addresses::of(context, &request)?;
     Ok((
@@ -204,7 +203,7 @@ async fn begin(
     ))
 }
 
-/// A join whose files are written, except for the mark that the node is a member.
+/// A join whose files are written, but whose node isn't marked as a member yet.
 struct WrittenJoin {
     node_file: NodeFile,
     keys: Keys,
@@ -213,7 +212,7 @@ struct WrittenJoin {
 }
 
 impl WrittenJoin {
-    /// Writes the files of a join. A manager's key file is sealed from its first write.
+    /// Writes the new node's files. A manager's key file is sealed from the first write.
     async fn write(
         context: &Arc<DaemonContext>,
         joined: Joined,
@@ -236,7 +235,7 @@ impl WrittenJoin {
             managers: managers.iter().map(Into::into).collect(),
             ..NodeFile::joining(&identity.cluster_id, &identity.node_id)
         };
-        // 1. The part that only managers have.
+        // 1. Prepare the state that only managers have.
         let (mut raft, mut unlock) = (None, UnlockState::default());
         if is_manager {
             let addresses = addresses.as_manager?;
@@ -253,7 +252,7 @@ impl WrittenJoin {
             node_id: identity.node_id.clone(),
             kek_epoch: unlock.epoch,
         };
-        // 2. The mark of a join in progress, then keys and certificates.
+        // 2. Mark the join as in progress, then write the keys and certificates.
         context.write_node_file(&node_file).map_err(internal)?;
         let file = KeyFile::new(header, &credentials.key().pkcs8_pem(), raft).map_err(internal)?;
         let keys = Keys::create(
@@ -276,9 +275,9 @@ impl WrittenJoin {
         })
     }
 
-    /// Starts the node. A manager asks to join the Raft group: from before the request on, neither a
-    /// crash nor a missing answer undoes the join, as the group may count this node's log for its
-    /// quorum. The node is a member then whose manager keeps asking.
+    /// Starts the node. A manager also requests to join the Raft group. From just before that
+    /// request, neither a crash nor a lost response undoes the join, because the group may count
+    /// this node toward its quorum. The node stays a member, and its manager keeps retrying.
     async fn start(mut self, context: &Arc<DaemonContext>) -> Result<Member, MemberError> {
         let is_manager = self.node_file.manager;
         let phase = match is_manager {
@@ -295,26 +294,27 @@ impl WrittenJoin {
     }
 }
 
-/// Adds that the record remains, as managers are not forgotten like workers that never connected.
+/// Adds cleanup instructions to an error. Unlike a worker's record, the record of a manager that
+/// never connected isn't removed automatically.
 fn leaves_record(error: ClusterError, node_id: &str) -> ClusterError {
     ClusterError::Internal(format!(
-        "{error}; remove the record that this try left on a manager with `docker node demote \
-         {node_id}` and `docker node rm --force {node_id}`"
+        "{error}; to remove the node record left by this attempt, run `docker node demote \
+         {node_id}` and `docker node rm --force {node_id}` on a manager"
     ))
 }
 
-/// The addresses of a node that joins, before its role is known.
+/// A joining node's addresses, before its role is known.
 struct Addresses {
     listen_asked: String,
     advertise_asked: String,
-    /// The advertised address as a worker, which listens nowhere.
+    /// The address to advertise if the node becomes a worker, which doesn't listen.
     as_worker: String,
-    /// The addresses if the token makes this node a manager.
+    /// The addresses to use if the node becomes a manager.
     as_manager: Result<ManagerAddresses, ClusterError>,
 }
 
 impl Addresses {
-    /// Validates the requested addresses, whatever the role will be.
+    /// Validates the requested addresses for both roles.
     fn of(context: &DaemonContext, request: &JoinRequest) -> Result<Addresses, ClusterError> {
         let (listen, advertise) = (&request.listen_addr, &request.advertise_addr);
         let as_worker = advertised(context, request)?;
@@ -328,8 +328,8 @@ impl Addresses {
     }
 }
 
-/// The advertised address: the requested one, else the local address from which the manager is
-/// reached. A worker listens nowhere, but a requested address must be valid.
+/// Returns the requested advertise address, or else the local address that routes to the manager. A
+/// worker doesn't listen, but a requested address must still be valid.
 fn advertised(context: &DaemonContext, request: &JoinRequest) -> Result<String, ClusterError> {
     let local = local_addresses()?;
     let listen = resolve_listen(&request.listen_addr, &local)?;
@@ -341,9 +341,9 @@ fn advertised(context: &DaemonContext, request: &JoinRequest) -> Result<String, 
     Ok(advertise.ip().to_string())
 }
 
-/// The API's error for a failed join, with the texts of the Docker Engine.
+/// Converts a join error to an API error with Docker Engine's messages.
 fn join_error(error: &JoinError) -> ClusterError {
-    // Its text already contains the causes.
+    // The message already includes the causes.
     let text = error.to_string();
     match error {
         JoinError::NoRemotes => ClusterError::InvalidArgument(text),
@@ -355,7 +355,7 @@ fn join_error(error: &JoinError) -> ClusterError {
     }
 }
 
-/// The local address from which a remote is reached; empty if none is known yet.
+/// Returns the local address that routes to the first remote, or an empty string if unknown.
 fn source_text(remotes: &[String]) -> String {
     source_address(remotes).map_or_else(String::new, |address| address.to_string())
 }

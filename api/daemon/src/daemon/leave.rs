@@ -1,4 +1,4 @@
-//! Leaving a cluster: `swarm leave`. A manager refuses that without force, and is demoted first.
+//! Leaving a cluster: `swarm leave`. A manager requires `--force` and is demoted first.
 
 use std::time::Duration;
 
@@ -19,22 +19,22 @@ use crate::{
     files::node_file::Phase,
 };
 
-/// Timeout for the others to demote a manager that leaves. With a leader it takes two entries of
-/// the log, and a change of leader if it is the leader itself.
+/// Timeout for demoting a leaving manager. With a leader, this takes two log entries, plus a leader
+/// change if this manager is the leader.
 const DEMOTION_TIMEOUT: Duration = Duration::from_secs(5);
 const DEMOTION_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The Docker Engine's text for the last manager.
+/// Docker Engine's message for the last manager.
 const LAST_MANAGER: &str = "You are attempting to leave the swarm on a node that is participating as a manager. Removing the last manager erases all current state of the swarm. Use `--force` to ignore this message. ";
-/// Beginning of the Docker Engine's texts for other managers.
+/// Start of Docker Engine's messages for any other manager.
 const MANAGER: &str =
     "You are attempting to leave the swarm on a node that is participating as a manager. ";
-/// End of the Docker Engine's texts if consensus would be lost.
+/// End of Docker Engine's messages when consensus would be lost.
 const RESTORE: &str = "The only way to restore a swarm that has lost consensus is to reinitialize it with `--force-new-cluster`. Use `--force` to suppress this message.";
-/// Middle of the Docker Engine's text if consensus may be lost.
+/// Middle of Docker Engine's message when consensus may be lost.
 const LOSE_CONSENSUS: &str = "Doing so may lose the consensus of your cluster. ";
 
-/// The Docker Engine's text for leaving while locked.
+/// Docker Engine's message for leaving while locked.
 const LEAVE_LOCKED: &str = "Swarm is encrypted and locked. Please unlock it first or use `--force` to ignore this message.";
 
 impl Daemon {
@@ -60,25 +60,25 @@ impl Daemon {
             }
             _ => {}
         }
-        // From here on its files may be missing.
+        // From this point on, missing files are expected.
         let noted = self.context.root.note_member(None);
         noted.map_err(|error| {
-            ClusterError::Internal(format!("the data directory cannot be changed: {error}"))
+            ClusterError::Internal(format!("cannot write to the data directory: {error}"))
         })?;
         let is_only_copy =
             matches!(*control, Control::Error) && self.view().state_copy == StateCopy::Only;
         if is_only_copy {
             return self.keep_files_and_leave(&mut control).await;
         }
-        // If it is interrupted from here on, the next start completes the removal.
+        // If the daemon is interrupted after this point, the next start completes the removal.
         let undone = self
             .context
             .change_node_file(|file| file.phase = Phase::Incomplete.into());
         if let Err(error) = undone {
-            tracing::warn!(%error, "node.pb cannot be changed; the directory is removed anyway");
+            tracing::warn!(%error, "failed to update node.pb; removing the directory anyway");
         }
         let left = std::mem::replace(&mut *control, Control::Inactive);
-        // Readers hold the manager only for the length of a call.
+        // Readers hold the manager only for the duration of a call.
         self.set_view(View::bare(self.after(LocalNodeEvent::Leave)));
         self.release_engine();
         match left {
@@ -94,24 +94,24 @@ impl Daemon {
             }
         }
         self.context.root.clear_swarm().map_err(|error| {
-            ClusterError::Internal(format!("the cluster's files could not be removed: {error}"))
+            ClusterError::Internal(format!("failed to remove the cluster's files: {error}"))
         })
     }
 
-    /// Leaves a cluster that could not be started and whose state no other node has. The files are
-    /// kept, as the fault may be repaired.
+    /// Leaves a cluster that failed to start and whose state exists only on this node. The files
+    /// are kept because the problem may be repairable.
     async fn keep_files_and_leave(&self, control: &mut Control) -> Result<(), ClusterError> {
         let root = &self.context.root;
         let aside = root.set_swarm_aside(self.now()).map_err(|error| {
             ClusterError::Internal(format!(
-                "{} holds the only known copy of the swarm and could not be renamed: {error}; \
-                 move its content to another directory, then start the daemon again",
+                "{} holds the only known copy of the swarm's state and could not be renamed: \
+                 {error}; move its contents to another directory, then restart the daemon",
                 root.swarm().display()
             ))
         })?;
         tracing::warn!(
             directory = %aside.display(),
-            "the files of the swarm are kept, with its keys; remove them when they are not needed"
+            "kept the swarm's files, including its keys; remove them when you no longer need them"
         );
         *control = Control::Inactive;
         self.set_view(View::bare(self.after(LocalNodeEvent::Leave)));
@@ -120,32 +120,32 @@ impl Daemon {
         Ok(())
     }
 
-    /// Ends the tasks of a node that does not run.
+    /// Removes the tasks of a node that isn't running.
     async fn remove_tasks(&self) {
         let executor = &self.context.executor;
         let tasks = match executor.adopt().await {
             Ok(tasks) => tasks,
             Err(error) => {
-                return tracing::warn!(%error, "the tasks of this node cannot be listed and are not removed");
+                return tracing::warn!(%error, "failed to list this node's tasks, so they were not removed");
             }
         };
         for (id, found) in tasks {
             drop(found);
             if let Err(error) = executor.remove(&id).await {
-                tracing::warn!(task = %id, %error, "a task of the cluster could not be removed");
+                tracing::warn!(task = %id, %error, "failed to remove a task");
             }
         }
     }
 }
 
-/// Managers by the reachability that the leader recorded.
+/// Manager counts by reachability, as recorded by the leader.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Counts {
     reachable: usize,
     unreachable: usize,
 }
 
-/// Reason why a manager does not leave without force, with the texts of the Docker Engine.
+/// Returns Docker Engine's error for a manager that tries to leave without `--force`.
 fn refusal(manager: Option<&Manager>) -> ClusterError {
     let text = match manager {
         None => format!("{MANAGER}{LOSE_CONSENSUS}{RESTORE}"),
@@ -160,10 +160,11 @@ fn refusal(manager: Option<&Manager>) -> ClusterError {
     ClusterError::LeaveRefused(text)
 }
 
-/// Reason why a manager that does not run does not leave without force.
+/// Returns the error for a failed manager that tries to leave without `--force`.
 fn refusal_in_error(cause: &str) -> ClusterError {
     ClusterError::LeaveRefused(format!(
-        "{MANAGER}It does not run, and leaving would remove its copy of the swarm's state: {cause}"
+        "{MANAGER}The manager is not running, and leaving would remove its copy of the swarm's \
+         state: {cause}"
     ))
 }
 
@@ -194,7 +195,7 @@ fn refusal_text(counts: Option<Counts>) -> String {
     if reachable <= 1 && unreachable == 0 {
         return LAST_MANAGER.to_owned();
     }
-    // As in the Docker Engine: two fewer than reachable, as one more may fail.
+    // As in Docker Engine, check whether the remaining reachable managers still form a majority.
     if reachable.saturating_sub(1) <= managers / 2 {
         let left = reachable.saturating_sub(1);
         return format!(
@@ -205,9 +206,9 @@ fn refusal_text(counts: Option<Counts>) -> String {
     format!("{MANAGER}{RESTORE}")
 }
 
-/// Demotes this manager before it leaves, so that the others do not count on it. Without a leader,
-/// or if they would lose their quorum, it leaves without that; then it stays in their table until
-/// it is demoted and removed there.
+/// Demotes this manager before it leaves, so that it no longer counts toward the quorum. If there
+/// is no leader, or the others would lose their quorum, it leaves without being demoted. It then
+/// stays in their member list until an operator demotes and removes it.
 async fn demote_before_leaving(manager: &Manager, node_id: &str) {
     let is_member = || {
         let members = manager.raft.members();
@@ -235,7 +236,7 @@ async fn demote_before_leaving(manager: &Manager, node_id: &str) {
             who: Some(Who::Component("leave".to_owned())),
         };
         if let Err(error) = manager.propose(actor, op).await {
-            return tracing::warn!(%error, "the leader refused to demote this manager, which leaves without that");
+            return tracing::warn!(%error, "the leader rejected this manager's demotion; leaving without it");
         }
         while is_member() {
             tokio::time::sleep(DEMOTION_POLL_INTERVAL).await;
@@ -245,13 +246,13 @@ async fn demote_before_leaving(manager: &Manager, node_id: &str) {
         return;
     }
     if manager.has_waiting_copy().await {
-        // After a demotion the node would be a worker on a host that stays.
+        // Demoting the node would turn the copy on the remaining host into a worker.
         return tracing::info!(
-            "another host has a copy of this manager's disk and takes its place"
+            "another host has a copy of this manager's disk and will take its place"
         );
     }
     if tokio::time::timeout(DEMOTION_TIMEOUT, goes).await.is_err() {
-        tracing::warn!("this manager was not demoted in time and leaves without that");
+        tracing::warn!("timed out waiting for this manager to be demoted; leaving anyway");
     }
 }
 

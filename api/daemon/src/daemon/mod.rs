@@ -38,35 +38,35 @@ use crate::{
     member::{Member, local_manager::LocalManager},
 };
 
-/// The Docker Engine's text for a locked manager.
+/// Docker Engine's message for a locked manager.
 pub(crate) const LOCKED_TEXT: &str = "Swarm is encrypted and needs to be unlocked before it can be used. Please use \"docker swarm unlock\" to unlock it.";
 
-/// A daemon; the API's [`Cluster`](waxseal_api::Cluster).
+/// The daemon, which backs the API's [`Cluster`](waxseal_api::Cluster).
 pub struct Daemon {
     pub(crate) context: Arc<DaemonContext>,
-    /// Held by init, join, leave and unlock, so that one runs at a time.
+    /// Serializes init, join, leave, and unlock.
     pub(crate) control: Mutex<Control>,
-    /// State for readers; each transition replaces it whole.
+    /// Snapshot of the state for readers. Each transition replaces it atomically.
     view: ArcSwap<View>,
-    /// Time of the last attempt with a wrong unlock key.
+    /// Time of the last attempt with an incorrect unlock key.
     pub(crate) unlock_failed: SyncMutex<Option<tokio::time::Instant>>,
-    /// Shares of the unlock key that were entered while this manager is locked.
+    /// Unlock key shares entered so far while this manager is locked.
     pub(crate) collected_shares: SyncMutex<CollectedShares>,
-    /// Cancelled once the content of the data root was read and started.
+    /// Canceled once the initial start from the data root has finished.
     pub(crate) settled: CancellationToken,
     pub(crate) stopped: CancellationToken,
 }
 
-/// The local node's state with its running parts.
+/// The local node's state, which owns its running components.
 pub(crate) enum Control {
     Inactive,
-    /// A join in progress; it ends by itself or when it is cancelled.
+    /// A join in progress, which runs until it finishes or is canceled.
     Joining {
         cancel: CancellationToken,
         task: JoinHandle<()>,
     },
     Member(Box<Member>),
-    /// Running tasks stay connected, so that their shims know that there is a daemon.
+    /// Keeps running tasks connected so that their shims don't consider themselves orphaned.
     Locked {
         _tasks: Vec<Found>,
     },
@@ -74,7 +74,7 @@ pub(crate) enum Control {
 }
 
 impl Daemon {
-    /// A daemon that has not read its data root yet; see [`Daemon::resume`].
+    /// Creates a daemon that hasn't read its data root yet. See [`Daemon::resume`].
     pub(crate) fn new(context: Arc<DaemonContext>, stopped: CancellationToken) -> Arc<Daemon> {
         Arc::new(Daemon {
             context,
@@ -87,12 +87,11 @@ impl Daemon {
         })
     }
 
-    /// Returns true once the content of the data root was read and started.
+    /// Returns true once the initial start from the data root has finished.
     pub(crate) fn is_settled(&self) -> bool {
         self.settled.is_cancelled()
     }
 
-    /// Records that the content of the data root was read and started.
     pub(crate) fn settle(&self) {
         self.settled.cancel();
     }
@@ -112,7 +111,7 @@ impl Daemon {
         *control = Control::Member(Box::new(member));
     }
 
-    /// Stops the node with the cause if its manager's log fails.
+    /// Stops the node and records the cause if its manager's Raft log fails.
     fn watch_local_manager(self: &Arc<Daemon>, local_manager: &Arc<LocalManager>) {
         let daemon = Arc::downgrade(self);
         let failed = local_manager.failure();
@@ -123,8 +122,7 @@ impl Daemon {
                 return;
             };
             let mut control = daemon.control.lock().await;
-            // The node may have left, or left and joined again, meanwhile; then this is not its
-            // member.
+            // The node may have left, or left and joined again, in the meantime.
             let is_same = matches!(
                 &*control,
                 Control::Member(member) if local_manager.as_ptr() == Arc::as_ptr(&member.local_manager)
@@ -148,9 +146,9 @@ impl Daemon {
         expired: bool,
         addr: &str,
     ) {
-        tracing::error!(error = %cause, "the node does not run");
+        tracing::error!(error = %cause, "the node is not running");
         *control = Control::Error;
-        // From inactive, an unreadable node file leads directly to error.
+        // An unreadable node file goes directly from inactive to error.
         let state = self
             .view()
             .state
@@ -219,31 +217,30 @@ impl Daemon {
         Ok(restored)
     }
 
-    /// Refuses to start if cluster state appeared after this daemon did, from a disk that was
-    /// mounted late or a backup that was copied in. An init or join that fails clears the
+    /// Fails if cluster state appeared after the daemon started, such as from a disk mounted late
+    /// or a copied backup. This protects that state, because a failed init or join clears the
     /// directory.
     pub(crate) fn check_blank(&self) -> Result<(), ClusterError> {
         let swarm = self.context.root.swarm();
         match self.context.root.has_swarm() {
             Ok(false) => Ok(()),
             Ok(true) if !self.is_settled() => Err(ClusterError::Storage(
-                "this node is still starting with the state on its disk; try again in a moment"
-                    .to_owned(),
+                "this node is still loading its state from disk; try again in a moment".to_owned(),
             )),
             Ok(true) => Err(ClusterError::Storage(format!(
-                "{} holds the state of a swarm, which appeared after this daemon had started; \
-                 restart the daemon to open it, or move it away if it is not needed",
+                "{} contains swarm state that appeared after the daemon started; restart the \
+                 daemon to load it, or move it elsewhere if you don't need it",
                 swarm.display()
             ))),
             Err(error) => Err(ClusterError::Storage(format!(
-                "{} cannot be read: {error}; check its disk",
+                "cannot read {}: {error}; check the disk",
                 swarm.display()
             ))),
         }
     }
 
-    /// Checks that a manager of this node's cluster answers at an address. It runs without the
-    /// control lock, as the answer may take long.
+    /// Checks that one of this cluster's managers responds at `addr`. The control lock is released
+    /// first, because the response may be slow.
     pub(crate) async fn check_manager(&self, addr: &str) -> Result<(), ClusterError> {
         let finder = match &*self.control.lock().await {
             Control::Member(member) => member.agent.known_managers(),
@@ -252,7 +249,7 @@ impl Daemon {
         finder.check(addr).await.map_err(ClusterError::Unavailable)
     }
 
-    /// Adds the address of a manager to this node's agent, also for the next start.
+    /// Adds a manager's address to this node's agent and saves it for the next start.
     pub(crate) async fn know_manager(&self, addr: &str) -> Result<(), ClusterError> {
         let control = self.control.lock().await;
         let Control::Member(member) = &*control else {
@@ -265,7 +262,7 @@ impl Daemon {
             .map_err(internal)
     }
 
-    /// The last status of each task here; `None` during a transition of the node.
+    /// Returns the latest status of each local task, or `None` during a state transition.
     pub(crate) fn tasks(&self) -> Option<BTreeMap<String, TaskStatus>> {
         match &*self.control.try_lock().ok()? {
             Control::Member(member) => Some(member.agent.tasks()),
@@ -273,7 +270,7 @@ impl Daemon {
         }
     }
 
-    /// Updates the key file from the cluster object now.
+    /// Immediately applies the cluster's current unlock key to the key file.
     pub(crate) async fn follow_key(&self) -> Result<(), ClusterError> {
         let local_manager = match &*self.control.lock().await {
             Control::Member(member) => Arc::clone(&member.local_manager),
@@ -286,7 +283,7 @@ impl Daemon {
         applied.map_err(|error| {
             ClusterError::Storage(format!(
                 "the unlock key changed, but this manager's key file could not be rewritten: {}; \
-                 it is tried again",
+                 the daemon will retry",
                 chain_text(&error)
             ))
         })
@@ -297,13 +294,13 @@ impl Daemon {
         match self.context.executor.adopt().await {
             Ok(tasks) => tasks.into_iter().map(|(_, task)| task).collect(),
             Err(error) => {
-                tracing::warn!(%error, "tasks that an earlier daemon left running cannot be listed");
+                tracing::warn!(%error, "failed to list the tasks that an earlier daemon left running");
                 Vec::new()
             }
         }
     }
 
-    /// Stops the member; its tasks continue under their shims.
+    /// Stops the node. Its tasks keep running under their shims.
     pub async fn stop(&self) {
         let mut control = self.control.lock().await;
         let left = std::mem::replace(&mut *control, Control::Inactive);
@@ -321,7 +318,7 @@ impl Daemon {
         self.view.load_full()
     }
 
-    /// The manager, or the reason why there is none.
+    /// Returns the running manager, or an error that explains why there isn't one.
     pub(crate) fn manager(&self) -> Result<Arc<Manager>, ClusterError> {
         let view = self.view.load();
         match (view.manager(), view.state) {
@@ -333,7 +330,7 @@ impl Daemon {
             (Some(manager), LocalNodeState::Active) => match manager.raft.held_elsewhere() {
                 None => Ok(manager),
                 Some(why) => Err(ClusterError::Unavailable(format!(
-                    "This manager does not take part in the swarm: {why}"
+                    "This manager is not participating in the swarm: {why}"
                 ))),
             },
             (None, LocalNodeState::Active) if view.is_manager() => Err(ClusterError::Preparing),
@@ -360,19 +357,20 @@ impl Daemon {
 
     pub(crate) fn clear_files(&self) {
         if let Err(error) = self.context.root.clear_swarm() {
-            tracing::error!(%error, "files of a failed init or join could not be removed");
+            tracing::error!(%error, "failed to remove the files left by an unsuccessful init or join");
         }
     }
 
     pub(crate) fn set_view(&self, view: View) {
-        // Shares are wiped however the lock ends. They survive a failed attempt, which is pending.
+        // Wipe the shares once the node is no longer locked. Keep them while an unlock attempt is
+        // pending, because it may fail.
         if !matches!(view.state, LocalNodeState::Locked | LocalNodeState::Pending) {
             *self.collected_shares.lock() = CollectedShares::default();
         }
         self.view.store(Arc::new(view));
     }
 
-    /// Changes the state shown to readers.
+    /// Applies an event to the state that readers see.
     pub(crate) fn moved(&self, event: LocalNodeEvent) {
         let view = self.view();
         self.set_view(View {
@@ -381,11 +379,11 @@ impl Daemon {
         });
     }
 
-    /// The state after an event. [`Control`] ensures that the event is possible.
+    /// Returns the state after an event. [`Control`] ensures that the transition is valid.
     pub(crate) fn after(&self, event: LocalNodeEvent) -> LocalNodeState {
         let state = self.view().state;
         state.after(event).unwrap_or_else(|error| {
-            tracing::error!(%error, "the node's state does not change, as this event is not possible in it");
+            tracing::error!(%error, "ignoring an event that is invalid in the node's current state");
             state
         })
     }

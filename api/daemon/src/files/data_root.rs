@@ -1,4 +1,4 @@
-//! The directory of a daemon's state.
+//! The data root, which is the directory that holds the daemon's state.
 
 use std::{
     ffi::OsString,
@@ -15,34 +15,36 @@ use time::OffsetDateTime;
 #[derive(Debug)]
 pub struct DataRoot {
     path: PathBuf,
-    /// Holds the lock while it is open.
+    /// The lock is held for as long as this file is open.
     _lock: File,
 }
 
-/// Reasons why a directory cannot be used.
+/// Errors from opening a data root.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum DataRootError {
-    /// It belongs to a Docker Engine.
+    /// The directory belongs to a Docker Engine.
     #[error(
-        "{} holds the state of a Docker Engine, which is left untouched; choose another directory with --data-root",
+        "{} contains Docker Engine data and was not modified; choose another directory with \
+         --data-root",
         path.display()
     )]
     DockerEngine {
         /// The directory.
         path: PathBuf,
     },
-    /// Another daemon uses it.
+    /// Another daemon is using the directory.
     #[error(
-        "{} is in use by another waxseal daemon; stop it, or choose another directory with --data-root",
+        "{} is in use by another waxseal daemon; stop it, or choose another directory with \
+         --data-root",
         path.display()
     )]
     InUse {
         /// The directory.
         path: PathBuf,
     },
-    /// It cannot be created or written.
-    #[error("{} cannot be used", path.display())]
+    /// The directory can't be created or written.
+    #[error("cannot use {}", path.display())]
     Io {
         /// The file or directory.
         path: PathBuf,
@@ -51,18 +53,19 @@ pub enum DataRootError {
     },
 }
 
-/// This file shows whether the node is a member.
+/// The file that records the node's membership.
 pub(crate) const NODE_FILE: &str = "node.pb";
 
-/// Exists while this node is a member. It is outside `swarm`, which may be a mount point.
+/// Marker that exists while this node is a member. It's outside `swarm`, which may be a mount
+/// point.
 const MEMBER: &str = "swarm.member";
-/// Its content on a manager; it is empty on a worker.
+/// Content of the marker on a manager. On a worker, the marker is empty.
 const MANAGER: &[u8] = b"manager\n";
 
-/// Prefix of directories with cluster state that was set aside; the time in seconds follows.
+/// Name prefix for cluster state that was set aside, followed by a Unix timestamp.
 const ASIDE: &str = "swarm.left-";
 
-/// Names that occur in the data root of a Docker Engine and never in ours.
+/// Paths that exist in a Docker Engine's data root but never in Waxseal's.
 const ENGINE_MARKS: [&str; 5] = [
     "engine-id",
     "image",
@@ -75,7 +78,7 @@ impl DataRoot {
     /// Creates the directory if necessary and locks it.
     ///
     /// # Errors
-    /// [`DataRootError`]; a directory of a Docker Engine is not touched.
+    /// Returns a [`DataRootError`]. A Docker Engine's directory is never modified.
     pub fn open(path: &Path) -> Result<DataRoot, DataRootError> {
         if ENGINE_MARKS.iter().any(|mark| path.join(mark).exists()) {
             return Err(DataRootError::DockerEngine {
@@ -112,40 +115,38 @@ impl DataRoot {
         Ok(root)
     }
 
-    /// The directory itself.
+    /// Returns the path of the data root.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// The directory of cluster state.
+    /// Returns the cluster state directory.
     pub fn swarm(&self) -> PathBuf {
         self.path.join("swarm")
     }
 
-    /// Returns true if there is cluster state.
+    /// Returns true if the directory contains cluster state.
     ///
     /// # Errors
-    /// If the directory cannot be read.
+    /// Fails if the directory can't be read.
     pub(crate) fn has_swarm(&self) -> io::Result<bool> {
-        // A file system of its own always has this directory.
+        // `lost+found` exists whenever the directory is a separate file system.
         let is_ours =
             |entry: io::Result<DirEntry>| entry.map(|entry| entry.file_name() != "lost+found");
         let mut entries = std::fs::read_dir(self.swarm())?.map(is_ours);
         entries.try_fold(false, |found, is_ours| Ok(found || is_ours?))
     }
 
-    /// The role when the daemon last ran: true for a manager, false for a worker, `None` if the
-    /// node was not a member.
+    /// Returns whether the node was a manager when the daemon last ran, or `None` if not a member.
     pub(crate) fn was_member(&self) -> Option<bool> {
         let content = std::fs::read(self.path.join(MEMBER)).ok()?;
         Some(content == MANAGER)
     }
 
-    /// Records the role: true for a manager, false for a worker, `None` if the node is not a
-    /// member.
+    /// Records whether the node is a manager, or with `None`, that it is not a member.
     ///
     /// # Errors
-    /// If the record cannot be written.
+    /// Fails if the marker can't be written.
     pub(crate) fn note_member(&self, is_manager: Option<bool>) -> io::Result<()> {
         let path = self.path.join(MEMBER);
         match is_manager {
@@ -158,10 +159,11 @@ impl DataRoot {
         }
     }
 
-    /// Removes all cluster state: keys first, and `node.pb` last, as it says how to treat the rest.
+    /// Removes all cluster state. Keys are removed first, and `node.pb` last because it determines
+    /// how the remaining files are treated.
     ///
     /// # Errors
-    /// If something could not be removed.
+    /// Fails if a file can't be removed.
     pub fn clear_swarm(&self) -> io::Result<()> {
         let swarm = self.swarm();
         let certificates = swarm.join("certificates");
@@ -181,10 +183,10 @@ impl DataRoot {
         File::open(&swarm)?.sync_all()
     }
 
-    /// Renames the directory of cluster state instead of removing it. Returns its new path.
+    /// Renames the cluster state directory instead of removing it, and returns its new path.
     ///
     /// # Errors
-    /// If it cannot be renamed, as for a mount point; nothing has changed then.
+    /// Fails without changing anything if it can't be renamed, such as when it is a mount point.
     pub(crate) fn set_swarm_aside(&self, now: OffsetDateTime) -> io::Result<PathBuf> {
         let name = format!("{ASIDE}{}", now.unix_timestamp());
         let aside = self.path.join(name);
@@ -198,7 +200,7 @@ impl DataRoot {
         Ok(aside)
     }
 
-    /// Directories that were set aside and still exist.
+    /// Returns the state directories that were set aside and still exist.
     pub(crate) fn aside(&self) -> Vec<PathBuf> {
         let Ok(entries) = std::fs::read_dir(&self.path) else {
             return Vec::new();
@@ -211,10 +213,10 @@ impl DataRoot {
             .collect()
     }
 
-    /// The id of this daemon for `/info`, created at its first start.
+    /// Returns the daemon ID for `/info`, generating it on the first start.
     ///
     /// # Errors
-    /// If it can be neither read nor written.
+    /// Fails if the ID can be neither read nor written.
     pub fn daemon_id(&self, new: impl FnOnce() -> String) -> io::Result<String> {
         let path = self.path.join("daemon-id");
         if let Ok(id) = std::fs::read_to_string(&path)
@@ -234,8 +236,8 @@ impl DataRoot {
     }
 }
 
-/// Creates a directory that only the owner can enter. Its parents get the usual mode, as others may
-/// use them (the API's socket is beside the exec root).
+/// Creates a directory that only its owner can access. Parent directories get the default mode
+/// because other users need them; for example, the API socket is next to the exec root.
 pub(crate) fn make_dir(path: &Path) -> io::Result<()> {
     if let Some(parent) = path.parent() {
         std::fs::create_dir_all(parent)?;

@@ -1,15 +1,13 @@
-//! The record of this host's Docker Engine: `<data-root>/engine.pb`, beside the cluster's files, as the
-//! engine stays where it is when the node changes its cluster.
+//! Stores the record of this host's Docker Engine in `<data-root>/engine.pb`. It is kept outside
+//! the cluster state because the engine stays on the host when the node changes clusters.
 
 use std::{io, path::PathBuf, sync::Arc};
 
 use waxseal_engine::GateStore;
 use waxseal_raft_store::{Disk, write_atomically};
 
-/// Name of the file in the data root.
 const NAME: &str = "engine.pb";
 
-/// The file, on the daemon's disk.
 pub(crate) struct EngineRecord {
     disk: Arc<dyn Disk>,
     path: PathBuf,

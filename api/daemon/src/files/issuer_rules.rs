@@ -1,17 +1,16 @@
-//! Rules for accepted issuers, as managers last sent them:
+//! Stores the latest issuer rules from the managers in
 //! `<data-root>/swarm/certificates/swarm-issuers`.
 //!
-//! The file has lines of text: `format 1`, `below` with the SHA-256 of the roots that the rules are
-//! for, `only` and `refused`, each with the SHA-256 of a key, all in hex, then `end`, so that a
-//! truncated file is noticed.
+//! The file is line-based, with digests in hex. It starts with `format 1`, then `below` with the
+//! SHA-256 of the roots that the rules apply to. Each `only` or `refused` line has a key's SHA-256.
+//! The last line is `end`, so that truncation is detected.
 
 use std::fmt::Write;
 
 use waxseal_ca::{BundleDigest, IssuerRules, PublicKeyDigest};
 
-/// The only format that is written and read.
+/// The only supported format.
 const FORMAT: &str = "format 1";
-/// The last line.
 const END: &str = "end";
 
 /// Encodes the rules that managers sent for these roots.
@@ -21,13 +20,13 @@ pub(crate) fn encode(below: &BundleDigest, rules: &IssuerRules) -> String {
     let only = rules.only.iter().flatten().map(|key| ("only", key));
     let refused = rules.refused.iter().map(|key| ("refused", key));
     for (word, key) in only.chain(refused) {
-        // Writing to a string does not fail.
+        // Writing to a `String` can't fail.
         let _ = writeln!(text, "{word} {key}");
     }
     text + END + "\n"
 }
 
-/// Decodes the rules as they apply below these roots: rules for other roots pin no issuer. Returns
+/// Decodes the rules for the given roots. Rules saved for other roots don't pin any issuer. Returns
 /// `None` if the text is malformed.
 pub(crate) fn decode(text: &str, present: &BundleDigest) -> Option<IssuerRules> {
     let mut lines = text.strip_suffix('\n')?.split('\n');
@@ -97,7 +96,7 @@ mod tests {
             assert_eq!(decode(&changed, &here), None, "{other}");
         }
         assert_eq!(decode(&text, &here), Some(rules.clone()));
-        // Pins apply below one root only; a refused key stays refused below any.
+        // Pins apply only under one root, but a rejected key stays rejected under any root.
         let elsewhere = IssuerRules {
             only: None,
             ..rules

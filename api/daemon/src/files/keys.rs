@@ -1,4 +1,4 @@
-//! The node's keys and certificate: in memory, and under `swarm/certificates`.
+//! The node's keys and certificate, in memory and in `swarm/certificates`.
 
 use std::{
     fs::Permissions,
@@ -22,24 +22,24 @@ use zeroize::Zeroizing;
 
 use crate::files::issuer_rules;
 
-/// The file names of a Docker Engine, so that `openssl` and scripts find them.
+/// The file names match Docker Engine's so that `openssl` commands and scripts keep working.
 const KEY: &str = "swarm-node.key";
-/// First line of a sealed key file. Tools look for its first word to see whether a manager is
-/// autolocked, as in the key file of a Docker Engine.
+/// First line of a sealed key file. Tools look for its first word to detect autolock, as they do in
+/// Docker Engine's key file.
 const SEALED_NOTE: &str = "ENCRYPTED with the unlock key of the swarm\n";
 const CERTIFICATE: &str = "swarm-node.crt";
 const NEXT_CERTIFICATE: &str = ".swarm-node.crt";
 const ROOT: &str = "swarm-root-ca.crt";
 const ISSUERS: &str = "swarm-issuers";
 
-/// Limit for a certificate file: four certificates and a bundle of roots are smaller.
+/// Maximum certificate file size, enough for four certificates and a root bundle.
 const MAX_PEM_BYTES: u64 = 1 << 20;
 
-/// The keys of this node, and the files that hold them.
+/// This node's keys and the files that store them.
 ///
-/// Every change of a key replaces the key file atomically. Certificate and key are replaced in two
-/// phases (the certificate under another name, the key, the rename), and readers take the
-/// certificate that fits the key.
+/// Every key change replaces the key file atomically. To replace the certificate and key together,
+/// the certificate is written under a temporary name, then the key is written, and then the
+/// certificate is renamed. Readers use whichever certificate matches the key.
 pub(crate) struct Keys {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
@@ -47,7 +47,7 @@ pub(crate) struct Keys {
     unlock_key: Option<UnlockKey>,
 }
 
-/// Reasons why keys or certificates could not be read or written.
+/// Errors from reading or writing keys and certificates.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum KeysError {
@@ -56,22 +56,22 @@ pub enum KeysError {
     Open {
         /// The file.
         path: PathBuf,
-        /// The cause, with what helps.
+        /// The cause, including a suggested fix.
         source: OpenError,
     },
     /// A file cannot be read or written.
-    #[error("{} cannot be accessed", path.display())]
+    #[error("cannot access {}", path.display())]
     Io {
         /// The file.
         path: PathBuf,
         /// The cause.
         source: io::Error,
     },
-    /// There is no key file.
+    /// The key file is missing.
     #[error(
-        "{} is missing: it holds this node's private key, and the keys of a manager's Raft log; \
-         restore it from a backup, which may be older than the log unless the unlock key was \
-         changed since",
+        "{} is missing: it contains this node's private key and, on a manager, the keys for the \
+         Raft log; restore it from a backup, which can be older than the log as long as the \
+         unlock key hasn't changed since",
         path.display()
     )]
     NoKeyFile {
@@ -83,11 +83,11 @@ pub enum KeysError {
     Missing {
         /// The file.
         path: PathBuf,
-        /// A place where there is another copy.
+        /// A hint about where to find another copy.
         help: &'static str,
     },
-    /// The certificate does not match.
-    #[error("{} cannot be used; restore it from a backup", path.display())]
+    /// The certificate doesn't match the key or the trusted roots.
+    #[error("cannot use {}; restore it from a backup", path.display())]
     Certificate {
         /// The file.
         path: PathBuf,
@@ -95,9 +95,9 @@ pub enum KeysError {
         source: CredentialsError,
     },
     /// The root certificate cannot be used.
-    #[error("{} cannot be used{}", path.display(), match source {
-        TrustError::NotValidYet { .. } | TrustError::Expired { .. } => " at the time of this host's clock",
-        _ => "; copy it from another node of the swarm",
+    #[error("cannot use {}{}", path.display(), match source {
+        TrustError::NotValidYet { .. } | TrustError::Expired { .. } => " at the time shown by this host's clock",
+        _ => "; copy it from another node in the swarm",
     })]
     Root {
         /// The file.
@@ -105,10 +105,10 @@ pub enum KeysError {
         /// The cause.
         source: waxseal_ca::TrustError,
     },
-    /// The rules for issuers are damaged, or from a newer binary.
+    /// The issuer rules are damaged or were written by a newer binary.
     #[error(
-        "{} cannot be read: it says which CAs this node must no longer accept; \
-         restore it from a backup",
+        "cannot read {}, which lists the CAs that this node must no longer accept; restore it \
+         from a backup",
         path.display()
     )]
     Issuers {
@@ -116,22 +116,22 @@ pub enum KeysError {
         path: PathBuf,
     },
     /// The key in the key file is malformed.
-    #[error("the key in the key file cannot be used")]
+    #[error("the private key in the key file is invalid")]
     Key(#[from] waxseal_ca::KeyError),
-    /// The cluster's unlock key and this node's disagree.
+    /// This node's unlock key conflicts with the cluster's.
     #[error(transparent)]
     Conflict(#[from] KeyConflict),
     /// Too many rotations are unfinished.
     #[error(transparent)]
     Rotations(#[from] TooManyRetiredDeks),
-    /// The system returned no random bytes.
-    #[error("the system gave no random bytes")]
+    /// The system's random number generator failed.
+    #[error("failed to get random bytes from the operating system")]
     Random,
 }
 
 impl KeysError {
-    /// Returns true if a public file is missing or damaged. A file that is only outside its
-    /// validity is intact.
+    /// Returns true if a public file is missing or damaged. A certificate that is only outside its
+    /// validity period is considered intact.
     pub(crate) fn is_lost_public_file(&self) -> bool {
         let is_of_time = |problem: &TrustError| {
             matches!(
@@ -158,7 +158,7 @@ impl KeysError {
         }
     }
 
-    /// Returns true if a file is lost for good unless there is a backup.
+    /// Returns true if a file is permanently lost unless there is a backup.
     pub(crate) fn is_loss(&self) -> bool {
         match self {
             KeysError::Open { source, .. } => matches!(source, OpenError::Damaged { .. }),
@@ -169,7 +169,7 @@ impl KeysError {
 }
 
 impl Keys {
-    /// Writes the first key file of a node.
+    /// Writes a node's first key file.
     pub(crate) fn create(
         disk: &Arc<dyn Disk>,
         swarm: &Path,
@@ -212,10 +212,11 @@ impl Keys {
         })
     }
 
-    /// The owner of the keys by the key file's header, sealed or not; `None` if there is no file.
+    /// Reads the key file's header, which identifies the node and is readable even if the file is
+    /// sealed. Returns `None` if the file doesn't exist.
     ///
     /// # Errors
-    /// If it cannot be read.
+    /// Fails if the file can't be read.
     pub(crate) fn header(swarm: &Path) -> Result<Option<KeyFileHeader>, KeysError> {
         let path = swarm.join("certificates").join(KEY);
         let Some(text) = read_text(&path)? else {
@@ -227,28 +228,27 @@ impl Keys {
         }
     }
 
-    /// The content of the key file.
     pub(crate) fn file(&self) -> &KeyFile {
         &self.file
     }
 
-    /// The key that the key file is sealed with; `None` while autolock is off.
+    /// Returns the key that seals the key file, or `None` while autolock is off.
     pub(crate) fn unlock_key(&self) -> Option<&UnlockKey> {
         self.unlock_key.as_ref()
     }
 
-    /// The trust bundle on disk.
+    /// Reads the trust bundle from disk.
     pub(crate) fn trust(&self, now: OffsetDateTime) -> Result<TrustBundle, KeysError> {
         read_trust(&self.dir, now)
     }
 
-    /// The accepted issuers below this trust bundle, as managers last sent them. Without such rules
-    /// every issuer below it is accepted.
+    /// Reads the latest issuer rules for this trust bundle. If there are none, every issuer under
+    /// the bundle is accepted.
     pub(crate) fn issuers(&self, trust: &TrustBundle) -> Result<IssuerRules, KeysError> {
         read_issuers(&self.dir, trust)
     }
 
-    /// What managers are verified with, which is there without the node's keys.
+    /// Reads the trust bundle and issuer rules for verifying managers, without the node's keys.
     pub(crate) fn public_trust(
         swarm: &Path,
         now: OffsetDateTime,
@@ -259,7 +259,7 @@ impl Keys {
         Ok((trust, rules))
     }
 
-    /// Saves the rules for issuers below this trust bundle.
+    /// Saves the issuer rules for this trust bundle.
     pub(crate) fn save_issuers(
         &self,
         rules: &IssuerRules,
@@ -269,7 +269,7 @@ impl Keys {
         let text = issuer_rules::encode(&trust.digest(), rules);
         let is_known = match read_bounded(&path) {
             Ok(known) => known == text,
-            // Without rules there is no file.
+            // A missing file is equivalent to having no rules.
             Err(KeysError::Io { source, .. }) if source.kind() == io::ErrorKind::NotFound => {
                 *rules == IssuerRules::default()
             }
@@ -281,7 +281,8 @@ impl Keys {
         self.write_public(&path, text.as_bytes())
     }
 
-    /// The certificate that fits the key, expired or not. An interrupted replacement is completed.
+    /// Loads the certificate that matches the key, even if it has expired. Completes an interrupted
+    /// replacement.
     pub(crate) fn credentials(
         &self,
         trust: &TrustBundle,
@@ -307,7 +308,7 @@ impl Keys {
         }
     }
 
-    /// Saves a renewed key and certificate for the present role.
+    /// Saves a renewed key and certificate for the current role.
     pub(crate) fn save_identity(
         &mut self,
         chain_pem: &str,
@@ -316,8 +317,8 @@ impl Keys {
         self.replace_identity(chain_pem, key, |_| None)
     }
 
-    /// Saves a manager's key and certificate and the keys of its log, sealed from the first write
-    /// if there is an unlock key.
+    /// Saves a manager's key, certificate, and Raft keys. If there is an unlock key, they are
+    /// sealed from the first write.
     pub(crate) fn become_manager(
         &mut self,
         chain_pem: &str,
@@ -330,8 +331,7 @@ impl Keys {
         })
     }
 
-    /// Saves a worker's key and certificate. This removes the keys of the log, and the file is
-    /// never sealed.
+    /// Saves a worker's key and certificate and removes the Raft keys. The file is never sealed.
     pub(crate) fn become_worker(
         &mut self,
         chain_pem: &str,
@@ -342,17 +342,18 @@ impl Keys {
         })
     }
 
-    /// Replaces key and certificate, and applies `change`, which returns the way to undo it.
+    /// Replaces the key and certificate and applies `change`, which returns the values to restore
+    /// on failure.
     fn replace_identity(
         &mut self,
         chain_pem: &str,
         key: &NodeKey,
         change: impl FnOnce(&mut Keys) -> Option<(Option<RaftKeys>, UnlockState)>,
     ) -> Result<(), KeysError> {
-        // 1. Write the certificate beside the old one.
+        // 1. Write the new certificate next to the old one.
         let next = self.dir.join(NEXT_CERTIFICATE);
         self.write_public(&next, chain_pem.as_bytes())?;
-        // 2. Write the key: from here on the new pair is used.
+        // 2. Write the key. From this point on, the new pair is used.
         let former = self.file.node_key_pkcs8_pem();
         self.replace_node_key(&key.pkcs8_pem())?;
         let former_chain = change(self);
@@ -367,13 +368,13 @@ impl Keys {
         self.rename_next()
     }
 
-    /// Replaces the keys of a log whose membership has ended.
+    /// Replaces the Raft keys after a Raft membership has ended.
     pub(crate) fn renew_raft_keys(&mut self, raft: RaftKeys) -> Result<(), KeysError> {
         let former = self.file.raft.replace(raft);
         self.write().inspect_err(|_| self.file.raft = former)
     }
 
-    /// Returns the values that were replaced.
+    /// Replaces the Raft keys and unlock state in memory, and returns the previous values.
     fn replace_chain(
         &mut self,
         raft: Option<RaftKeys>,
@@ -383,7 +384,7 @@ impl Keys {
         (former, self.replace_unlock_state(unlock))
     }
 
-    /// Returns the value that was replaced.
+    /// Returns the previous state.
     fn replace_unlock_state(&mut self, unlock: UnlockState) -> UnlockState {
         UnlockState {
             key: std::mem::replace(&mut self.unlock_key, unlock.key),
@@ -398,7 +399,7 @@ impl Keys {
             .map_err(|source| KeysError::Open { path, source })
     }
 
-    /// Writes missing files again. Returns their names.
+    /// Recreates missing files and returns their names.
     pub(crate) fn restore(
         &self,
         credentials: Option<&NodeCredentials>,
@@ -448,13 +449,12 @@ impl Keys {
         renamed.map_err(io_error(&next))
     }
 
-    /// Saves another trust bundle.
     pub(crate) fn save_trust(&self, pem: &[u8]) -> Result<(), KeysError> {
         self.write_public(&self.dir.join(ROOT), pem)
     }
 
-    /// Applies the cluster's unlock key: rewrites the key file in one step, with a new DEK if the
-    /// change requires one. Returns the change.
+    /// Applies the cluster's unlock key by atomically rewriting the key file, with a new DEK if
+    /// necessary. Returns the change that was made.
     pub(crate) fn follow(&mut self, cluster: UnlockState) -> Result<KeyChange, KeysError> {
         let change = self.due(cluster.as_ref())?;
         if !change.rewrites_file() {
@@ -467,8 +467,7 @@ impl Keys {
         }
         let former = self.replace_unlock_state(cluster);
         if let Err(error) = self.write() {
-            // The disk still has the previous file: a DEK that is not on disk must not seal
-            // anything.
+            // The old file is still on disk. Roll back, because an unsaved DEK must never be used.
             self.replace_unlock_state(former);
             if let Some(raft) = self.file.raft.as_mut().filter(|_| change.rotates_dek()) {
                 raft.current = raft.retired.remove(0);
@@ -478,7 +477,7 @@ impl Keys {
         Ok(change)
     }
 
-    /// The change that the cluster's unlock key requires of the key file now.
+    /// Returns the change to the key file that the cluster's unlock key requires.
     pub(crate) fn due(&self, cluster: UnlockState<&UnlockKey>) -> Result<KeyChange, KeysError> {
         let held = UnlockState {
             key: self.unlock_key.as_ref(),
@@ -487,15 +486,15 @@ impl Keys {
         Ok(plan_key_change(held, cluster)?)
     }
 
-    /// The DEK that should seal the log, if files under an earlier one may be left.
+    /// Returns the current DEK if log files sealed with an earlier DEK may still exist.
     pub(crate) fn unfinished_rotation(&self) -> Option<Dek> {
         let raft = self.file.raft.as_ref()?;
         (!raft.retired.is_empty()).then(|| raft.current.duplicate())
     }
 
-    /// Forgets the DEKs before `sealing`, which now seals all files. If `sealing` has been replaced
-    /// meanwhile, nothing changes: the log is still sealed under it, and the later rotation forgets
-    /// all of them.
+    /// Discards the retired DEKs once all files are sealed with `sealing`. Does nothing if
+    /// `sealing` has been replaced in the meantime, because the log still needs it. The later
+    /// rotation then discards all of them.
     pub(crate) fn forget_retired_deks(&mut self, sealing: DekId) -> Result<(), KeysError> {
         if let Some(raft) = &mut self.file.raft
             && raft.current.id() == sealing
@@ -527,7 +526,7 @@ impl Keys {
         write_atomically(&*self.disk, &path, text.as_bytes()).map_err(io_error(&path))
     }
 
-    /// Writes a file that anybody may read.
+    /// Writes a world-readable file.
     fn write_public(&self, path: &Path, bytes: &[u8]) -> Result<(), KeysError> {
         write_atomically(&*self.disk, path, bytes)
             .and_then(|()| std::fs::set_permissions(path, Permissions::from_mode(0o644)))
@@ -535,7 +534,7 @@ impl Keys {
     }
 }
 
-/// Creates new keys for a log, with a new Raft id, as an id serves one membership only.
+/// Generates Raft keys with a new Raft ID, because an ID is valid for only one membership.
 pub(crate) fn new_raft_keys() -> Result<RaftKeys, KeysError> {
     let mut raft_id = [0u8; 8];
     getrandom::fill(&mut raft_id).map_err(|_| KeysError::Random)?;
@@ -548,7 +547,7 @@ pub(crate) fn new_raft_keys() -> Result<RaftKeys, KeysError> {
 
 fn read_trust(dir: &Path, now: OffsetDateTime) -> Result<TrustBundle, KeysError> {
     let path = dir.join(ROOT);
-    let pem = read_certificates(&path, "copy it from another node of the swarm")?;
+    let pem = read_certificates(&path, "copy it from another node in the swarm")?;
     TrustBundle::from_pem(pem.as_bytes(), now).map_err(|source| KeysError::Root { path, source })
 }
 
@@ -578,14 +577,14 @@ fn read_bounded(path: &Path) -> Result<String, KeysError> {
     std::fs::read_to_string(path).map_err(io_error(path))
 }
 
-/// Reads a file of certificates; `help` names a place with another copy.
+/// Reads a certificate file. `help` suggests where to find a copy if it is missing.
 fn read_certificates(path: &Path, help: &'static str) -> Result<Zeroizing<String>, KeysError> {
     let text = read_text(path)?;
     let path = path.to_owned();
     text.ok_or(KeysError::Missing { path, help })
 }
 
-/// Removes a byte-order mark and carriage returns, which editors of other systems add.
+/// Removes the byte order mark and carriage returns that editors on other systems may add.
 fn unix_text(text: String) -> Zeroizing<String> {
     let text = Zeroizing::new(text);
     let unmarked = text.strip_prefix('\u{feff}').unwrap_or(&text);

@@ -1,4 +1,4 @@
-//! The files of the data directory: what they hold, and how lost ones are restored.
+//! The files in the data root, and recovery of lost files.
 
 pub(crate) mod data_root;
 pub(crate) mod engine_record;

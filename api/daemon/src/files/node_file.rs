@@ -1,4 +1,4 @@
-//! The record of a node's membership: `<data-root>/swarm/node.pb`.
+//! The node's membership record, `<data-root>/swarm/node.pb`.
 
 use std::path::{Path, PathBuf};
 
@@ -7,81 +7,79 @@ use waxseal_agent::ManagerAddress as KnownManager;
 use waxseal_manager::{JoinCluster, Start};
 use waxseal_raft_store::{Disk, write_atomically};
 
-/// The format that this binary writes; it also reads older ones. Format 2 added
-/// [`Phase::JoiningRaft`] and the addresses as requested.
+/// The format that this binary writes. It also reads older formats. Format 2 added
+/// [`Phase::JoiningRaft`] and the requested addresses.
 pub(crate) const NODE_FILE_FORMAT: u32 = 2;
-/// Bytes of the checksum's encoding: tag and four bytes.
+/// Encoded size of the checksum field: one tag byte and four value bytes.
 const CHECKSUM_FIELD_BYTES: usize = 5;
-/// Limit for the file, which has some ids and a list of managers.
+/// Maximum file size. The file holds only a few IDs and a list of managers.
 const MAX_BYTES: usize = 1 << 20;
 
-/// The content of `node.pb`.
+/// The contents of `node.pb`.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub(crate) struct NodeFile {
-    /// [`NODE_FILE_FORMAT`].
+    /// Format version; see [`NODE_FILE_FORMAT`].
     #[prost(uint32, tag = "1")]
     pub(crate) format: u32,
     /// The [`Phase`] of the membership.
     #[prost(enumeration = "Phase", tag = "2")]
     pub(crate) phase: i32,
-    /// The cluster, once known.
+    /// Cluster ID, once known.
     #[prost(string, tag = "3")]
     pub(crate) cluster_id: String,
-    /// The node, once known.
+    /// Node ID, once known.
     #[prost(string, tag = "4")]
     pub(crate) node_id: String,
-    /// True if it was created as a manager. The certificate has the present role.
+    /// True if the node was created as a manager. The certificate determines the current role.
     #[prost(bool, tag = "5")]
     pub(crate) manager: bool,
-    /// Listen address of a manager.
+    /// Address that a manager listens on.
     #[prost(string, tag = "6")]
     pub(crate) listen_addr: String,
-    /// Address at which others reach it.
+    /// Address that other nodes use to reach this node.
     #[prost(string, tag = "7")]
     pub(crate) advertise_addr: String,
-    /// Managers, from the last list that was received.
+    /// The most recently received list of managers.
     #[prost(message, repeated, tag = "8")]
     pub(crate) managers: Vec<ManagerAddress>,
-    /// Incarnation of the cluster, raised by a forced new one.
+    /// The cluster's incarnation, which `--force-new-cluster` increments.
     #[prost(uint64, tag = "9")]
     pub(crate) incarnation: u64,
-    /// True if the TLS key was readable on the disk and must be replaced.
+    /// True if the TLS key was stored unencrypted and must be replaced.
     #[prost(bool, tag = "10")]
     pub(crate) renewal_due: bool,
-    /// The listen address as the operator wrote it; empty in files of format 1.
+    /// The listen address as the operator specified it. Empty in format 1.
     #[prost(string, tag = "11")]
     pub(crate) listen_asked: String,
-    /// The advertised address as the operator wrote it; empty also if there was none.
+    /// The advertised address as the operator specified it. Empty in format 1 or if unspecified.
     #[prost(string, tag = "12")]
     pub(crate) advertise_asked: String,
-    /// True if the log belongs to an earlier membership and must be removed before a manager
-    /// starts.
+    /// True if the log is from an earlier membership and must be removed before a manager starts.
     #[prost(bool, tag = "13")]
     pub(crate) log_void: bool,
-    /// True if the advertised address was one of this host's, so that another one can replace it.
+    /// True if the advertised address was assigned to this host, so it can be replaced when the
+    /// host's address changes.
     #[prost(bool, tag = "14")]
     pub(crate) advertise_local: bool,
-    /// CRC-32 of the encoding without this field, as the file decides whether the rest of the
-    /// directory is kept.
+    /// CRC-32 of the encoding without this field. Corruption must be detected because this file
+    /// determines whether the rest of the directory is kept.
     #[prost(fixed32, tag = "15")]
     pub(crate) checksum: u32,
 }
 
-/// A manager and its address.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub(crate) struct ManagerAddress {
-    /// Its node id.
     #[prost(string, tag = "1")]
     pub(crate) node_id: String,
     /// `host:port`.
     #[prost(string, tag = "2")]
     pub(crate) addr: String,
-    /// Weight for the choice of a manager.
+    /// Weight used when choosing a manager.
     #[prost(int64, tag = "3")]
     pub(crate) weight: i64,
 }
 
-/// CRC-32, never zero: a zero field is not written.
+/// Returns the CRC-32, but never zero, because protobuf omits fields that are zero.
 fn checksum(bytes: &[u8]) -> u32 {
     crc32fast::hash(bytes).max(1)
 }
@@ -106,63 +104,51 @@ impl From<&ManagerAddress> for KnownManager {
     }
 }
 
-/// Progress of a node in becoming a member.
+/// A node's progress toward becoming a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration)]
 #[repr(i32)]
 pub(crate) enum Phase {
-    /// An init or join is in progress: the next start removes its files if it does not complete.
+    /// An init or join is in progress. If it doesn't complete, the next start removes its files.
     Incomplete = 1,
-    /// A member, whose files are only removed when it leaves.
+    /// The node is a member. Its files are removed only when it leaves.
     Member = 2,
-    /// A member whose manager asks to join the Raft group and may already be in it. The group may
-    /// count on its log, so it keeps asking and nothing is removed.
+    /// The node's manager has requested to join the Raft group and may already be in it. The group
+    /// may depend on its log, so it keeps retrying and no files are removed.
     JoiningRaft = 3,
-    /// A manager that becomes the only one of a new cluster. It starts in no other way until the
-    /// others belong to another incarnation.
+    /// The manager is becoming the only manager of a new cluster. It can't start in any other mode
+    /// until the other managers belong to a different incarnation.
     ForcingNewCluster = 4,
 }
 
-/// Reasons why the file cannot be used; the node starts in state error and changes nothing.
+/// Errors from using `node.pb`. The node starts in the error state and changes nothing.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub(crate) enum NodeFileError {
-    /// It cannot be read or written.
-    #[error("{} cannot be accessed", path.display())]
+    #[error("cannot access {}", path.display())]
     Io {
-        /// The file.
         path: PathBuf,
-        /// The cause.
         source: std::io::Error,
     },
-    /// It is damaged.
     #[error(
-        "{} is damaged; restore it from a backup; a manager restores it from its Raft log if it \
-         is moved away before the daemon starts",
+        "{} is damaged; restore it from a backup; on a manager, you can instead move the file \
+         away and restart the daemon to rebuild it from the Raft log",
         path.display()
     )]
-    Damaged {
-        /// The file.
-        path: PathBuf,
-    },
-    /// A newer binary wrote it.
-    #[error("{} has format {format}, newer than the {NODE_FILE_FORMAT} this binary reads; start the newer binary", path.display())]
-    TooNew {
-        /// The file.
-        path: PathBuf,
-        /// Its format.
-        format: u32,
-    },
+    Damaged { path: PathBuf },
+    #[error("{} has format {format}, but this binary supports only formats up to {NODE_FILE_FORMAT}; \
+         run the newer binary", path.display())]
+    TooNew { path: PathBuf, format: u32 },
 }
 
 impl NodeFileError {
-    /// Returns true if there is no such file.
     pub(crate) fn is_missing(&self) -> bool {
         matches!(self, NodeFileError::Io { source, .. } if source.kind() == std::io::ErrorKind::NotFound)
     }
 }
 
 impl NodeFile {
-    /// The file of a new node: its files are removed if the init or join does not complete.
+    /// Creates the record for a new node, whose files are removed unless the init or join
+    /// completes.
     pub(crate) fn joining(cluster_id: &str, node_id: &str) -> NodeFile {
         NodeFile {
             format: NODE_FILE_FORMAT,
@@ -173,17 +159,17 @@ impl NodeFile {
         }
     }
 
-    /// Makes the node a member of a cluster with this incarnation.
+    /// Marks the node as a member. `incarnation` is recorded when forcing a new cluster.
     pub(crate) fn enter(&mut self, incarnation: u64) {
         if self.phase() == Phase::ForcingNewCluster {
-            // The others belong to another cluster from now on.
+            // The other managers now belong to a different cluster.
             self.incarnation = incarnation;
             self.managers.clear();
         }
         self.phase = Phase::Member.into();
     }
 
-    /// The way in which the manager of this node starts.
+    /// Returns the start mode for this node's manager.
     pub(crate) fn manager_start(&self) -> Start {
         match self.phase() {
             Phase::JoiningRaft => Start::Join(JoinCluster {
@@ -194,19 +180,18 @@ impl NodeFile {
         }
     }
 
-    /// The addresses of all known managers.
+    /// Returns the addresses of all known managers.
     pub(crate) fn remotes(&self) -> Vec<String> {
         self.managers.iter().map(|m| m.addr.clone()).collect()
     }
 
-    /// The addresses of the other managers.
+    /// Returns the addresses of the other managers.
     pub(crate) fn other_managers(&self) -> Vec<String> {
         let others = self.managers.iter().filter(|m| m.node_id != self.node_id);
         others.map(|m| m.addr.clone()).collect()
     }
 
-    /// A replacement for a lost file. Only the ids in the key file are known; the rest is in the
-    /// log.
+    /// Creates a placeholder for a lost file from the IDs in the key file. The rest is in the log.
     pub(crate) fn lost(cluster_id: &str, node_id: &str) -> NodeFile {
         NodeFile {
             phase: Phase::Member.into(),
@@ -214,15 +199,15 @@ impl NodeFile {
         }
     }
 
-    /// Returns true for [`NodeFile::lost`], as every written file has addresses.
+    /// Returns true for a [`NodeFile::lost`] placeholder. Every saved file has addresses.
     pub(crate) fn is_lost(&self) -> bool {
         self.listen_addr.is_empty() && self.advertise_addr.is_empty()
     }
 
-    /// Reads the file; `None` if there is none.
+    /// Reads the file, or returns `None` if it doesn't exist.
     ///
     /// # Errors
-    /// [`NodeFileError`].
+    /// Returns a [`NodeFileError`] if it is unreadable, damaged, or too new.
     pub(crate) fn read(path: &Path) -> Result<Option<NodeFile>, NodeFileError> {
         let bytes = match std::fs::read(path) {
             Ok(bytes) => bytes,
@@ -251,8 +236,8 @@ impl NodeFile {
         }
     }
 
-    /// Returns true if the file is intact: the checksum is its last field, and covers the bytes
-    /// themselves, as different encodings decode to the same content.
+    /// Returns true if the file is intact. The checksum is the last field and covers the raw bytes,
+    /// because different encodings can decode to the same content.
     fn is_sound(&self, bytes: &[u8]) -> bool {
         let phase = Phase::try_from(self.phase);
         let known = !self.cluster_id.is_empty() && !self.node_id.is_empty();
@@ -273,7 +258,7 @@ impl NodeFile {
     /// Replaces the file atomically.
     ///
     /// # Errors
-    /// [`NodeFileError::Io`]; the file is as it was.
+    /// Returns [`NodeFileError::Io`] and leaves the file unchanged.
     pub(crate) fn write(&self, disk: &dyn Disk, path: &Path) -> Result<(), NodeFileError> {
         let mut file = NodeFile {
             format: NODE_FILE_FORMAT,
@@ -351,7 +336,7 @@ mod tests {
         forcing.enter(2);
         assert!(matches!(forcing.manager_start(), Start::Resume));
         assert_eq!((forcing.incarnation, forcing.managers.len()), (2, 0));
-        // A manager that joins keeps the others.
+        // A joining manager keeps its list of the other managers.
         let mut entering = at(Phase::JoiningRaft);
         assert!(matches!(entering.manager_start(), Start::Join(_)));
         entering.enter(2);
@@ -359,7 +344,7 @@ mod tests {
         assert_eq!(entering.managers.len(), 1);
     }
 
-    /// One file in each format; these never change.
+    /// Golden files, one for each format. Never change them.
     const GOLDEN_V1: &str = "080110021a016322016e2801320b3132372e302e302e313a313a0b3132372e302e302e313a31420a\
          0a016e1203613a31180a48017d4b52f4a5";
     const GOLDEN_V2: &str = "080210031a016322016e2801320b3132372e302e302e313a313a0b3132372e302e302e313a31420a\

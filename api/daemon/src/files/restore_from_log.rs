@@ -1,7 +1,7 @@
-//! Restores lost files of a manager from its log: certificate, roots, `node.pb`.
+//! Restores a manager's lost certificate, roots, and `node.pb` from its Raft log.
 //!
-//! The log is authoritative, and the key file opens it. The other files are copies for tools, for
-//! the time before the log is open, and for workers, which have no log.
+//! The log is authoritative, and the key file decrypts it. The other files are copies for external
+//! tools, for use before the log is open, and for workers, which have no log.
 
 use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
@@ -22,13 +22,13 @@ use crate::{
     },
 };
 
-/// Restores roots and certificate of a manager from its log; they are on disk when this returns.
+/// Restores a manager's roots and certificate from its log and writes them to disk.
 ///
-/// The certificate is the recorded one. If that is for a key that was never saved, this manager
-/// signs one for the key that it has.
+/// Uses the certificate recorded in the log. If that certificate's key was never saved, this
+/// manager signs a new certificate for the key that it has.
 ///
 /// # Errors
-/// `lost` if the log does not have them either.
+/// Returns `lost` if the log doesn't have them either.
 pub(crate) async fn restore_certificates(
     context: &DaemonContext,
     keys: &mut Keys,
@@ -44,15 +44,16 @@ pub(crate) async fn restore_certificates(
     let Some(trust) = trust else {
         return Err(lost.into());
     };
-    // 1. The roots, as the existing certificate may be valid below them.
+    // 1. Restore the roots, which may be enough to make the existing certificate valid.
     keys.save_trust(trust.pem())?;
     if let Ok(credentials) = keys.credentials(&trust, now) {
         tracing::warn!(
-            "the root certificates were missing or damaged; they are restored from the Raft log"
+            "the root certificates were missing or damaged and have been restored from the Raft \
+             log"
         );
         return Ok((trust, credentials));
     }
-    // 2. The certificate.
+    // 2. Restore the certificate.
     let own_key = || NodeKey::from_pkcs8_pem(keys.file().node_key_pkcs8_pem().as_bytes());
     let key = own_key().map_err(KeysError::from)?;
     let csr_pem = key.csr_pem().map_err(KeysError::from)?;
@@ -67,7 +68,7 @@ pub(crate) async fn restore_certificates(
             let Some(Ok(certified)) = certified else {
                 return Err(lost.into());
             };
-            // A recorded certificate replaces this one as soon as the manager runs.
+            // This certificate is temporary. Renew it as soon as the manager is running.
             context.change_node_file(|file| file.renewal_due = true)?;
             let key = own_key().map_err(KeysError::from)?;
             match NodeCredentials::new(&certified.chain_pem, key, &trust, now) {
@@ -78,16 +79,16 @@ pub(crate) async fn restore_certificates(
     };
     keys.save_certificate(credentials.chain_pem())?;
     tracing::warn!(
-        "this manager's certificate was missing or damaged; it is restored from the Raft log"
+        "this manager's certificate was missing or damaged and has been restored from the Raft log"
     );
     Ok((trust, credentials))
 }
 
-/// Restores `node.pb` of a manager from its key file and its log.
+/// Rebuilds a manager's `node.pb` from its key file and its log.
 ///
 /// # Errors
-/// [`MemberError::NotInLog`] if the log does not name this manager as a voter, as its progress is
-/// unknown then.
+/// Returns [`MemberError::NotInLog`] if the log doesn't list this manager as a voter, because its
+/// progress is unknown in that case.
 pub(crate) async fn restore_node_file(
     context: &DaemonContext,
     keys: &KeyFile,
@@ -108,7 +109,7 @@ pub(crate) async fn restore_node_file(
     let own = file.managers.iter().find(|voter| voter.node_id == own_id);
     let advertise = own.and_then(|own| own.addr.parse::<SocketAddr>().ok());
     let advertise = advertise.ok_or(MemberError::NotInLog)?;
-    // The listen address is recorded nowhere else. It is the advertised one, if this host has that.
+    // The listen address isn't recorded elsewhere, so use the advertised address if it is local.
     let is_here = advertise.ip().is_loopback() || is_local(&advertise);
     let any = match advertise {
         SocketAddr::V4(_) => IpAddr::from(Ipv4Addr::UNSPECIFIED),
@@ -124,13 +125,13 @@ pub(crate) async fn restore_node_file(
         listen_asked: listen.to_string(),
         listen_addr: listen.to_string(),
         advertise_addr: advertise.to_string(),
-        // A host that moved does not have it any more. A translated address is not a private one.
+        // The host may have lost its address, so treat a private address as local, not as NAT.
         advertise_local: is_local(&advertise) || is_private(advertise.ip()),
         incarnation: content.incarnation().unwrap_or_default(),
         ..file
     };
     context.write_node_file(&restored)?;
-    tracing::warn!("node.pb was missing; it is restored from the Raft log");
+    tracing::warn!("node.pb was missing and has been restored from the Raft log");
     Ok(restored)
 }
 
@@ -141,7 +142,7 @@ fn is_private(address: IpAddr) -> bool {
     }
 }
 
-/// Reads the log; `None` on a worker, and if there is no log.
+/// Reads the Raft log. Returns `None` on a worker or if there is no log.
 async fn read_log(
     context: &DaemonContext,
     keys: &KeyFile,

@@ -1,4 +1,4 @@
-//! Follows a change of the host's address while its manager runs.
+//! Handles changes to the host's address while its manager is running.
 
 use std::{sync::Arc, time::Duration};
 
@@ -11,16 +11,15 @@ use crate::{
     member::local_manager::LocalManager,
 };
 
-/// Interval between checks of the host's addresses.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(5);
-/// A new address is used after this many equal checks in a row, as an interface loses its address
-/// for a moment when its lease is renewed.
+/// Number of consecutive identical checks before a new address is used. An interface can briefly
+/// lose its address while its lease is renewed.
 const STABLE_POLLS: u32 = 3;
 
-/// Changes the manager's address with that of its host.
+/// Updates the manager's address when the host's address changes.
 pub(crate) struct AddressFollower {
     pub(crate) local_manager: Arc<LocalManager>,
-    /// The managers known to this node's agent, whose session is usually with this manager.
+    /// The managers known to this node's agent, which is usually connected to the local manager.
     pub(crate) managers: KnownManagers,
 }
 
@@ -45,13 +44,13 @@ impl AddressFollower {
             };
             if let Err(error) = self.follow(moved).await {
                 let error = chain_text(&error);
-                tracing::warn!(%error, "the manager does not run at its new address yet");
+                tracing::warn!(%error, "failed to restart the manager at its new address");
             }
         }
     }
 
-    /// The manager's new address: the first one if its host has that again, as after a cable was
-    /// unplugged, else the remaining one.
+    /// Returns the manager's new addresses. Prefers the original address if the host has it again,
+    /// such as after a cable is plugged back in. Otherwise uses the host's remaining address.
     fn new_addresses(&self, home: Option<ManagerAddresses>) -> Option<ManagerAddresses> {
         self.local_manager.manager()?;
         let file = self.local_manager.context.node_file().ok()?;
@@ -62,9 +61,9 @@ impl AddressFollower {
             .or_else(|| restart_addresses(&self.local_manager.context, &file))
     }
 
-    /// Restarts the manager on its log, so that it tells the others its address.
+    /// Restarts the manager with its existing log so that it announces its new address.
     async fn follow(&self, moved: ManagerAddresses) -> Result<(), MemberError> {
-        tracing::info!(advertise = %moved.advertise, "the host's address has changed; the manager restarts with the new one");
+        tracing::info!(advertise = %moved.advertise, "the host's address has changed; restarting the manager with the new address");
         let prepare = || {
             let context = &self.local_manager.context;
             Ok(context.change_node_file(|file| moved.record(file))?)
@@ -77,7 +76,7 @@ impl AddressFollower {
     }
 }
 
-/// The latest checks of addresses.
+/// Debounces address changes.
 pub(super) struct Stable<T> {
     addresses: Option<T>,
     times: u32,
@@ -93,7 +92,7 @@ impl<T> Default for Stable<T> {
 }
 
 impl<T: Copy + PartialEq> Stable<T> {
-    /// Returns addresses once they have been present for long enough.
+    /// Returns the address once it has been stable for long enough.
     pub(super) fn observe(&mut self, now: Option<T>) -> Option<T> {
         self.times = match now.is_some() && now == self.addresses {
             true => self.times + 1,

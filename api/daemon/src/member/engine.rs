@@ -14,7 +14,7 @@ use crate::{
     },
 };
 
-/// Tells the gate when the host has another address.
+/// Notifies the gate when the host's address changes.
 pub(super) async fn follow_engine_address(local_manager: Arc<LocalManager>) {
     let context = &local_manager.context;
     let Some(gate) = &context.gate else {
@@ -30,8 +30,9 @@ pub(super) async fn follow_engine_address(local_manager: Arc<LocalManager>) {
     }
 }
 
-/// The address that the engine listens on, which this host must have: the advertised one, else that from
-/// which it reaches the managers. A worker's advertised address is that of its join, and may be gone.
+/// Returns the local address for the engine to listen on: the advertised address, or else the
+/// source address for reaching the managers. A worker's advertised address dates from its join and
+/// may be gone.
 pub(crate) fn engine_address(node: &NodeFile) -> Option<IpAddr> {
     let advertised = host_of(&node.advertise_addr).parse().ok();
     advertised

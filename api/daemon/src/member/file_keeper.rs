@@ -1,5 +1,5 @@
-//! Restores files of a running node that were deleted, from the copies in memory. Without them the
-//! next start would lose a manager's log with its key.
+//! Restores a running node's deleted files from the copies in memory. Otherwise, a manager could
+//! lose the key to its Raft log at the next start.
 
 use std::{os::unix::fs::MetadataExt, path::Path, sync::Arc, time::Duration};
 
@@ -15,7 +15,7 @@ use crate::{
 };
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
-/// Until an init or join has ended, which is on record in `node.pb`.
+/// Check interval until `node.pb` shows that the init or join has finished.
 const FIRST_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Watches `node.pb` and the files in `certificates`.
@@ -31,13 +31,13 @@ pub(super) async fn keep_files(local_manager: Arc<LocalManager>) {
         if !local_manager.pause(interval).await {
             return;
         }
-        // If the disk was unmounted, nothing is written to the directory below it.
+        // If the disk was unmounted, don't write to the bare mount point.
         if home.is_none() || identity_of(&swarm) != home {
             continue;
         }
         if let Err(error) = restore(&local_manager, &mut node_file).await {
             let error = chain_text(&error);
-            tracing::warn!(%error, "a file of this node was deleted and cannot be restored");
+            tracing::warn!(%error, "failed to restore a deleted node file");
         }
     }
 }
@@ -49,13 +49,13 @@ async fn restore(
     let LocalManager {
         context, tls, keys, ..
     } = local_manager;
-    // 1. An init or join writes its files in an order of its own, and ends with `node.pb`.
+    // 1. Wait for the init or join, which writes files in its own order and `node.pb` last.
     if known.is_none() {
         let file = context.node_file().ok();
         *known = file.filter(|file| file.phase() != Phase::Incomplete);
         return Ok(());
     }
-    // 2. Files that are missing from then on were deleted.
+    // 2. After that, any missing file must have been deleted.
     let credentials = tls.credentials();
     let (trust, rules) = (tls.trust(), tls.issuer_rules());
     let restored = keys
@@ -66,7 +66,7 @@ async fn restore(
         report(name);
     }
     match (context.node_file(), &*known) {
-        // With a record of an unfinished init or join, the next start removes all files.
+        // Never cache an incomplete phase, which makes the next start remove all files.
         (Ok(file), _) if file.phase() == Phase::Incomplete => {}
         (Ok(file), _) => *known = Some(file),
         (Err(error), Some(file)) if error.is_missing() => {
@@ -81,11 +81,11 @@ async fn restore(
 fn report(file: &str) {
     tracing::warn!(
         file,
-        "a file of this node was deleted while it runs; it is restored"
+        "restored a file that was deleted while the node was running"
     );
 }
 
-/// Device and inode of a directory.
+/// Returns a directory's device and inode.
 fn identity_of(path: &Path) -> Option<(u64, u64)> {
     let metadata = path.metadata().ok()?;
     Some((metadata.dev(), metadata.ino()))

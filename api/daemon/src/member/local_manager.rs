@@ -1,5 +1,4 @@
-//! The manager that runs on this node: none on a worker, started at a promotion, stopped at a
-//! demotion.
+//! This node's manager, which starts on promotion and stops on demotion.
 
 use std::{
     sync::{
@@ -30,38 +29,37 @@ use crate::{
     unlock::state::{EnrollmentTimes, StoreHistory},
 };
 
-/// The manager on this node, or none.
+/// Owns the node's keys and its manager, if one is running.
 pub(crate) struct LocalManager {
     pub(crate) context: Arc<DaemonContext>,
     pub(crate) tls: Arc<LiveTls>,
-    /// The node's keys; every change of them goes through this lock.
+    /// Every change to the node's keys goes through this lock.
     pub(crate) keys: Mutex<Keys>,
-    /// Held while saved unlock keys and the key that seals the key file are replaced together; taken
-    /// before `keys`.
+    /// Held while replacing both the saved unlock keys and the key that seals the key file. Acquire
+    /// it before `keys`.
     pub(crate) saving: Mutex<()>,
     pub(crate) stores: StoreHistory,
-    /// Held while the machine file and its record are replaced; taken after `saving`.
+    /// Held while replacing the machine file and its record. Acquire it after `saving`.
     pub(crate) enrollment: Mutex<Option<EnrollmentTimes>>,
-    /// Notified after the key file was compared with the cluster's unlock key.
+    /// Notified each time the key file has been checked against the cluster's unlock key.
     pub(crate) key_followed: watch::Sender<()>,
-    /// The running manager, for readers.
     manager: ArcSwapOption<Manager>,
     /// Notified when a manager has started.
     started: Notify,
     /// Held while a manager starts or stops.
     turn: Mutex<()>,
-    /// The error of the last start.
+    /// The error from the last start attempt.
     trouble: SyncMutex<Option<String>>,
-    /// True if the cluster was created again without this manager.
+    /// True if the cluster was recreated without this manager.
     pub(super) left_behind: AtomicBool,
-    /// Set once, when a manager ended by itself; then the node cannot continue.
+    /// Set once if the manager stops unexpectedly, after which the node can't continue.
     failed: watch::Sender<Option<String>>,
-    /// Cancelled when the member stops, with all its tasks.
+    /// Canceled when the member stops, which ends all of its background tasks.
     pub(crate) stopped: CancellationToken,
 }
 
 impl LocalManager {
-    /// Creates it without a running manager.
+    /// Creates a `LocalManager` without starting a manager.
     pub(crate) fn new(
         context: &Arc<DaemonContext>,
         keys: Keys,
@@ -72,14 +70,14 @@ impl LocalManager {
         let issuers = match keys.issuers(&trust) {
             Err(error @ KeysError::Issuers { .. }) if is_manager => {
                 let error = chain_text(&error);
-                tracing::warn!(%error, "the rules for accepted CAs are read from the Raft log instead");
+                tracing::warn!(%error, "using the issuer rules from the Raft log instead");
                 IssuerRules::default()
             }
             issuers => issuers?,
         };
         let clock = Arc::clone(&context.clock);
         let tls = LiveTls::new(Arc::new(trust), Some(credentials), clock);
-        // A manager follows the rules in its state as soon as that is read.
+        // A manager switches to the rules in its state once that is loaded.
         tls.set_issuer_rules(issuers);
         Ok(Arc::new(LocalManager {
             context: Arc::clone(context),
@@ -99,7 +97,6 @@ impl LocalManager {
         }))
     }
 
-    /// The running manager.
     pub(crate) fn manager(&self) -> Option<Arc<Manager>> {
         self.manager.load_full()
     }
@@ -109,25 +106,25 @@ impl LocalManager {
         Some((self.manager()?, self.tls.identity()?.node_id.clone()))
     }
 
-    /// Returns true if the certificate is a manager's, even if no manager runs.
+    /// Returns true if the certificate has the manager role, even if no manager is running.
     pub(crate) fn is_manager(&self) -> bool {
         let identity = self.tls.identity();
         identity.is_some_and(|identity| identity.role == Role::Manager)
     }
 
-    /// The reason why no manager runs although one should.
+    /// Returns the error from the last start attempt, if it failed.
     pub(crate) fn trouble(&self) -> Option<String> {
         self.trouble.lock().clone()
     }
 
-    /// Returns true if the cluster was created again without this manager.
+    /// Returns true if the cluster was recreated without this manager.
     pub(crate) fn is_left_behind(&self) -> bool {
         let manager = self.manager();
         manager.is_some_and(|manager| manager.raft.is_left_behind())
             || self.left_behind.load(Ordering::Relaxed)
     }
 
-    /// The address at which this node's own agent reaches the manager.
+    /// Returns the address that this node's agent uses to reach the local manager.
     pub(crate) fn own_address(&self) -> Option<ManagerAddress> {
         let mut own = self.manager()?.address()?;
         if own.ip().is_unspecified() {
@@ -136,10 +133,10 @@ impl LocalManager {
         Some(ManagerAddress::from_address(own.to_string()))
     }
 
-    /// Starts a manager as `node.pb` says, unless one runs.
+    /// Starts the manager as described by `node.pb`, unless it is already running.
     ///
     /// # Errors
-    /// [`MemberError`]; no manager runs then.
+    /// Returns a [`MemberError`] and leaves the manager stopped.
     pub(crate) async fn start(&self) -> Result<(), MemberError> {
         let _turn = self.turn.lock().await;
         match self.manager() {
@@ -148,35 +145,36 @@ impl LocalManager {
         }
     }
 
-    /// Starts the first manager of a cluster that is new or restored.
+    /// Starts the first manager of a new or restored cluster.
     ///
     /// # Errors
-    /// [`MemberError`]; no manager runs then.
+    /// Returns a [`MemberError`] and leaves the manager stopped.
     pub(crate) async fn start_first(&self, start: Start) -> Result<(), MemberError> {
         let _turn = self.turn.lock().await;
         self.launch(start).await
     }
 
-    /// Starts a new manager and waits until it is in the Raft group. If that is unknown, it asks
-    /// again in the background, as the group may count on its log.
+    /// Starts a new manager and waits for it to join the Raft group. If the outcome is unknown, the
+    /// join is retried in the background, because the group may depend on its log.
     ///
     /// # Errors
-    /// [`MemberError`]; it is not in the group then.
+    /// Returns a [`MemberError`] only if the manager is definitely not in the group.
     pub(crate) async fn join_group(&self) -> Result<(), MemberError> {
         match self.start().await {
             Err(error) if error.may_be_in_group() => {
                 let error = chain_text(&error);
-                tracing::warn!(%error, "this manager may not have joined the Raft group yet; it asks again");
+                tracing::warn!(%error, "this manager may not have joined the Raft group yet; retrying in the \
+                     background");
                 Ok(())
             }
             joined => joined,
         }
     }
 
-    /// Stops the manager, lets `prepare` change `node.pb`, and starts the manager as that says.
+    /// Stops the manager, calls `prepare` to update `node.pb`, and starts the manager again.
     ///
     /// # Errors
-    /// [`MemberError`]; no manager runs then, and the next start uses the log as it is.
+    /// Returns a [`MemberError`] and leaves the manager stopped. The next start uses the log as is.
     pub(crate) async fn restart(
         &self,
         prepare: impl FnOnce() -> Result<(), MemberError>,
@@ -190,7 +188,7 @@ impl LocalManager {
     async fn start_from_files(&self) -> Result<(), MemberError> {
         let file = self.context.node_file()?;
         if file.log_void {
-            // Keys first, as nothing may be written under the earlier ones.
+            // Replace the keys first, because nothing may be written with the old ones.
             self.keys.lock().await.renew_raft_keys(new_raft_keys()?)?;
             self.context.clear_raft_dir()?;
             self.context
@@ -231,7 +229,7 @@ impl LocalManager {
         Ok(manager)
     }
 
-    /// Records that the manager is in the Raft group: it joined, or it is the only one.
+    /// Records that the manager is in the Raft group, after joining or forcing a new cluster.
     fn record_entry(&self, manager: &Manager) -> Result<(), NodeFileError> {
         let incarnation = manager.read(|state| state.cluster().map(|c| c.incarnation));
         match self.context.node_file()?.phase() {
@@ -243,8 +241,8 @@ impl LocalManager {
         }
     }
 
-    /// Refuses to create a new log where there was one: this manager would forget its votes and the
-    /// entries that it confirmed, which the others count on.
+    /// Fails if an existing log has disappeared. With a new log, this manager would forget its
+    /// votes and the entries that it acknowledged, which the other managers rely on.
     fn check_log(&self, start: &Start) -> Result<(), MemberError> {
         let path = self.context.raft_dir();
         match start {
@@ -288,14 +286,14 @@ impl LocalManager {
         })
     }
 
-    /// Stops the manager, if one runs. After this nothing reads or writes its log.
+    /// Stops the manager if it is running. Afterward, nothing reads or writes its log.
     pub(crate) async fn stop(&self) {
         let _turn = self.turn.lock().await;
         self.clear().await;
     }
 
     async fn clear(&self) {
-        // Readers hold it only for the length of a call.
+        // Readers hold the manager only for the duration of a call.
         let manager = self.manager.swap(None);
         *self.trouble.lock() = None;
         if let Some(manager) = manager {
@@ -316,7 +314,7 @@ impl LocalManager {
         self.started.notified().await;
     }
 
-    /// Completes with the cause when a manager ended by itself.
+    /// Completes with the cause if the manager stops unexpectedly.
     pub(crate) fn failure(&self) -> impl Future<Output = Option<String>> + Send + use<> {
         let mut failed = self.failed.subscribe();
         async move {

@@ -1,4 +1,4 @@
-//! This node as a member of a cluster: its agent, and its manager if it is one.
+//! A cluster member, which consists of the node's agent and, on a manager node, its manager.
 
 mod address_change;
 pub(crate) mod engine;
@@ -41,16 +41,16 @@ pub(crate) struct Member {
 }
 
 impl Member {
-    /// Starts the agent and, if none runs yet, the manager of a node with that role.
+    /// Starts the agent. On a manager node, also starts the manager unless it is already running.
     pub(crate) async fn start(local_manager: Arc<LocalManager>) -> Result<Member, MemberError> {
         let context = &local_manager.context;
         match local_manager.is_manager() {
-            // Until it is in the Raft group, it asks for that in the background.
+            // The supervisor keeps trying to join the Raft group in the background.
             true if context.node_file()?.phase() == Phase::JoiningRaft => {}
             true => local_manager.start().await?,
             false => local_manager.clear_former_log().await?,
         }
-        // The manager's start may have changed the file.
+        // Starting the manager may have changed the file.
         let node_file = context.node_file()?;
         let agent = start_agent(&node_file, &local_manager)?;
         let tasks = TaskTracker::new();
@@ -84,15 +84,14 @@ impl Member {
         })
     }
 
-    /// The agent's status.
     pub(crate) fn status(&self) -> watch::Receiver<AgentStatus> {
         self.agent.status()
     }
 
-    /// Makes this manager the only one, with all data in its log; agent and tasks continue.
+    /// Makes this the only manager, keeping all data in its log. The agent and tasks keep running.
     ///
-    /// An interruption leaves the log complete, with either the old members or this one alone. The
-    /// next start continues from there.
+    /// If this is interrupted, the log stays complete and lists either the old members or only this
+    /// one. The next start resumes from there.
     pub(crate) async fn force_new_cluster(
         &mut self,
         context: &Arc<DaemonContext>,
@@ -106,8 +105,8 @@ impl Member {
         };
         if !request.data_path_addr.is_empty() {
             return Err(ClusterError::InvalidArgument(
-                "--data-path-addr cannot be changed with --force-new-cluster, as the containers of this \
-                 node run on: leave it out"
+                "--data-path-addr cannot be changed with --force-new-cluster, because this node's \
+                 containers keep running: omit the flag"
                     .to_owned(),
             ));
         }
@@ -115,12 +114,12 @@ impl Member {
         let mut file = former.clone();
         take_addresses(context, &mut file, request)?;
         file.phase = Phase::ForcingNewCluster.into();
-        // From now on its log is the cluster's, even if it was to join another one without it.
+        // This log now defines the cluster, even if it was about to be discarded for a new join.
         file.log_void = false;
         let prepare = || Ok(context.write_node_file(&file)?);
         if let Err(error) = self.local_manager.restart(prepare).await {
             if matches!(error, MemberError::Manager(StartError::NothingToForce)) {
-                // It keeps asking to join the group.
+                // Go back to trying to join the Raft group.
                 let restored = context.change_node_file(|file| {
                     (file.phase, file.log_void) = (former.phase, former.log_void);
                 });
@@ -134,20 +133,20 @@ impl Member {
         Ok(self.node_file.node_id.clone())
     }
 
-    /// Stops the member. Its tasks continue under their shims, or end with `leave`.
+    /// Stops the member. Its tasks keep running under their shims unless `leave` is set.
     pub(crate) async fn stop(self, leave: bool) {
         self.local_manager.stopped.cancel();
         self.tasks.close();
         self.tasks.wait().await;
         if leave {
-            // Tasks end within their own grace periods.
+            // Each task stops within its own grace period.
             for left in self.agent.leave().await {
                 tracing::warn!("{left}");
             }
         } else {
             self.agent.shutdown().await;
         }
-        // Readers of the API may hold it for a moment; it stops anyway.
+        // API readers may still hold the manager briefly, but it stops regardless.
         self.local_manager.stop().await;
     }
 }
@@ -156,8 +155,8 @@ fn start_agent(
     node_file: &NodeFile,
     local_manager: &Arc<LocalManager>,
 ) -> Result<Agent, MemberError> {
-    // A manager's own agent connects to it directly, whatever address others use. The others help
-    // while it has no leader, and after a demotion.
+    // A manager's agent connects to it directly, regardless of the advertised address. The other
+    // managers are fallbacks for when there is no leader or this node is demoted.
     let mut managers: Vec<ManagerAddress> = node_file.managers.iter().map(Into::into).collect();
     if let Some(own) = local_manager.own_address() {
         managers.retain(|manager| manager.node_id != node_file.node_id);
@@ -177,7 +176,7 @@ fn start_agent(
     Agent::start(config).map_err(MemberError::Agent)
 }
 
-/// Applies the newly requested addresses; without a request they stay as they are.
+/// Applies newly requested addresses. Addresses that weren't specified stay unchanged.
 fn take_addresses(
     context: &DaemonContext,
     file: &mut NodeFile,

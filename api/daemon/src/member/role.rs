@@ -1,5 +1,5 @@
-//! Changes of the node's role: with each new certificate the agent saves an identity here, whose role
-//! is the node's from then on.
+//! Handles role changes. The agent saves each new certificate through this module, and the
+//! certificate's role becomes the node's role.
 
 use std::{io, sync::Arc};
 
@@ -17,8 +17,7 @@ use crate::{
 };
 
 impl LocalManager {
-    /// Promotes this worker. With autolock, all files of the manager are sealed from the first
-    /// write.
+    /// Promotes this worker. With autolock, all manager files are sealed from the first write.
     async fn promote(
         &self,
         credentials: &Arc<NodeCredentials>,
@@ -26,7 +25,7 @@ impl LocalManager {
     ) -> Result<(), MemberError> {
         let file = self.context.node_file()?;
         let remotes = file.remotes();
-        // 1. Do everything that can fail before anything is written.
+        // 1. Do everything that can fail before writing anything.
         let listen_asked = match file.listen_asked.as_str() {
             "" => &file.listen_addr,
             asked => asked,
@@ -37,8 +36,8 @@ impl LocalManager {
         let raft = new_raft_keys()?;
         // 2. Remove the files of an earlier membership.
         self.context.clear_raft_dir()?;
-        // 3. Write its addresses and that it asks to join the group. Until the key file has
-        //    keys for a log, the node is still a worker.
+        // 3. Record the addresses and the pending Raft join. The node remains a worker until the
+        //    key file has Raft keys.
         self.context.change_node_file(|file| {
             file.phase = Phase::JoiningRaft.into();
             file.manager = true;
@@ -46,7 +45,7 @@ impl LocalManager {
             file.advertise_local = is_local(&addresses.advertise);
             file.renewal_due = false;
         })?;
-        // 4. Write all keys in one step.
+        // 4. Write all keys atomically.
         let mut keys = self.keys.lock().await;
         keys.save_trust(trust.pem())?;
         keys.become_manager(credentials.chain_pem(), credentials.key(), raft, unlock)?;
@@ -54,14 +53,14 @@ impl LocalManager {
         Ok(())
     }
 
-    /// Demotes this manager: it stops, then its key file loses the keys of the log, then the log,
-    /// which nothing can open any longer, is removed.
+    /// Demotes this manager: stops it, removes the Raft keys from the key file, and then removes
+    /// the log, which can no longer be decrypted.
     async fn demote(
         &self,
         credentials: &NodeCredentials,
         trust: &TrustBundle,
     ) -> Result<(), MemberError> {
-        // 1. From here on nothing is read or written with the keys of the log.
+        // 1. Stop the manager so that nothing uses the Raft keys.
         self.stop().await;
         {
             // 2. Rewrite the key file.
@@ -72,7 +71,8 @@ impl LocalManager {
         // 3. Remove the log. The next start completes an interrupted removal.
         if let Err(error) = self.context.clear_raft_dir() {
             let error = chain_text(&error);
-            tracing::warn!(%error, "the Raft log of the demoted manager could not be removed; the next start removes it");
+            tracing::warn!(%error, "failed to remove the demoted manager's Raft log; it will be removed at the next \
+                 start");
         }
         self.context.change_node_file(|file| {
             file.phase = Phase::Member.into();
@@ -91,7 +91,7 @@ impl LocalManager {
         }
     }
 
-    /// Saves a renewed certificate for the present role.
+    /// Saves a renewed certificate for the current role.
     async fn renew(
         &self,
         credentials: &NodeCredentials,

@@ -1,5 +1,5 @@
-//! Keeps this node's manager running while the node's role is manager, and has it join the Raft group
-//! again after the others removed it.
+//! Keeps the manager running while the node has the manager role, and adds it back to the Raft
+//! group if the other managers removed it.
 
 use std::{
     sync::{Arc, atomic::Ordering},
@@ -18,20 +18,20 @@ use waxseal_wire::{
 
 use crate::{error::MemberError, files::node_file::Phase, member::local_manager::LocalManager};
 
-/// Delay before a failed start is repeated; it doubles with each failure.
+/// Initial delay before retrying a failed start. It doubles after each failure.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
-/// Interval between checks for a leader. After [`MAX_LEADERLESS_POLLS`] checks without one, the
-/// other managers are asked about this one.
+/// Interval between leader checks. After [`MAX_LEADERLESS_POLLS`] checks without a leader, the
+/// supervisor queries the other managers about this manager's membership.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_LEADERLESS_POLLS: u32 = 3;
-/// Timeout for the answer of one manager.
+/// Timeout for each manager's response.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Starts and stops the manager as the certificate's role changes with a renewal.
+/// Starts or stops the manager when a renewal changes the certificate's role.
 pub(super) struct Supervisor {
     pub(super) local_manager: Arc<LocalManager>,
-    /// The agent's count of renewals.
+    /// The agent's renewal counter.
     pub(super) renewed: watch::Receiver<u64>,
 }
 
@@ -45,7 +45,7 @@ impl Supervisor {
                 Ok(()) => false,
                 Err(error) => {
                     let error = chain_text(&error);
-                    tracing::warn!(%error, "this node's manager does not run; it is started again soon");
+                    tracing::warn!(%error, "this node's manager is not running; retrying shortly");
                     true
                 }
             };
@@ -70,7 +70,7 @@ impl Supervisor {
         let local_manager = &self.local_manager;
         match (local_manager.is_manager(), local_manager.manager()) {
             (true, None) => local_manager.start().await?,
-            // The manager was stopped before a worker's certificate replaced its own.
+            // A demotion stops the manager before it installs the worker certificate.
             (false, Some(_)) => local_manager.stop().await,
             (true, Some(manager)) => {
                 if *manager.raft.leader().borrow() == Leader::None {
@@ -89,8 +89,8 @@ impl Supervisor {
         Ok(())
     }
 
-    /// Asks the other managers about this one. They may have removed it from the group, as when it
-    /// was demoted and promoted again before it noticed.
+    /// Checks this manager's membership with the other managers. They may have removed it from the
+    /// group, for example if it was demoted and promoted again before it noticed.
     async fn check_standing(&self, manager: &Manager) -> Result<(), MemberError> {
         if manager.raft.is_left_behind() {
             self.report_left_behind();
@@ -114,15 +114,15 @@ impl Supervisor {
         match standing(&others, &local_manager.tls, raft_id, incarnation).await {
             Standing::Unknown => {}
             Standing::Member => left_behind.store(false, Ordering::Relaxed),
-            // Its warnings already say that there are two swarms, and how to keep either.
+            // The warnings already explain that there are two swarms and how to keep either one.
             Standing::LeftBehind if manager.raft.has_parted() => {}
             Standing::LeftBehind => self.report_left_behind(),
             Standing::Removed => {
                 tracing::info!(
-                    "the other managers removed this one from the Raft group; it joins again"
+                    "the other managers removed this manager from the Raft group; joining again"
                 );
                 local_manager.stop().await;
-                // As a new member, without the old log.
+                // Join as a new member, without the old log.
                 local_manager.context.change_node_file(|file| {
                     file.phase = Phase::JoiningRaft.into();
                     file.log_void = true;
@@ -133,32 +133,33 @@ impl Supervisor {
         Ok(())
     }
 
-    /// Warns once in the log, and in the node's status for as long as it lasts.
+    /// Logs a warning once, and shows it in the node's status for as long as the condition lasts.
     fn report_left_behind(&self) {
         let left_behind = &self.local_manager.left_behind;
         if !left_behind.swap(true, Ordering::Relaxed) {
             tracing::warn!(
-                "the swarm was created again without this manager, as with `docker swarm init \
-                 --force-new-cluster`; run `docker swarm leave --force` here, then join it again"
+                "the swarm was recreated without this manager, for example with `docker swarm \
+                 init --force-new-cluster`; run `docker swarm leave --force` on this node, then \
+                 join again"
             );
         }
     }
 }
 
-/// The place of a manager without a leader, by the answer of managers that have one.
+/// A leaderless manager's membership status, according to managers that have a leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Standing {
-    /// No manager could answer.
+    /// No manager responded with a status.
     Unknown,
-    /// It is a member of the Raft group.
+    /// The manager is in the Raft group.
     Member,
-    /// It was removed from the Raft group and should join it again.
+    /// The manager was removed from the Raft group and should join it again.
     Removed,
-    /// It belongs to the cluster as it was before it was created again from another manager's data.
+    /// The cluster was recreated from another manager's data, without this manager.
     LeftBehind,
 }
 
-/// Asks the other managers for this one's place. Only a leader answers.
+/// Queries the other managers for this manager's membership status. Only a leader responds.
 async fn standing(
     others: &[String],
     tls: &Arc<LiveTls>,
@@ -170,9 +171,11 @@ async fn standing(
         match tokio::time::timeout(CALL_TIMEOUT, asking).await {
             Ok(Ok(standing)) => return standing,
             Ok(Err(error)) => {
-                tracing::debug!(%manager, %error, "a manager cannot say whether this one is a member");
+                tracing::debug!(%manager, %error, "failed to check Raft membership with another manager");
             }
-            Err(_) => tracing::debug!(%manager, "a manager did not answer in time"),
+            Err(_) => {
+                tracing::debug!(%manager, "timed out checking Raft membership with another manager")
+            }
         }
     }
     Standing::Unknown

@@ -15,14 +15,13 @@ use crate::{
     unlock::{cluster_key::cluster_unlock_state, stores::NotStored},
 };
 
-/// Interval between attempts at a key change that failed.
+/// Delay before retrying a failed key change.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
-/// Interval between checks without a notification, as a state from a snapshot sends none.
+/// Fallback polling interval, because installing a snapshot doesn't send change notifications.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 impl LocalManager {
-    /// Applies the unlock key in the cluster's state to the key file. [`UnlockKeyFollower`] does
-    /// the rest.
+    /// Applies the cluster's unlock key to the key file. [`UnlockKeyFollower`] does the rest.
     pub(crate) async fn apply_unlock_key(&self, manager: &Manager) -> Result<(), MemberError> {
         let applied = self.switch_unlock_key(manager).await;
         self.key_followed.send_replace(());
@@ -43,7 +42,7 @@ impl LocalManager {
             match self.store_next_key(manager, &unlock).await {
                 Ok(()) => break unlock,
                 Err(NotStored::Superseded) => {}
-                // The stores can't get the new key yet, so the key file keeps the one they have.
+                // The stores can't accept the new key yet, so keep using the key that they have.
                 Err(_) => return Ok(()),
             }
         };
@@ -53,14 +52,14 @@ impl LocalManager {
             return Ok(());
         }
         if keys.due(unlock.as_ref())?.renews_tls_key() {
-            // This is recorded before the key file has the new epoch: after a crash between the two
-            // the key is renewed once too often, never once too few.
+            // Record this before the key file gets the new epoch. A crash between the two writes
+            // then causes an extra renewal rather than a missed one.
             self.context
                 .change_node_file(|file| file.renewal_due = true)?;
         }
         let former = keys.unlock_key().map(UnlockKey::duplicate);
         keys.follow(unlock)?;
-        // Without a store to remove it from, the former key is wiped now.
+        // If there is no store to remove the previous key from, it is wiped now.
         let has_stores = self.context.config.live.borrow().unlock.ways().count() > 0;
         if let Some(former) = former.filter(|_| has_stores) {
             self.stores.retire(former);
@@ -71,7 +70,7 @@ impl LocalManager {
     }
 }
 
-/// Carries out the consequences of a changed unlock key: the log under a new DEK, a new TLS key.
+/// Completes an unlock key change by resealing the log with a new DEK and renewing the TLS key.
 pub(super) struct UnlockKeyFollower {
     pub(super) local_manager: Arc<LocalManager>,
     pub(super) renewals: Renewals,
@@ -84,7 +83,8 @@ impl UnlockKeyFollower {
                 Ok(()) => CHECK_INTERVAL,
                 Err(error) => {
                     let error = chain_text(&*error);
-                    tracing::error!(%error, "the keys were not changed with the unlock key; the next attempt follows soon");
+                    tracing::error!(%error, "failed to update this node's keys after the unlock key changed; retrying \
+                         shortly");
                     RETRY_INTERVAL
                 }
             };

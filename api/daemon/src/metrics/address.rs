@@ -2,18 +2,18 @@
 
 use std::{fmt, str::FromStr};
 
-/// Address of the metrics: `HOST:PORT`, or `:PORT` for every address.
+/// Address to serve metrics on: `HOST:PORT`, or `:PORT` for all interfaces.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MetricsAddress {
     pub(super) host: String,
     pub(super) port: u16,
 }
 
-/// A text that is not an address for metrics.
+/// Error for an invalid metrics address.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("`{given}` is no address to serve metrics on")]
+#[error("`{given}` is not a valid metrics address")]
 pub struct NotAnAddress {
-    /// The given text.
+    /// The invalid input.
     pub given: String,
 }
 

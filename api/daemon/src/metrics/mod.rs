@@ -1,9 +1,9 @@
-//! Metrics for Prometheus (`--metrics-addr`).
+//! Prometheus metrics (`--metrics-addr`).
 //!
-//! Names that begin with `swarm_` and `engine_daemon_` have dockerd's meaning, so that its
-//! dashboards and alerts still work; ours begin with `waxseal_`. All values except durations are
-//! read at each request. Labels come from fixed sets, or are this node's own ids; nothing here is
-//! secret.
+//! Metrics named `swarm_*` and `engine_daemon_*` have the same meaning as in dockerd, so existing
+//! dashboards and alerts keep working. Waxseal's own metrics start with `waxseal_`. All values
+//! except durations are read on each request. Labels come from fixed sets or are this node's own
+//! IDs, and nothing here is secret.
 
 mod address;
 mod process;
@@ -25,7 +25,7 @@ use text_format::Page;
 
 use crate::daemon::{Daemon, status::view::View};
 
-/// The page with all metrics.
+/// Renders all metrics.
 fn page(daemon: &Daemon) -> String {
     let mut page = Page::default();
     let view = daemon.view();
@@ -44,7 +44,7 @@ fn page(daemon: &Daemon) -> String {
     page.finish()
 }
 
-/// The host, under dockerd's names.
+/// Adds host metrics, using dockerd's names.
 fn host(page: &mut Page, daemon: &Daemon) {
     let info = &daemon.context.info;
     let help = "The information related to the engine and the OS it is running on";
@@ -63,7 +63,7 @@ fn host(page: &mut Page, daemon: &Daemon) {
     page.gauge("engine_daemon_engine_memory_bytes", help, info.memory_bytes);
 }
 
-/// This node, in any state.
+/// Adds metrics for this node, whatever its state.
 fn node(page: &mut Page, daemon: &Daemon, view: &View, manager: Option<&Manager>) {
     let tls = view.local_manager.as_ref().map(|local| &local.tls);
     let identity = tls.and_then(|tls| tls.identity());
@@ -88,33 +88,34 @@ fn node(page: &mut Page, daemon: &Daemon, view: &View, manager: Option<&Manager>
         (LocalNodeState::Error, "error"),
     ];
     let states = states.map(|(state, word)| (word, u8::from(state == view.state)));
-    let help = "1 for the state that the node is in";
+    let help = "1 for the node's current state, 0 for the other states";
     page.gauges("waxseal_node_state", help, "state", states);
-    let help = "Warnings that waxseal status shows";
+    let help = "Number of warnings shown by waxseal status";
     page.gauge("waxseal_warnings", help, daemon.local_node().warnings.len());
     let ends = identity.map(|identity| ("node", seconds(identity.not_after)));
     let root = tls.map(|tls| tls.trust().not_after());
     let ends = ends
         .into_iter()
         .chain(root.map(|end| ("root", seconds(end))));
-    let help = "When the node's certificate ends, and the first of the roots that it trusts";
+    let help =
+        "Expiration time of the node's certificate and of the trusted root that expires first";
     let name = "waxseal_certificate_expiry_timestamp_seconds";
     page.gauges(name, help, "certificate", ends);
     let Some(agent) = view.agent.as_ref().map(|agent| agent.borrow().clone()) else {
         return;
     };
     if let Some(due) = agent.renewal.due {
-        let help = "When the node renews its certificate next";
+        let help = "Time of the node's next certificate renewal";
         let name = "waxseal_certificate_renewal_timestamp_seconds";
         page.gauge(name, help, seconds(due));
     }
     let help = "Whether the last renewal of the node's certificate failed";
     let failed = u8::from(agent.renewal.error.is_some());
     page.gauge("waxseal_certificate_renewal_failed", help, failed);
-    let help = "Whether a manager holds a session of this node";
+    let help = "Whether this node has a session with a manager";
     let registered = u8::from(agent.session.is_registered());
     page.gauge("waxseal_session_registered", help, registered);
-    let help = "Tasks that run on this node";
+    let help = "Number of tasks running on this node";
     page.gauge("waxseal_node_tasks_running", help, agent.running_tasks);
 }
 
@@ -122,7 +123,7 @@ fn seconds(time: OffsetDateTime) -> i64 {
     time.unix_timestamp()
 }
 
-/// Counts of the cluster's objects, from this manager's own state.
+/// Cluster object counts, from this manager's local state.
 struct Objects {
     nodes: Vec<(&'static str, usize)>,
     tasks: Vec<(&'static str, usize)>,
@@ -135,7 +136,7 @@ struct Objects {
     unused_contents: [(&'static str, usize); UNUSED_DAYS.len()],
 }
 
-/// Ages by which unused secrets and configs are counted.
+/// Age thresholds, in days, for counting unused secrets and configs.
 const UNUSED_DAYS: [(&str, i64); 3] = [("0", 0), ("30", 30), ("90", 90)];
 
 const NODE_STATES: [(NodeState, &str); 4] = [
@@ -210,7 +211,7 @@ fn unused_contents(
     counts
 }
 
-/// Counts each of `words`, including those that never occur.
+/// Counts the occurrences of each state in `words`, including states that never occur.
 fn tally<S: PartialEq, const N: usize>(
     seen: impl Iterator<Item = S>,
     words: [(S, &'static str); N],
@@ -225,7 +226,7 @@ fn tally<S: PartialEq, const N: usize>(
     words.zip(counts).collect()
 }
 
-/// The cluster's objects, under dockerd's names.
+/// Adds cluster object metrics, using dockerd's names.
 fn objects(page: &mut Page, manager: &Manager, now: OffsetDateTime) {
     let objects = manager.read(|state| Objects::count(state, now));
     let help = "Indicates if this manager node is a leader";
@@ -249,10 +250,11 @@ fn objects(page: &mut Page, manager: &Manager, now: OffsetDateTime) {
         let help = format!("The number of {kind} in the cluster object store");
         page.gauge(&format!("swarm_manager_{kind}_total"), &help, count);
     }
-    let help = "Tasks without the present versions of all their secrets and configs";
+    let help =
+        "Number of tasks that don't have the current version of all their secrets and configs";
     let count = objects.tasks_with_earlier_versions;
     page.gauge("waxseal_tasks_with_earlier_secrets", help, count);
-    let help = "Secrets and configs that nobody has used for so many days";
+    let help = "Number of secrets and configs that have been unused for at least this many days";
     page.gauges(
         "waxseal_unused_secrets",
         help,
@@ -264,11 +266,11 @@ fn objects(page: &mut Page, manager: &Manager, now: OffsetDateTime) {
         .read(State::last_backup_at)
         .map_or(0, |at| at.seconds);
     page.gauge("waxseal_last_backup_timestamp_seconds", help, last_backup);
-    let help = "Managers, by what the leader says of them";
+    let help = "Number of managers by reachability, as seen by the leader";
     page.gauges("waxseal_managers", help, "reachability", objects.managers);
 }
 
-/// Durations, under dockerd's names.
+/// Adds duration histograms, using dockerd's names.
 fn durations(page: &mut Page, measured: &Measured) {
     let timings = &measured.timings;
     for (name, help, durations) in [
@@ -314,7 +316,7 @@ fn durations(page: &mut Page, measured: &Measured) {
         ),
         (
             "waxseal_disk_sync_seconds",
-            "How long the disk takes for a write to the log with its sync",
+            "Time taken to write and sync the Raft log",
             &measured.syncs,
         ),
     ] {
@@ -322,20 +324,17 @@ fn durations(page: &mut Page, measured: &Measured) {
     }
 }
 
-/// The Raft group as this manager sees it.
+/// Adds metrics for the Raft group as this manager sees it.
 fn raft(page: &mut Page, manager: &Manager, measured: &Measured) {
     let has_leader = *manager.raft.leader().borrow() != Leader::None;
     let help = "Whether this manager knows of a leader";
     page.gauge("waxseal_raft_has_leader", help, u8::from(has_leader));
     let voters = manager.raft.members().iter().filter(|of| of.voter).count();
-    let help = "Managers that vote; more than half must be up";
+    let help = "Number of voting managers, of which more than half must be up";
     page.gauge("waxseal_raft_voters", help, voters);
-    page.gauge(
-        "waxseal_raft_term",
-        "The term of the Raft group",
-        measured.term,
-    );
-    let help = "The last entry of the log, the last one applied, and the last one in a snapshot";
+    page.gauge("waxseal_raft_term", "Current Raft term", measured.term);
+    let help =
+        "Index of the last log entry, the last applied entry, and the last entry in a snapshot";
     let indexes = [
         ("last", measured.last_log_index),
         ("applied", measured.applied_index),
@@ -343,14 +342,14 @@ fn raft(page: &mut Page, manager: &Manager, measured: &Measured) {
     ];
     page.gauges("waxseal_raft_log_index", help, "entry", indexes);
     if let Some(sessions) = measured.sessions {
-        let help = "Nodes that hold a session; the leader alone tells";
+        let help = "Number of nodes with a session, reported only by the leader";
         page.gauge("waxseal_sessions", help, sessions);
     }
-    let help = "Whether the disk has room for whatever may be proposed";
+    let help = "Whether the disk has enough space for any command";
     page.gauge("waxseal_disk_has_room", help, u8::from(measured.has_room));
 }
 
-/// Sealed records and files.
+/// Adds metrics for sealed records and files.
 fn sealed(page: &mut Page, manager: &Manager, measured: &Measured) {
     let memory = manager.read(State::sealed_bytes);
     let places = [
@@ -358,12 +357,12 @@ fn sealed(page: &mut Page, manager: &Manager, measured: &Measured) {
         ("log", measured.log_bytes),
         ("snapshot", measured.snapshot_bytes),
     ];
-    let help = "Sealed bytes: secrets in memory, the log and the newest snapshot on disk";
+    let help = "Encrypted bytes: secrets in memory, and the log and latest snapshot on disk";
     page.gauges("waxseal_sealed_bytes", help, "place", places);
-    let help = "Sealed bytes written to the log since the manager started";
+    let help = "Encrypted bytes written to the log since the manager started";
     let written = measured.written_bytes;
     page.counter("waxseal_sealed_written_bytes_total", help, written);
-    let help = "Whether the key of secrets in memory is out of reach for root (memfd_secret)";
+    let help = "Whether the key for secrets in memory is hidden from root (memfd_secret)";
     let hidden = u8::from(manager.read(State::vault_weakness).is_none());
     page.gauge("waxseal_memory_key_hidden", help, hidden);
 }

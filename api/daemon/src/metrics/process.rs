@@ -1,4 +1,4 @@
-//! Metrics of the process, under the names of Prometheus' client libraries.
+//! Process metrics, using the same names as the Prometheus client libraries.
 
 use std::fs;
 
@@ -9,7 +9,7 @@ use super::text_format::Page;
 /// The kernel's unit of time in `/proc/PID/stat` (USER_HZ).
 const TICKS_PER_SECOND: f64 = 100.0;
 
-/// Adds the kernel's figures for this process; missing ones are left out.
+/// Adds the kernel's statistics for this process, omitting any that are unavailable.
 pub(super) fn describe(page: &mut Page, started_at: i64) {
     if let Some(seconds) = cpu_seconds(&fs::read_to_string("/proc/self/stat").unwrap_or_default()) {
         let help = "Total user and system CPU time spent in seconds.";
@@ -36,15 +36,15 @@ pub(super) fn describe(page: &mut Page, started_at: i64) {
     page.gauge("process_start_time_seconds", help, started_at);
 }
 
-/// `utime` and `stime` of `/proc/PID/stat`, fields 14 and 15. The second field, the program's name,
-/// may contain blanks and parentheses.
+/// Returns the sum of `utime` and `stime`, fields 14 and 15 of `/proc/PID/stat`. The second field
+/// is the program name, which may contain spaces and parentheses.
 fn cpu_seconds(stat: &str) -> Option<f64> {
     let mut fields = stat.rsplit_once(')')?.1.split_ascii_whitespace().skip(11);
     let mut ticks = || fields.next()?.parse::<f64>().ok();
     Some((ticks()? + ticks()?) / TICKS_PER_SECOND)
 }
 
-/// A value of `/proc/PID/status`, which is in KiB.
+/// Reads a KiB value from `/proc/PID/status` and converts it to bytes.
 fn memory_bytes(status: &str, name: &str) -> Option<u64> {
     let line = status.lines().find_map(|line| line.strip_prefix(name))?;
     let kib: u64 = line.trim().strip_suffix(" kB")?.parse().ok()?;

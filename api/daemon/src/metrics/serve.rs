@@ -14,17 +14,17 @@ use crate::{
     sockets::{SocketError, listen_on},
 };
 
-/// Limit on open connections; more scrapers wait in the socket's backlog.
+/// Maximum number of open connections. Additional scrapers wait in the socket's backlog.
 const CONNECTIONS: usize = 32;
-/// Timeout for a connection without a request; scrapers call at least once a minute.
+/// Timeout for an idle connection. Scrapers send a request at least once a minute.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(150);
-/// Limit for a request head, which has a few lines.
+/// Maximum size of the request headers, which are normally only a few lines.
 const MAX_HEAD_BYTES: usize = 16 << 10;
-/// Delay after a failed accept (out of descriptors).
+/// Delay after a failed accept, such as when file descriptors run out.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 impl MetricsAddress {
-    /// Listens on the address; without a host on every address, IPv4 and IPv6.
+    /// Listens on the address. Without a host, listens on all IPv4 and IPv6 addresses.
     async fn listen(&self) -> io::Result<TcpListener> {
         let host = match self.host.as_str() {
             "" => "::",
@@ -37,7 +37,7 @@ impl MetricsAddress {
 /// Serves metrics on the configured address until the returned value is dropped.
 ///
 /// # Errors
-/// [`SocketError::Metrics`].
+/// Returns [`SocketError::Metrics`] if the address can't be bound.
 pub(crate) async fn serve(
     daemon: &Arc<Daemon>,
 ) -> Result<Option<AbortOnDropHandle<()>>, SocketError> {
@@ -75,13 +75,13 @@ async fn accept(listener: TcpListener, daemon: Arc<Daemon>) {
                     .serve_connection(TokioIo::new(stream), service);
                 connections.spawn(async move {
                     if let Err(error) = connection.await {
-                        tracing::debug!(%error, "a connection for metrics ended early");
+                        tracing::debug!(%error, "a metrics connection closed unexpectedly");
                     }
                     drop(slot);
                 });
             }
             Err(error) => {
-                tracing::warn!(%error, "cannot accept a connection for metrics");
+                tracing::warn!(%error, "failed to accept a metrics connection");
                 tokio::time::sleep(ACCEPT_PAUSE).await;
             }
         }

@@ -1,29 +1,26 @@
-//! Prometheus' text format, version 0.0.4, which dockerd sends and every scraper reads.
+//! The Prometheus text format, version 0.0.4, which dockerd uses and every scraper supports.
 
 use std::fmt::{Display, Write};
 
 use waxseal_raft_store::Durations;
 
-/// Content type of the page.
 pub(super) const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
-/// A page of metrics under construction.
+/// Builder for a metrics page.
 #[derive(Debug, Default)]
 pub(super) struct Page(String);
 
 impl Page {
-    /// Returns the text.
     pub(super) fn finish(self) -> String {
         self.0
     }
 
-    /// A value that can rise and fall.
     pub(super) fn gauge(&mut self, name: &str, help: &str, value: impl Display) {
         self.family(name, "gauge", help);
         self.sample(name, &[], value);
     }
 
-    /// A gauge with one value for each value of a label.
+    /// Adds a gauge with one sample for each label value.
     pub(super) fn gauges<V: Display>(
         &mut self,
         name: &str,
@@ -37,19 +34,18 @@ impl Page {
         }
     }
 
-    /// Facts, as labels of a value that is always 1.
+    /// Adds an info metric, which carries its data in labels and always has the value 1.
     pub(super) fn facts(&mut self, name: &str, help: &str, labels: &[(&str, &str)]) {
         self.family(name, "gauge", help);
         self.sample(name, labels, 1);
     }
 
-    /// A value that only rises while the process runs.
     pub(super) fn counter(&mut self, name: &str, help: &str, value: impl Display) {
         self.family(name, "counter", help);
         self.sample(name, &[], value);
     }
 
-    /// A histogram of durations, in seconds.
+    /// Adds a histogram of durations, in seconds.
     pub(super) fn histogram(&mut self, name: &str, help: &str, durations: &Durations) {
         self.family(name, "histogram", help);
         let bucket = format!("{name}_bucket");
@@ -58,8 +54,7 @@ impl Page {
             self.sample(&bucket, &[("le", &bound.as_secs_f64().to_string())], count);
             most = count;
         }
-        // Durations that are added meanwhile must not make the last bucket smaller than the one
-        // before.
+        // Concurrent updates must not make the `+Inf` bucket smaller than the previous one.
         let count = durations.count().max(most);
         self.sample(&bucket, &[("le", "+Inf")], count);
         let total = durations.total().as_secs_f64();
@@ -84,12 +79,12 @@ impl Page {
     }
 
     fn line(&mut self, line: std::fmt::Arguments<'_>) {
-        // Writing to memory does not fail.
+        // Writing to a `String` can't fail.
         let _ = writeln!(self.0, "{line}");
     }
 }
 
-/// Escapes the value of a label for its quotes.
+/// Escapes a label value for use in quotes.
 fn escaped(value: &str) -> String {
     value
         .replace('\\', "\\\\")

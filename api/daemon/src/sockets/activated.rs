@@ -1,5 +1,5 @@
-//! Sockets that systemd holds and passes to the daemon (`-H fd://`). They outlive a
-//! restart of the daemon, so that a container which has mounted one can still use it.
+//! Sockets that systemd holds and passes to the daemon (`-H fd://`). They survive daemon restarts,
+//! so containers that mount them keep working.
 
 use std::{
     io,
@@ -13,14 +13,14 @@ use tokio::net::UnixListener;
 
 use super::SocketError;
 
-/// A passed socket, with its path if it has one.
+/// A socket from systemd, with its path if it has one.
 pub(crate) type Activated = (Option<PathBuf>, UnixListener);
 
-/// Takes all passed sockets.
+/// Takes ownership of all sockets that systemd passed.
 ///
 /// # Errors
-/// [`SocketError::NotActivated`] if there are none and one is required, [`SocketError::Activated`] if
-/// one is no unix socket.
+/// Returns [`SocketError::NotActivated`] if a socket is required but none was passed, or
+/// [`SocketError::Activated`] if one is not a Unix socket.
 pub(crate) fn take(is_required: bool) -> Result<Vec<Activated>, SocketError> {
     let mut passed = ListenFd::from_env();
     if is_required && passed.len() == 0 {
@@ -37,7 +37,7 @@ pub(crate) fn take(is_required: bool) -> Result<Vec<Activated>, SocketError> {
 }
 
 fn prepare(listener: StdUnixListener) -> io::Result<Activated> {
-    // Tasks must not inherit it.
+    // Tasks must not inherit the socket.
     fcntl_setfd(&listener, FdFlags::CLOEXEC)?;
     listener.set_nonblocking(true)?;
     let address = listener.local_addr()?;

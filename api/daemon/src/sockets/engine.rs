@@ -1,5 +1,5 @@
-//! The socket of this host's Docker Engine, which must not be one that the daemon serves: each request
-//! would be passed on to the daemon itself, without an end.
+//! Locates the Docker Engine's socket. It must not be one of the daemon's own sockets, or the
+//! daemon would forward each request to itself in an endless loop.
 
 use std::{
     fs,
@@ -9,13 +9,14 @@ use std::{
 
 use super::SocketError;
 
-/// Where Docker Engines listen by default.
+/// The socket that Docker Engine listens on by default.
 pub const ENGINE_SOCKET_USUAL: &str = "/run/docker.sock";
-/// Where an engine listens that `waxseal engine attach` has put behind the daemon.
+/// The socket that the engine listens on after `waxseal engine attach`.
 pub const ENGINE_SOCKET_BEHIND: &str = "/run/docker-engine.sock";
 
-/// The engine's socket by its setting. If systemd has given the usual one to the daemon, the engine is
-/// behind it; so the same setting holds before and after `waxseal engine attach`.
+/// Resolves the `--engine` setting. If systemd passed the standard socket to the daemon, this
+/// returns the alternate socket, so the same setting works before and after `waxseal engine
+/// attach`.
 pub(crate) fn behind_activated(setting: PathBuf, activated: &[PathBuf]) -> PathBuf {
     let is_usual = is_same(&setting, Path::new(ENGINE_SOCKET_USUAL));
     match is_usual && activated.iter().any(|own| is_same(own, &setting)) {
@@ -24,10 +25,10 @@ pub(crate) fn behind_activated(setting: PathBuf, activated: &[PathBuf]) -> PathB
     }
 }
 
-/// Checks the engine's socket against the daemon's `own`, which exist.
+/// Checks that the engine's socket is not among the daemon's `own` sockets, which must exist.
 ///
 /// # Errors
-/// [`SocketError::OwnEngine`].
+/// Returns [`SocketError::OwnEngine`] if it is.
 pub(crate) fn check_apart(engine: &Path, own: &[PathBuf]) -> Result<(), SocketError> {
     match own.iter().any(|own| is_same(own, engine)) {
         true => Err(SocketError::OwnEngine {
@@ -37,7 +38,7 @@ pub(crate) fn check_apart(engine: &Path, own: &[PathBuf]) -> Result<(), SocketEr
     }
 }
 
-/// Returns true for two names of one existing file.
+/// Returns true if both paths refer to the same existing file.
 fn is_same(one: &Path, other: &Path) -> bool {
     let id = |path| fs::metadata(path).ok().map(|file| (file.dev(), file.ino()));
     id(one).is_some_and(|one| Some(one) == id(other))

@@ -1,4 +1,4 @@
-//! The sockets of the Engine API.
+//! Engine API sockets.
 
 pub(crate) mod activated;
 pub(crate) mod engine;
@@ -14,12 +14,12 @@ use std::{
 use rustix::fs::Gid;
 use tokio::net::{TcpListener, UnixListener, UnixStream, lookup_host};
 
-/// Owner and group may call, and every caller is root on this cluster.
+/// Only the owner and group can connect, because every client has root access to the cluster.
 const MODE: u32 = 0o660;
-/// The group of dockerd's own socket, so that its users and scripts keep their access.
+/// The same group as dockerd's socket, so that existing users and scripts keep their access.
 const DEFAULT_GROUP: &str = "docker";
 
-/// Reasons why a socket cannot be served.
+/// Errors from setting up a socket.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum SocketError {
@@ -31,29 +31,28 @@ pub enum SocketError {
         /// The cause.
         source: io::Error,
     },
-    /// The daemon was not started by systemd with sockets.
+    /// systemd didn't pass any sockets to the daemon.
     #[error(
-        "-H fd:// serves the sockets that systemd passes, and it passed none; start waxseal.socket \
-         with systemctl, or name a socket with -H unix:///PATH"
+        "-H fd:// requires sockets from systemd, but none were passed; start waxseal.socket with \
+         systemctl, or specify a socket with -H unix:///PATH"
     )]
     NotActivated,
-    /// A passed socket cannot be served.
-    #[error(
-        "a socket that systemd passed cannot be served; ListenStream= of its unit must be a path"
-    )]
+    /// A socket from systemd cannot be served.
+    #[error("cannot serve a socket that systemd passed; ListenStream= in its unit must be a path")]
     Activated {
         /// The cause.
         source: io::Error,
     },
-    /// Another process answers there.
-    #[error("{} is served by another process; stop it or choose another path with -H", path.display())]
+    /// Another process is listening on the path.
+    #[error("{} is in use by another process; stop it or choose another path with -H", path.display())]
     InUse {
         /// The socket.
         path: PathBuf,
     },
-    /// The socket that is named for the engine is the daemon's own.
+    /// The configured engine socket is the daemon's own socket.
     #[error(
-        "the Docker Engine's socket {} is that of this daemon itself; name the engine's own with --engine",
+        "the Docker Engine socket {} is this daemon's own socket; specify the engine's socket \
+         with --engine",
         path.display()
     )]
     OwnEngine {
@@ -68,7 +67,7 @@ pub enum SocketError {
         /// The cause.
         source: io::Error,
     },
-    /// The address of metrics cannot be used.
+    /// The metrics address cannot be used.
     #[error("cannot serve metrics on {address}; choose another address with --metrics-addr")]
     Metrics {
         /// The address.
@@ -76,19 +75,19 @@ pub enum SocketError {
         /// The cause.
         source: io::Error,
     },
-    /// There is no such group.
-    #[error("there is no group {group}; create it or choose another with --group")]
+    /// The group doesn't exist.
+    #[error("group {group} does not exist; create it or choose another with --group")]
     Group {
         /// The requested group.
         group: String,
     },
 }
 
-/// Listens on a path and replaces the socket of a dead process. Without a `group` the socket gets
-/// the group of dockerd's socket, or the daemon's own if there is no such group.
+/// Listens on a path, replacing a stale socket. Without `group`, the socket belongs to the `docker`
+/// group, or to the daemon's group if that doesn't exist.
 ///
 /// # Errors
-/// [`SocketError`].
+/// Returns a [`SocketError`].
 pub(crate) async fn listen(path: &Path, group: Option<&str>) -> Result<UnixListener, SocketError> {
     let io = |source| SocketError::Io {
         path: path.to_owned(),
@@ -110,7 +109,7 @@ pub(crate) async fn listen(path: &Path, group: Option<&str>) -> Result<UnixListe
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
         Err(error) => return Err(io(error)),
     }
-    // Nobody else may connect before owner and mode are set.
+    // Keep other users from connecting until the owner and mode are set.
     let former = rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o177));
     let listener = UnixListener::bind(path);
     rustix::process::umask(former);
@@ -130,20 +129,20 @@ fn give(path: &Path, gid: u32) -> io::Result<()> {
     Ok(rustix::fs::chown(path, None, Some(Gid::from_raw(gid)))?)
 }
 
-/// Without that group, or the right to set it, only the daemon's user can use the socket.
+/// Assigns the socket to the `docker` group. If that fails, it keeps the daemon's group.
 fn give_by_default(path: &Path) {
     let given = group_id(DEFAULT_GROUP)
         .map_err(|error| error.to_string())
         .and_then(|gid| give(path, gid).map_err(|error| error.to_string()));
     if let Err(reason) = given {
-        tracing::info!(socket = %path.display(), reason, "the API socket has the daemon's own group");
+        tracing::info!(socket = %path.display(), reason, "could not assign the API socket to the docker group; keeping the daemon's group");
     }
 }
 
 /// Listens on a TCP address, `host:port`.
 ///
 /// # Errors
-/// [`SocketError::Tcp`].
+/// Returns [`SocketError::Tcp`].
 pub(crate) async fn listen_tcp(address: &str) -> Result<TcpListener, SocketError> {
     let failed = |source| SocketError::Tcp {
         address: address.to_owned(),
@@ -158,15 +157,18 @@ pub(crate) async fn listen_tcp(address: &str) -> Result<TcpListener, SocketError
     listen_on(host, port).await.map_err(failed)
 }
 
-/// Listens for other managers. Of a name with several addresses it takes the first that this host
-/// has, IPv4 before IPv6.
+/// Listens on a host and port. If the host resolves to several addresses, uses the first address
+/// that can be bound, preferring IPv4.
 ///
 /// # Errors
-/// The system's error, with the text of a Docker Engine.
+/// Returns the system error, formatted like Docker Engine's.
 pub(crate) async fn listen_on(host: &str, port: u16) -> io::Result<TcpListener> {
     let mut found: Vec<_> = lookup_host((host, port)).await?.collect();
     found.sort_by_key(SocketAddr::is_ipv6);
-    let mut failure = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
+    let mut failure = io::Error::new(
+        io::ErrorKind::NotFound,
+        "the hostname did not resolve to any address",
+    );
     for address in found {
         match waxseal_wire::listen(address) {
             Ok(listener) => return Ok(listener),
@@ -181,7 +183,7 @@ pub(crate) async fn listen_on(host: &str, port: u16) -> io::Result<TcpListener> 
     Err(failure)
 }
 
-/// The id of a group, given as a number or a name of `/etc/group`.
+/// Resolves a group, given as a GID or as a name in `/etc/group`.
 fn group_id(group: &str) -> Result<u32, SocketError> {
     if let Ok(gid) = group.parse() {
         return Ok(gid);

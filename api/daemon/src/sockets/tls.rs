@@ -27,60 +27,58 @@ use waxseal_ca::{
 };
 use zeroize::Zeroizing;
 
-/// Files of mutual TLS: the CAs of clients, and the daemon's own certificate.
+/// The files for mutual TLS: the client CAs and the daemon's own certificate and key.
 #[derive(Clone, Debug)]
 pub struct TlsFiles {
-    /// CAs whose client certificates are accepted. They include the cluster's root only if this
-    /// file does: every holder of a certificate below one of them has full access, which nodes
-    /// should not have.
+    /// CAs whose client certificates are accepted. The cluster's root is trusted only if it is in
+    /// this file, because these clients get full access, which nodes should not have.
     pub ca: PathBuf,
-    /// The daemon's certificate, and the intermediates up to its CA.
+    /// The daemon's certificate, followed by any intermediates.
     pub cert: PathBuf,
-    /// Its key.
+    /// The daemon's private key.
     pub key: PathBuf,
 }
 
-/// Reasons why the API cannot be served over TCP.
+/// Errors from setting up TLS for the API.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum TlsError {
     /// A file cannot be read.
-    #[error("{flag} {} cannot be read", path.display())]
+    #[error("cannot read {flag} {}", path.display())]
     Read {
-        /// The flag that names it.
+        /// The flag that specifies the file.
         flag: &'static str,
         /// The file.
         path: PathBuf,
         /// The cause.
         source: std::io::Error,
     },
-    /// A file's content cannot be used.
-    #[error("{flag} {} cannot be used", path.display())]
+    /// A file's contents are invalid.
+    #[error("cannot use {flag} {}", path.display())]
     Content {
-        /// The flag that names it.
+        /// The flag that specifies the file.
         flag: &'static str,
         /// The file.
         path: PathBuf,
-        /// The fault in its content.
+        /// The problem with the contents.
         source: ImportError,
     },
-    /// A certificate in `--tlscacert` is not a CA's. The holder of its key would be treated as a
-    /// CA.
+    /// `--tlscacert` contains a non-CA certificate, whose key holder would be treated as a CA.
     #[error(
-        "--tlscacert {}: certificate {position} is not a CA's; give those of the CAs that sign \
-         clients' certificates",
+        "--tlscacert {}: certificate {position} is not a CA certificate; include only the CAs \
+         that sign client certificates",
         path.display()
     )]
     NotACa {
         /// The file.
         path: PathBuf,
-        /// Its position, from 1.
+        /// The certificate's position in the file, starting at 1.
         position: usize,
     },
-    /// No CA is valid now, so no client could be verified.
+    /// None of the CAs are currently valid, so no client could be verified.
     #[error(
-        "--tlscacert {} holds no CA certificate that is valid now, {now}; compare the host's \
-         clock, or give one that is",
+        "--tlscacert {} has no CA certificate that is valid at the current time, {now}; check the \
+         host's clock, or provide a valid CA certificate",
         path.display()
     )]
     NoneValid {
@@ -89,17 +87,17 @@ pub enum TlsError {
         /// The time of the check.
         now: OffsetDateTime,
     },
-    /// The files do not match, or no client could be verified with them.
-    #[error("the files of --tlscacert, --tlscert and --tlskey cannot be used together")]
+    /// The files don't match each other or can't be used to verify clients.
+    #[error("the files in --tlscacert, --tlscert, and --tlskey cannot be used together")]
     Config(#[source] Box<dyn std::error::Error + Send + Sync>),
 }
 
 impl TlsFiles {
-    /// The server's configuration of mutual TLS 1.3, and of 1.2 if that is allowed. There is no
-    /// resumption, so each connection is verified.
+    /// Builds the server configuration for mutual TLS 1.3, and 1.2 if allowed. Session resumption
+    /// is disabled so that every connection is verified.
     ///
     /// # Errors
-    /// [`TlsError`].
+    /// Returns a [`TlsError`].
     pub fn load(
         &self,
         clock: Arc<dyn Clock>,
@@ -126,15 +124,16 @@ impl TlsFiles {
         Ok(Arc::new(server))
     }
 
-    /// The daemon's chain, its own certificate first, and its key.
+    /// Loads the daemon's certificate chain, leaf first, and its key.
     fn identity(&self) -> Result<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>), TlsError> {
         let flag = "--tlskey";
         let certificates = certificates("--tlscert", &self.cert)?;
         let file = read(flag, &self.key)?;
         if is_open(&self.key) {
-            // A Docker Engine accepts it as well.
+            // Only warn, because Docker Engine also accepts such a file.
             let path = self.key.display();
-            tracing::warn!(%path, "{flag} may be read by others than its owner; run `chmod 600` on it");
+            tracing::warn!(%path, "the {flag} file is accessible to users other than its owner; run `chmod 600` on \
+                 it");
         }
         let (key, chain) = import::tls_identity(&file, &certificates)
             .map_err(|error| content(flag, &self.key, error))?;
@@ -156,7 +155,7 @@ impl TlsFiles {
             };
             if !certificate.is_valid_at(now) {
                 let path = self.ca.display();
-                tracing::warn!(%path, position, "a CA of --tlscacert is not valid now");
+                tracing::warn!(%path, position, "a CA certificate in --tlscacert is not currently valid");
             }
             let mut root = RootCertStore::empty();
             root.add(ca.clone()).map_err(|error| config(error.into()))?;
@@ -180,7 +179,7 @@ impl TlsFiles {
     }
 }
 
-/// A CA of `--tlscacert`.
+/// A CA from `--tlscacert`.
 #[derive(Debug)]
 struct Anchor {
     der: CertificateDer<'static>,
@@ -188,7 +187,7 @@ struct Anchor {
     verifier: Arc<dyn ClientCertVerifier>,
 }
 
-/// Verifies clients against the CAs that are valid at that time, as webpki does not check that.
+/// Verifies clients against only the currently valid CAs. webpki doesn't check a root's validity.
 #[derive(Debug)]
 struct Anchors {
     anchors: Vec<Anchor>,
@@ -228,8 +227,8 @@ impl ClientCertVerifier for Anchors {
             if !anchor.certificate.is_valid_at(time) {
                 continue;
             }
-            // The holder of the CA's key could sign a certificate for it, and a Docker Engine
-            // accepts a self-signed one that is in the file. The handshake proves the key.
+            // Accept the CA certificate itself, as Docker Engine does. The handshake proves that
+            // the client has the CA's key, so it could issue itself a certificate anyway.
             if anchor.der == *end_entity {
                 return Ok(ClientCertVerified::assertion());
             }
@@ -242,7 +241,7 @@ impl ClientCertVerifier for Anchors {
             let verify = &anchor.verifier;
             match verify.verify_client_cert(end_entity, intermediates, now) {
                 Ok(verified) => return Ok(verified),
-                // The error of the CA that signed it is more useful than that another did not.
+                // Prefer the error from the issuing CA to "unknown issuer" from the others.
                 Err(error) if error != unknown() => refusal = error,
                 Err(_) => {}
             }
@@ -283,7 +282,7 @@ fn read(flag: &'static str, path: &Path) -> Result<Zeroizing<Vec<u8>>, TlsError>
     let read = || {
         let file = std::fs::File::open(path)?;
         let most = MAX_FILE_BYTES as u64;
-        // The buffer has the full size at once; one that grows leaves copies of a key.
+        // Preallocate the buffer, because growing it would leave copies of a key behind.
         let size = file.metadata()?.len().min(most);
         let mut bytes = Zeroizing::new(Vec::with_capacity(usize::try_from(size + 1).unwrap_or(0)));
         file.take(most + 1).read_to_end(&mut bytes)?;
@@ -335,7 +334,7 @@ mod tests {
         }
     }
 
-    /// A root, and a client certificate below it with its key, in PEM.
+    /// Returns a root CA and a PEM client certificate that it issued, including the client's key.
     fn authority(now: OffsetDateTime) -> (RootAuthority, String) {
         let root = RootAuthority::generate(now).unwrap();
         let key = NodeKey::generate().unwrap();
@@ -376,7 +375,7 @@ mod tests {
                 "{refused}"
             );
         }
-        // One expired CA among several does not prevent a start.
+        // One expired CA among several doesn't prevent startup.
         let later = now + time::Duration::days(30 * 365);
         let (young, _) = authority(later);
         let both = format!("{}{}", root.cert_pem(), young.cert_pem());
@@ -399,7 +398,7 @@ mod tests {
             anchors.verify_client_cert(&client, &[], at).map(drop)
         };
         assert_eq!(verify(now), Ok(()));
-        // A self-signed certificate that is in the file itself.
+        // The client presents a self-signed certificate that is itself in the CA file.
         let own = CertificateDer::from_pem_slice(root.cert_pem().as_bytes()).unwrap();
         let at = |seconds| UnixTime::since_unix_epoch(std::time::Duration::from_secs(seconds));
         let seconds = u64::try_from(now.unix_timestamp()).unwrap();

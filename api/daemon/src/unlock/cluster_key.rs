@@ -7,45 +7,44 @@ use waxseal_ca::{Clock, LiveTls, NodeCredentials, TrustBundle};
 use waxseal_cluster::{State, Wiped};
 use waxseal_wire::{Credentials, ManagerChannel, engine_text, waxseal::UnlockKeyRequest};
 
-/// Attempts to get the unlock key from the known managers, as the leader may be changing.
+/// Number of attempts to fetch the unlock key, since a leader change may be in progress.
 const MAX_ROUNDS: u32 = 5;
 const ROUND_INTERVAL: Duration = Duration::from_secs(1);
-/// Timeout for one call.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Reasons why a new manager has no unlock key, without which it must not write its first file.
+/// Errors from fetching the unlock key. A new manager must not write any files without it.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub(crate) enum FetchKeyError {
-    /// No manager returned it.
     #[error(
-        "no manager gave the cluster's unlock key: {last}; see that the managers have a leader"
+        "failed to get the cluster's unlock key from any manager: {last}; make sure that the \
+         managers have a leader"
     )]
     NoAnswer {
-        /// The last manager's answer.
+        /// The error from the last manager that was tried.
         last: String,
     },
-    /// The key from a manager is malformed.
     #[error(
-        "the unlock key that the managers gave is malformed; rotate it on a manager with `docker swarm unlock-key --rotate`"
+        "the unlock key received from the managers is malformed; rotate it on a manager with \
+         `docker swarm unlock-key --rotate`"
     )]
     Malformed,
 }
 
-/// Asks managers for the unlock key, with a manager's certificate that is not on disk yet.
+/// Fetches the unlock key from the managers, using a manager certificate that isn't saved yet.
 pub(crate) async fn fetch_unlock_key(
     managers: &[String],
     trust: &Arc<TrustBundle>,
     credentials: &Arc<NodeCredentials>,
     clock: &Arc<dyn Clock>,
 ) -> Result<UnlockState, FetchKeyError> {
-    // The node's own TLS gets this certificate only once its keys are on disk.
+    // The node's own TLS state gets this certificate only after its keys are on disk.
     let tls = LiveTls::new(
         Arc::clone(trust),
         Some(Arc::clone(credentials)),
         Arc::clone(clock),
     );
-    let mut last = "no manager is known".to_owned();
+    let mut last = "no managers are known".to_owned();
     for round in 0..MAX_ROUNDS {
         if round > 0 {
             tokio::time::sleep(ROUND_INTERVAL).await;
@@ -65,7 +64,7 @@ pub(crate) async fn fetch_unlock_key(
     Err(FetchKeyError::NoAnswer { last })
 }
 
-/// The bytes of the key, none while autolock is off, and its epoch.
+/// Requests the key and its epoch from one manager. The key is empty while autolock is off.
 async fn ask(manager: &str, tls: &Arc<LiveTls>) -> Result<(Wiped, u64), String> {
     let channel = ManagerChannel::dial(manager, Credentials::Member(tls))
         .await
@@ -75,7 +74,7 @@ async fn ask(manager: &str, tls: &Arc<LiveTls>) -> Result<(Wiped, u64), String> 
     let record = match tokio::time::timeout(CALL_TIMEOUT, asking).await {
         Ok(Ok(answer)) => answer.into_inner().unlock_key.unwrap_or_default(),
         Ok(Err(status)) => return Err(engine_text(&status)),
-        Err(_) => return Err(format!("the manager at {manager} did not answer in time")),
+        Err(_) => return Err(format!("the manager at {manager} did not respond in time")),
     };
     let key = match record.key.is_empty() {
         true => Wiped::default(),
@@ -87,7 +86,7 @@ async fn ask(manager: &str, tls: &Arc<LiveTls>) -> Result<(Wiped, u64), String> 
     Ok((key, record.epoch))
 }
 
-/// The unlock key of a record; without bytes, autolock is off.
+/// Parses an unlock key record. An empty key means that autolock is off.
 fn unlock_state(key: &[u8], epoch: u64) -> Result<UnlockState, ParseUnlockKeyError> {
     let key = match key {
         [] => None,
@@ -96,8 +95,8 @@ fn unlock_state(key: &[u8], epoch: u64) -> Result<UnlockState, ParseUnlockKeyErr
     Ok(UnlockState { key, epoch })
 }
 
-/// The unlock key in the cluster's state. Returns `None` without a cluster and for a malformed key;
-/// then nothing is rewritten.
+/// Returns the unlock key from the cluster state. Returns `None` if there is no cluster or the key
+/// is malformed, in which case nothing is rewritten.
 pub(crate) fn cluster_unlock_state(state: &State) -> Option<UnlockState> {
     match &state.cluster()?.unlock_key {
         None => Some(UnlockState::default()),

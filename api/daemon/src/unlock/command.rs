@@ -1,6 +1,7 @@
-//! Programs of the operator that fetch or store the unlock key, as from a KMS or a password manager.
+//! Runs operator-supplied commands that fetch or save the unlock key, for example in a KMS or a
+//! password manager.
 //!
-//! The key goes through pipes only, never through arguments or the environment.
+//! The key is passed only through pipes, never in arguments or the environment.
 
 use std::{
     fmt, io,
@@ -18,34 +19,36 @@ use waxseal_autolock::{MAX_SAVED_KEYS_BYTES, SavedKeys, SavedKeysError, UNLOCK_K
 use waxseal_wire::peer_text;
 use zeroize::Zeroizing;
 
-/// Timeout for a program. A KMS answers within seconds, also from another continent.
+/// Command timeout. Even a KMS on another continent responds within seconds.
 const TIMEOUT: Duration = Duration::from_secs(30);
-/// Bytes that are read of what a program writes to standard error.
+/// Maximum number of bytes to keep from a command's standard error.
 const MAX_STDERR_BYTES: usize = 4096;
-/// Characters that only a shell understands.
+/// Characters that only have their special meaning in a shell.
 const SHELL_CHARACTERS: &[char] = &[
     '\'', '"', '\\', '$', '`', '|', '&', ';', '<', '>', '(', ')', '*', '?', '~', '\n',
 ];
 
-pub(super) const PROTECTION: &str = "this protects disks away from where that program gives the \
-                                     key, not a host that may still run it";
+pub(super) const PROTECTION: &str = "this protects disks that are taken where the command can't fetch the key, but not a host \
+     that can still run the command";
 
-/// A program with its arguments.
+/// A program and its arguments.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CommandLine {
     program: String,
     arguments: Vec<String>,
 }
 
-/// The text is no command line that runs without a shell.
+/// Error for a command line that can't be run without a shell.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum NotACommandLine {
-    /// It does not begin with a path.
-    #[error("'{0}' does not begin with the full path of a program")]
+    /// The command doesn't start with an absolute path.
+    #[error("'{0}' does not start with the absolute path of a program")]
     Path(String),
-    /// It has characters for a shell.
-    #[error("it is run without a shell, which alone understands '{0}'; put it into a script")]
+    /// The command contains a shell metacharacter.
+    #[error(
+        "the command runs without a shell, so it can't contain '{0}'; put the command in a script"
+    )]
     Shell(char),
 }
 
@@ -67,20 +70,20 @@ impl FromStr for CommandLine {
     }
 }
 
-/// The program without its arguments, which may name accounts.
+/// Omits the arguments, which may contain account names.
 impl fmt::Display for CommandLine {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.program)
     }
 }
 
-/// Reasons why a program gave or took no key.
+/// Error from a command that fetches or saves the unlock key.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub(crate) enum CommandError {
-    #[error("{program} cannot be started")]
+    #[error("failed to start {program}")]
     Start { program: String, source: io::Error },
-    #[error("{program} did not end within {} s and was killed{said}", limit.as_secs())]
+    #[error("{program} did not exit within {} s and was killed{said}", limit.as_secs())]
     TimedOut {
         program: String,
         limit: Duration,
@@ -92,7 +95,7 @@ pub(crate) enum CommandError {
         status: ExitStatus,
         said: String,
     },
-    #[error("the output of {program} cannot be used")]
+    #[error("invalid output from {program}")]
     Output {
         program: String,
         source: SavedKeysError,
@@ -103,7 +106,7 @@ impl CommandLine {
     /// Runs the program and returns the keys that it prints.
     ///
     /// # Errors
-    /// [`CommandError`], with what the program wrote to standard error.
+    /// Returns a [`CommandError`] that includes the program's standard error.
     pub(crate) async fn fetch(&self) -> Result<SavedKeys, CommandError> {
         let output = self.run(b"", TIMEOUT).await?;
         SavedKeys::parse(&output).map_err(|source| CommandError::Output {
@@ -115,7 +118,7 @@ impl CommandLine {
     /// Runs the program with the keys on its standard input.
     ///
     /// # Errors
-    /// [`CommandError`], with what the program wrote to standard error.
+    /// Returns a [`CommandError`] that includes the program's standard error.
     pub(crate) async fn save(&self, keys: &str) -> Result<(), CommandError> {
         self.run(keys.as_bytes(), TIMEOUT).await.map(|_output| ())
     }
@@ -132,7 +135,7 @@ impl CommandLine {
         };
         let mut child = Command::new(&self.program)
             .args(&self.arguments)
-            // They are for this daemon alone.
+            // These variables are meant only for the daemon.
             .env_remove("NOTIFY_SOCKET")
             .env_remove("LISTEN_FDS")
             .env_remove("LISTEN_PID")
@@ -140,7 +143,7 @@ impl CommandLine {
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
-            // Its children are in the same group, so that all can be killed.
+            // Use a new process group so that the program's children can be killed too.
             .process_group(0)
             .spawn()
             .map_err(start)?;
@@ -152,7 +155,7 @@ impl CommandLine {
         let working = async {
             let writing = async move {
                 if let Some(mut stdin) = stdin {
-                    // A program that needs no input closes it.
+                    // Ignore errors, since a program that needs no input may close the pipe.
                     let _ = stdin.write_all(input).await;
                 }
             };
@@ -164,7 +167,7 @@ impl CommandLine {
         match ended {
             Err(_) => {
                 group.kill();
-                // It is gone in a moment, and leaves no zombie.
+                // Reap the killed process to avoid leaving a zombie.
                 let _ = child.wait().await;
                 Err(CommandError::TimedOut {
                     program: program(),
@@ -187,7 +190,7 @@ impl CommandLine {
     }
 }
 
-/// A program and its children; they are killed on drop.
+/// A program and its children, which are all killed on drop.
 struct ProcessGroup(Option<Pid>);
 
 impl ProcessGroup {
@@ -213,7 +216,7 @@ impl Drop for ProcessGroup {
     }
 }
 
-/// The beginning of a program's output, in a buffer that never moves.
+/// The start of a program's output, kept in a buffer that is never reallocated.
 struct Buffer(Zeroizing<Vec<u8>>);
 
 impl Buffer {
@@ -221,7 +224,7 @@ impl Buffer {
         Buffer(Zeroizing::new(Vec::with_capacity(limit)))
     }
 
-    /// Reads to the end and keeps what fits.
+    /// Reads until EOF, discarding anything that doesn't fit.
     async fn fill(&mut self, source: Option<impl AsyncRead + Unpin>) {
         let Some(mut source) = source else { return };
         let mut part = Zeroizing::new([0; 4096]);
@@ -231,7 +234,7 @@ impl Buffer {
         }
     }
 
-    /// `: TEXT`, escaped and cut, without any key; empty if there is none.
+    /// Returns `: TEXT`, escaped, truncated, and with keys redacted. Empty if there was no output.
     fn as_text(&self) -> String {
         let text = String::from_utf8_lossy(&self.0);
         match text.trim() {
@@ -241,7 +244,7 @@ impl Buffer {
     }
 }
 
-/// Some programs repeat in their errors what they were given.
+/// Redacts unlock keys, because some programs echo their input in error messages.
 fn without_keys(text: &str) -> String {
     let mut parts = text.split(UNLOCK_KEY_PREFIX);
     let mut shown = parts.next().unwrap_or_default().to_owned();
@@ -337,7 +340,7 @@ mod tests {
         let pid = fs::read_to_string(pid).unwrap();
         let state = || fs::read_to_string(format!("/proc/{}/stat", pid.trim())).unwrap_or_default();
         for _ in 0..500 {
-            // Without an init process the dead child stays as a zombie.
+            // Without an init process, the dead child remains a zombie.
             if state().is_empty() || state().contains(") Z ") {
                 return;
             }

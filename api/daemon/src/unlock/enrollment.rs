@@ -1,4 +1,4 @@
-//! Keeps a running manager enrolled for peer unlock. [`peer_unlock::next_step`] decides what is due.
+//! Keeps a running manager enrolled for peer unlock, following [`peer_unlock::next_step`].
 
 use std::{
     sync::Arc,
@@ -28,12 +28,12 @@ use crate::{
     unlock::cluster_key::cluster_unlock_state,
 };
 
-/// Longest interval between checks.
+/// Maximum interval between checks.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
-/// Interval between attempts while there is no quorum, or enrollment fails.
+/// Retry interval when there is no quorum or enrollment fails.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The valid enrollment of this manager in the cluster's state.
+/// This manager's valid enrollment, as recorded in the cluster state.
 struct Record {
     public_key: Vec<u8>,
     secret: UnlockKey,
@@ -71,9 +71,9 @@ impl LocalManager {
         pause
     }
 
-    /// Does what is due, and reports a failure in the status. Returns the time until the next step.
+    /// Runs the next enrollment step and reports any failure. Returns the time until the next step.
     pub(super) async fn keep_enrolled(&self, manager: &Manager) -> Duration {
-        // An outdated state could have a former secret or policy.
+        // Stale state could contain an old secret or policy.
         if !catch_up(manager).await {
             return RETRY_INTERVAL;
         }
@@ -111,7 +111,7 @@ impl LocalManager {
         let node = self.context.node_file()?;
         let held = self.held_key().await;
         let cluster = manager.read(cluster_unlock_state).unwrap_or_default();
-        // During a rotation, the key file is sealed with either of these.
+        // During a rotation, the key file may be sealed with either key.
         let mut keys: Vec<&UnlockKey> = cluster.key.iter().chain(&held.key).collect();
         keys.dedup();
         let file = read(&self.context.machine_file()).ok();
@@ -149,7 +149,8 @@ impl LocalManager {
         Ok(())
     }
 
-    /// Registers a new secret. Until it is recorded, the file also keeps its copy under the old one.
+    /// Registers a new secret. The file keeps the copy sealed with the old secret until that
+    /// commits.
     async fn enroll(
         &self,
         manager: &Manager,
@@ -166,7 +167,7 @@ impl LocalManager {
                 file.keep_only(&record.secret, owner);
                 file
             }
-            // With a new machine key, an earlier copy of the disk can't even ask for the secret.
+            // Generate a new machine key, so an old disk copy can't even request the secret.
             None => MachineFile::new(NodeKey::generate()?.pkcs8_pem().as_bytes().to_vec().into()),
         };
         let secret = UnlockKey::generate(|bytes| getrandom::fill(bytes));
@@ -188,14 +189,14 @@ impl LocalManager {
             machine: Some(machine),
             key_epoch: if is_tracked { epoch } else { 0 },
         });
-        // After a timeout the command may still be applied, so both copies stay.
+        // The command may still be applied after a timeout, so keep both copies on failure.
         record(manager, op).await?;
         file.keep_only(&secret, owner);
         write(disk, &path, &file)
     }
 }
 
-/// Proposes a command about how this manager is unlocked.
+/// Proposes an unlock-related command and waits for it to be applied.
 pub(super) async fn record(manager: &Manager, op: Op) -> Result<(), PeersError> {
     let recording = manager.propose(component("unlock"), op);
     let recorded = tokio::time::timeout(QUORUM_TIMEOUT, recording).await;

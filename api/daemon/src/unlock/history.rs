@@ -1,7 +1,7 @@
-//! When and how this manager was unlocked: `<data-root>/unlocks`, the latest last.
+//! Records when and how this manager was unlocked in `<data-root>/unlocks`, oldest first.
 //!
-//! The file is text: `format 1`, then a line for each time, with the seconds since 1970, the way, and
-//! where the key came from.
+//! The first line of this text file is `format 1`. Each following line has a Unix timestamp, the
+//! unlock method, and the source of the key.
 
 use std::{io, path::Path};
 
@@ -13,17 +13,16 @@ use waxseal_wire::peer_text;
 
 const FILE: &str = "unlocks";
 const FIRST_LINE: &str = "format 1";
-/// Largest number of entries; the oldest go first.
+/// Maximum number of entries. The oldest are dropped first.
 const MAX_ENTRIES: usize = 100;
-/// Limit for the file: more than its entries can have.
+/// Maximum file size, which is more than a full history needs.
 const MAX_BYTES: u64 = 256 * 1024;
 
-/// The times when this manager was unlocked.
 #[derive(Default)]
 pub(crate) struct UnlockHistory(Mutex<Vec<Unlocked>>);
 
 impl UnlockHistory {
-    /// Reads the file. If that is not possible, a new history is started, as nothing depends on it.
+    /// Reads the history file. Starts a new history on failure, since nothing depends on it.
     pub(crate) fn read(root: &Path) -> UnlockHistory {
         let path = root.join(FILE);
         let read = || {
@@ -34,7 +33,7 @@ impl UnlockHistory {
         };
         let entries = read().unwrap_or_else(|error| {
             if error.kind() != io::ErrorKind::NotFound {
-                tracing::warn!(path = %path.display(), %error, "the list of former unlocks cannot be read; a new one is started");
+                tracing::warn!(path = %path.display(), %error, "failed to read the unlock history; starting a new one");
             }
             Vec::new()
         });
@@ -44,7 +43,7 @@ impl UnlockHistory {
     /// Adds an entry.
     ///
     /// # Errors
-    /// If the file cannot be written; the entry is kept in memory.
+    /// Fails if the file can't be written. The entry is still kept in memory.
     pub(crate) fn add(&self, disk: &dyn Disk, root: &Path, entry: Unlocked) -> io::Result<()> {
         let mut entries = self.0.lock();
         entries.push(entry);
@@ -53,7 +52,7 @@ impl UnlockHistory {
         write_atomically(disk, &root.join(FILE), encode(&entries).as_bytes())
     }
 
-    /// All entries, the latest last.
+    /// Returns all entries, oldest first.
     pub(crate) fn entries(&self) -> Vec<Unlocked> {
         self.0.lock().clone()
     }

@@ -1,5 +1,5 @@
-//! Checks that the key file and the key command of a running manager have the current unlock key,
-//! repairs them where it can, and then tells the cluster that this manager uses that key.
+//! Checks that a running manager's key file and key command provide the current unlock key, updates
+//! them where possible, and then confirms to the cluster that this manager uses that key.
 
 use std::{
     pin::pin,
@@ -21,32 +21,32 @@ use super::{
 };
 use crate::{member::local_manager::LocalManager, unlock::cluster_key::cluster_unlock_state};
 
-/// Interval between looks at the key file.
+/// Interval between checks of the key file.
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
-/// Interval between attempts while this manager is behind.
+/// Retry interval while this manager is catching up.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// Interval between runs of the operator's command, which may cost something, while it works.
+/// Interval between runs of a working key command. It is long because each run may cost money.
 const COMMAND_INTERVAL: Duration = Duration::from_secs(60 * 60);
-/// The same while it does not.
+/// Interval between runs of a failing key command.
 const FAILED_COMMAND_INTERVAL: Duration = Duration::from_secs(5 * 60);
 /// Delay before the second check after a rotation. By then, any save command that another manager
 /// started with the previous key has finished or was killed.
 const FOLLOW_UP_DELAY: Duration = Duration::from_secs(45);
 
-/// Time for a save command that runs while the daemon stops. The next start may need the key.
+/// Grace period for a running save command at shutdown. The next start may need the key.
 const LAST_SAVE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Checks the saved keys at intervals.
+/// Periodically checks the saved keys.
 pub(crate) struct SavedKeyKeeper {
     pub(crate) local_manager: Arc<LocalManager>,
 }
 
-/// The last run of the operator's command.
+/// State from the last run of the key command.
 struct CommandCheck {
     next_at: Instant,
-    /// The key that it should print.
+    /// The key that the command should print.
     key: UnlockKey,
-    /// The number of keys that it should no longer print.
+    /// The number of obsolete keys that the command should no longer print.
     obsolete: usize,
 }
 
@@ -99,21 +99,21 @@ impl SavedKeyKeeper {
         };
         let held = local_manager.held_key().await;
         let result = match &held.key {
-            // Without a quorum, running the operator's command again would not help.
+            // Without a quorum, rerunning the key command would not help.
             Some(key) => {
                 self.check_ways(key, held.epoch, (!is_behind).then_some(checked))
                     .await
             }
             None => Ok(()),
         };
-        // Only now is it known whether each method works.
+        // Set this last, once each method has been checked.
         let is_sealed = local_manager.held_key().await.key.is_some();
         local_manager.context.unlock_ways.set_sealed(is_sealed);
         result?;
         self.confirm(&held).await
     }
 
-    /// Checks the key file, and the command if `checked` is given and a run is due.
+    /// Checks the key file. Also checks the command if `checked` is set and a run is due.
     async fn check_ways(
         &self,
         held: &UnlockKey,
@@ -184,9 +184,9 @@ impl SavedKeyKeeper {
             (Ok(found), _) if found.contains(held) => None,
             (Ok(_), Ok(_)) => Some(settings.outdated(way, false)),
             (Ok(_), Err(_)) => Some(format!(
-                "{} does not open this manager, which has not caught up with the others and \
-                 therefore leaves the stored key unchanged; keep this manager running until it \
-                 reaches the leader",
+                "{} does not unlock this manager, and the stored key won't be updated until the \
+                 manager catches up with the cluster; keep this manager running until it reaches \
+                 the leader",
                 settings
                     .describe(way)
                     .map_or_else(String::new, |(from, _)| from)
@@ -209,15 +209,15 @@ impl SavedKeyKeeper {
         let keys = match (found, store) {
             (Some(found), _) => plan_keys(held, found, obsolete),
             (None, Store::File(_)) => Some(vec![held]),
-            // A failing command may mean an empty store, but also one that holds a key that an
-            // offline manager needs.
+            // A failing command may mean that the store is empty, but the store could also hold a
+            // key that an offline manager needs.
             (None, Store::Command(_)) if self.is_previous_key_needed() => None,
             (None, Store::Command(_)) => plan_keys(held, &last_saved, &[]),
         };
         let Some(keys) = keys else {
             return Ok(false);
         };
-        // A store that keeps every key it was ever given is asked only once to drop some.
+        // Some stores never delete keys, so try to remove obsolete keys only once.
         let has_key = found.is_some_and(|found| found.contains(held));
         let was_asked = last_saved.first() == Some(held)
             && !last_saved.iter().any(|key| obsolete.contains(key));
@@ -238,7 +238,7 @@ impl SavedKeyKeeper {
         })
     }
 
-    /// Tells the cluster that this manager uses the current key, unless it already knows.
+    /// Records in the cluster state that this manager uses the current key, if not yet recorded.
     async fn confirm(&self, held: &UnlockState) -> Result<(), Behind> {
         let Some((manager, node_id)) = self.local_manager.manager_and_id() else {
             return Ok(());

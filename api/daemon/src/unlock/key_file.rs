@@ -1,4 +1,4 @@
-//! The unlock key in a file or a systemd credential.
+//! Reads and updates the unlock key in a file or a systemd credential.
 
 use std::{
     fmt,
@@ -12,58 +12,57 @@ use waxseal_autolock::{MAX_SAVED_KEYS_BYTES, SavedKeys, SavedKeysError, UnlockKe
 use waxseal_raft_store::{Disk, write_atomically};
 use zeroize::Zeroizing;
 
-/// Permissions that let others than the owner read or replace the key.
+/// Mode bits that let users other than the owner read or replace the key.
 const OTHERS: u32 = 0o077;
-/// The same for a credential: systemd grants a service's user access by an ACL, whose mask shows in
-/// the group's bits.
+/// Forbidden mode bits for a credential. Group bits are allowed because systemd grants the
+/// service's user access through an ACL, whose mask appears in those bits.
 const OTHERS_OF_CREDENTIAL: u32 = 0o007;
 
-/// The place of the unlock key on this machine.
+/// The location of the unlock key on this machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum KeyPlace {
     /// A file, which the daemon updates when the key is rotated.
     File(PathBuf),
-    /// A credential that the daemon's unit names.
+    /// A systemd credential that is configured in the daemon's unit.
     Credential {
-        /// Its name.
+        /// The credential name.
         name: String,
-        /// `$CREDENTIALS_DIRECTORY`; `None` without credentials.
+        /// `$CREDENTIALS_DIRECTORY`, or `None` if the process has no credentials.
         directory: Option<PathBuf>,
     },
 }
 
-/// Reasons why the place has no key for this manager.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub(crate) enum KeyFileError {
     #[error(
-        "{} is missing; write the key to it, which an unlocked manager prints: \
-         (umask 077; waxseal swarm unlock-key -q >{})",
+        "{} does not exist; create it with the key from an unlocked manager: (umask 077; waxseal \
+         swarm unlock-key -q >{})",
         path.display(), shell_word(path)
     )]
     Missing { path: PathBuf },
     #[error(
-        "this process has no credential {name}; add LoadCredentialEncrypted={name}:FILE to the \
-         daemon's unit and restart it"
+        "the daemon has no systemd credential named {name}; add \
+         LoadCredentialEncrypted={name}:FILE to the daemon's unit and restart it"
     )]
     NoCredential { name: String },
-    #[error("{} is no regular file; name the file with the unlock key", path.display())]
+    #[error("{} is not a regular file; specify the file that contains the unlock key", path.display())]
     NotAFile { path: PathBuf },
     #[error(
-        "others can read or change {} (mode {mode:04o}), so the key in it is not used; \
-         run chmod 600 {}, and rotate the key if one of them may have read it",
+        "ignoring the key in {} because other users can read or modify the file (mode \
+         {mode:04o}); run chmod 600 {}, and rotate the key if someone may have read it",
         path.display(), shell_word(path)
     )]
     Permissions { path: PathBuf, mode: u32 },
     #[error(
-        "{} belongs to user {owner}, who can read it, so the key in it is not used; \
-         run chown root {}",
+        "ignoring the key in {} because the file is owned by user {owner}, who can read it; run \
+         chown root {}",
         path.display(), shell_word(path)
     )]
     Owner { path: PathBuf, owner: u32 },
-    #[error("{} cannot be read", path.display())]
+    #[error("failed to access {}", path.display())]
     Io { path: PathBuf, source: io::Error },
-    #[error("{} cannot be used", path.display())]
+    #[error("invalid key file {}", path.display())]
     Content {
         path: PathBuf,
         source: SavedKeysError,
@@ -83,20 +82,20 @@ impl KeyPlace {
     pub(crate) fn protection(&self) -> &'static str {
         match self {
             KeyPlace::File(_) => {
-                "this protects copies of the data directory without that file, not a stolen host \
-                 or disk that has both"
+                "this protects copies of the data directory that don't include the key file, but \
+                 not a stolen host or disk that has both"
             }
             KeyPlace::Credential { .. } => {
-                "this protects disks without the host's TPM, or without \
-                 /var/lib/systemd/credential.secret if it has none, not a stolen host"
+                "this protects disks that are separated from the host's TPM (or from \
+                 /var/lib/systemd/credential.secret if there is no TPM), but not a stolen host"
             }
         }
     }
 
-    /// Reads the keys. A file that others can read is refused.
+    /// Reads the keys.
     ///
     /// # Errors
-    /// [`KeyFileError`].
+    /// Returns a [`KeyFileError`] if the file is missing, invalid, or accessible to other users.
     pub(crate) fn read(&self) -> Result<SavedKeys, KeyFileError> {
         let (path, forbidden) = match self {
             KeyPlace::File(path) => (path.clone(), OTHERS),
@@ -111,13 +110,13 @@ impl KeyPlace {
         SavedKeys::parse(&bytes).map_err(|source| KeyFileError::Content { path, source })
     }
 
-    /// Replaces the keys in a file, if it is private and has nothing but keys, or is empty. A
-    /// missing file is not created: the place where it belongs may not be mounted.
+    /// Replaces the keys in a private file that is empty or contains only keys. A missing file is
+    /// not created, because its file system may not be mounted.
     ///
-    /// Returns false if this daemon does not write to the place.
+    /// Returns false if the daemon doesn't write to this location.
     ///
     /// # Errors
-    /// [`KeyFileError`]; the file is as it was then.
+    /// Returns a [`KeyFileError`] and leaves the file unchanged.
     pub(crate) fn replace(
         &self,
         disk: &dyn Disk,
@@ -139,15 +138,15 @@ impl KeyPlace {
             path: path.clone(),
             source,
         };
-        // A link stays, and what it points to is replaced.
+        // Keep a symlink and replace its target.
         let target = path.canonicalize().map_err(io)?;
         write_atomically(disk, &target, SavedKeys::encode(keys).as_bytes()).map_err(io)?;
         Ok(true)
     }
 }
 
-/// Reads a small regular file that belongs to root or this process's user, and to which nobody else
-/// has access.
+/// Reads a small regular file that is owned by root or the current user and is inaccessible to
+/// everyone else.
 fn read_private(path: &Path, forbidden: u32) -> Result<Zeroizing<Vec<u8>>, KeyFileError> {
     let io = |source: io::Error| match source.kind() {
         io::ErrorKind::NotFound => KeyFileError::Missing {
@@ -161,14 +160,14 @@ fn read_private(path: &Path, forbidden: u32) -> Result<Zeroizing<Vec<u8>>, KeyFi
     let file = open(path).map_err(io)?;
     let metadata = file.metadata().map_err(io)?;
     check_access(path, &metadata, forbidden)?;
-    // It never grows, so that no copies are left.
+    // Preallocate, because growing the buffer would leave copies of the key in memory.
     let mut bytes = Zeroizing::new(Vec::with_capacity(MAX_SAVED_KEYS_BYTES + 2));
     let limit = u64::try_from(MAX_SAVED_KEYS_BYTES).unwrap_or(u64::MAX) + 1;
     file.take(limit).read_to_end(&mut bytes).map_err(io)?;
     Ok(bytes)
 }
 
-/// Opens a file without waiting for the writer of a pipe.
+/// Opens a file without blocking if it turns out to be a FIFO.
 fn open(path: &Path) -> io::Result<File> {
     let nonblocking = rustix::fs::OFlags::NONBLOCK.bits();
     OpenOptions::new()
@@ -193,7 +192,7 @@ fn check_access(path: &Path, metadata: &Metadata, forbidden: u32) -> Result<(), 
     Ok(())
 }
 
-/// A path as a word for a shell.
+/// Quotes a path for use in a shell command.
 pub(super) fn shell_word(path: &Path) -> String {
     let text = path.display().to_string();
     let is_plain = |character: char| {
@@ -244,7 +243,7 @@ mod tests {
         let (dir, path, place) = place(b"hunter2", 0o600);
         let error = place.read().unwrap_err();
         assert!(matches!(error, KeyFileError::Content { .. }));
-        // A file that holds something else is never replaced.
+        // A file that contains something other than a key is never replaced.
         assert!(place.replace(&OsDisk, &[&key(2)]).is_err());
         assert_eq!(fs::read(&path).unwrap(), b"hunter2");
         let error = KeyPlace::File(dir.path().to_owned()).read().unwrap_err();
@@ -255,7 +254,7 @@ mod tests {
             missing.contains("waxseal swarm unlock-key -q >'"),
             "{missing}"
         );
-        // Nor is a missing one created.
+        // A missing file isn't created either.
         assert!(place.replace(&OsDisk, &[&key(2)]).is_err());
         assert!(!path.exists());
     }

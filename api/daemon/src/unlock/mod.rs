@@ -1,8 +1,8 @@
 //! Unlocking this manager without a human, in the ways that its operator allowed.
 //!
-//! While the manager is locked, `daemon::unlock` fetches the key from each way in turn. While it runs,
-//! [`keeper`] checks that each method has the current key, [`stores`] saves the key where it can, and
-//! [`enrollment`] lets the other managers unlock this one.
+//! While the manager is locked, `daemon::unlock` fetches the key from each way in turn. While it
+//! runs, [`keeper`] checks that each method has the current key, [`stores`] saves the key where it
+//! can, and [`enrollment`] lets the other managers unlock this one.
 
 pub(crate) mod cluster_key;
 mod command;

@@ -1,9 +1,9 @@
-//! The other managers unlock this one.
+//! Peer unlock, in which the other managers unlock this one.
 //!
-//! While it runs, it has the unlock key sealed on its disk under a secret that it gives to the
-//! cluster's state, with the public key of its machine. After a restart it proves that it has the
-//! machine's key and gets the secret back, if the cluster's policy allows it
-//! (`waxseal_cluster::trust::peer_unlock`). Then it makes a new one.
+//! A running manager seals the unlock key on its disk with a secret, then stores that secret and
+//! its machine's public key in the cluster state. After a restart, it proves possession of the
+//! machine key and gets the secret back if the cluster's policy allows it
+//! (`waxseal_cluster::trust::peer_unlock`). It then generates a new secret.
 
 use std::{
     io,
@@ -30,38 +30,40 @@ use crate::{
 };
 
 const FILE: &str = "machine.key";
-/// Timeout for one manager, which first has the others agree.
+/// Timeout for a request to one manager, which must first get agreement from the others.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
-/// What identifies the hardware and is not on its disk; only root can read it.
+/// A hardware identifier that is not stored on disk. Only root can read it.
 const HARDWARE_ID: &str = "/sys/class/dmi/id/product_uuid";
 
-/// Reasons why the others did not unlock this manager, or cannot do so after a restart.
+/// Error from peer unlock or from enrolling for it.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub(crate) enum PeersError {
-    #[error("{} cannot be used", path.display())]
+    #[error("failed to access {}", path.display())]
     File { path: PathBuf, source: io::Error },
     #[error(transparent)]
     Format(#[from] FormatError),
-    #[error("the machine's key cannot be used")]
+    #[error("the machine key is unusable")]
     Key(#[from] KeyError),
     #[error(transparent)]
     NodeFile(#[from] NodeFileError),
     #[error(transparent)]
     Keys(#[from] KeysError),
-    #[error("no other manager is known here")]
+    #[error("no other managers are known")]
     NoManager,
-    #[error("no other manager answers: {0}")]
+    #[error("no other manager is reachable: {0}")]
     Unreachable(#[from] ConnectError),
-    #[error("the other managers do not unlock this one: {0}")]
+    #[error("the other managers did not unlock this manager: {0}")]
     Refused(String),
-    #[error("the secret from the other managers does not open the unlock key on this disk")]
+    #[error("the secret from the other managers does not decrypt the unlock key on this disk")]
     WrongSecret,
-    #[error("the system gave no random bytes")]
+    #[error("failed to get random bytes from the system")]
     Random,
     #[error("the other managers did not confirm this manager's enrollment in time; retrying")]
     Late,
-    #[error("this manager could not enroll, so the others may not unlock it after a restart")]
+    #[error(
+        "this manager failed to enroll, so the other managers might not unlock it after a restart"
+    )]
     Enrolment(#[from] ProposeError),
 }
 
@@ -70,18 +72,18 @@ impl DaemonContext {
         self.root.swarm().join(FILE)
     }
 
-    /// Returns true if this manager ran under a policy that lets the others unlock it.
+    /// Returns true if this manager has run under a policy that allows peer unlock.
     pub(crate) fn has_machine_file(&self) -> bool {
         self.machine_file().exists()
     }
 
-    /// Forgets what the others could unlock.
+    /// Deletes the sealed copy of the unlock key that peer unlock uses.
     pub(super) fn remove_machine_file(&self) {
         let path = self.machine_file();
         if let Err(error) = std::fs::remove_file(&path)
             && error.kind() != io::ErrorKind::NotFound
         {
-            tracing::warn!(path = %path.display(), %error, "a file that is no longer needed cannot be removed");
+            tracing::warn!(path = %path.display(), %error, "failed to remove an obsolete file");
         }
     }
 
@@ -101,7 +103,7 @@ impl DaemonContext {
                     let keys = file.open(&secret, owner(&node));
                     return keys.ok_or(PeersError::WrongSecret);
                 }
-                // An answer tells more than none.
+                // A rejection is more informative than a connection error, so keep it.
                 Err(PeersError::Unreachable(_)) if matches!(failed, PeersError::Refused(_)) => {}
                 Err(error) => failed = error,
             }
@@ -120,7 +122,7 @@ impl DaemonContext {
             connect_without_certificate(tls, &self.clock, &node.cluster_id, manager).await?;
         let refused = |text: &str| PeersError::Refused(peer_text(text));
         let binding = channel.binding();
-        let binding = binding.ok_or_else(|| refused("they do not speak TLS 1.3"))?;
+        let binding = binding.ok_or_else(|| refused("the peer does not support TLS 1.3"))?;
         let hardware = hardware();
         let unix_seconds = self.clock.now().unix_timestamp();
         let statement = MachineStatement {
@@ -139,7 +141,7 @@ impl DaemonContext {
         };
         let mut machines = channel.machines();
         let answer = tokio::time::timeout(CALL_TIMEOUT, machines.unlock(request)).await;
-        let answer = answer.map_err(|_| refused("they did not answer in time"))?;
+        let answer = answer.map_err(|_| refused("the request timed out"))?;
         let answer = answer.map_err(|status| refused(status.message()))?;
         let secret = Zeroizing::new(answer.into_inner().secret);
         UnlockKey::from_slice(&secret).map_err(|_| PeersError::WrongSecret)
@@ -153,7 +155,7 @@ pub(super) fn owner(node: &NodeFile) -> MachineOwner<'_> {
     }
 }
 
-/// SHA-256 of what identifies the hardware; empty without it, as in most containers.
+/// Returns the SHA-256 of the hardware ID. Empty if there is no ID, as in most containers.
 pub(super) fn hardware() -> Vec<u8> {
     let id = std::fs::read_to_string(HARDWARE_ID).unwrap_or_default();
     match id.trim() {

@@ -9,30 +9,30 @@ use super::{
     ways::Way,
 };
 
-const PEERS_PROTECTION: &str = "this protects a disk that is started with another address or on \
-                                other hardware, or while this manager runs, not one that takes its \
-                                place soon after it is gone";
+const PEERS_PROTECTION: &str = "this protects a disk that is booted at a different address, on different hardware, or while \
+     this manager is running, but not a disk that takes this manager's place soon after it goes \
+     offline";
 
-/// The ways that need nothing but this host. All are off by default.
+/// Settings for the unlock methods that are local to this host. All are disabled by default.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct UnlockSettings {
-    /// A file or systemd credential with the unlock key.
+    /// A file or systemd credential that contains the unlock key.
     pub key_file: Option<KeyPlace>,
-    /// A program whose output is the unlock key.
+    /// A command that prints the unlock key.
     pub command: Option<CommandLine>,
-    /// A program that stores a new unlock key, which it gets on standard input.
+    /// A command that reads a new unlock key from standard input and stores it.
     pub save_command: Option<CommandLine>,
 }
 
 impl UnlockSettings {
-    /// The ways that are on.
+    /// Returns the enabled methods.
     pub(crate) fn ways(&self) -> impl Iterator<Item = Way> + use<> {
         let file = self.key_file.is_some().then_some(Way::KeyFile);
         let command = self.command.is_some().then_some(Way::Command);
         file.into_iter().chain(command)
     }
 
-    /// What a way unlocks the manager with, and what that protects from.
+    /// Describes a method's key source and the protection that it offers.
     pub(crate) fn describe(&self, way: Way) -> Option<(String, &'static str)> {
         match way {
             Way::KeyFile => {
@@ -43,19 +43,16 @@ impl UnlockSettings {
                 let command = self.command.as_ref()?;
                 Some((format!("the key from {command}"), command::PROTECTION))
             }
-            Way::Peers => Some((
-                "the help of the other managers".to_owned(),
-                PEERS_PROTECTION,
-            )),
+            Way::Peers => Some(("help from the other managers".to_owned(), PEERS_PROTECTION)),
             Way::Operator | Way::Shares => None,
         }
     }
 
-    /// The keys that a way has now, or the reason why it has none.
+    /// Fetches the keys that an unlock method currently provides.
     pub(crate) async fn fetch(&self, way: Way) -> Result<Vec<UnlockKey>, String> {
         match (way, &self.key_file, &self.command) {
             (Way::KeyFile, Some(place), _) => {
-                // It may be on a network disk that hangs.
+                // The file may be on a network file system that hangs.
                 let place = place.clone();
                 let read = tokio::task::spawn_blocking(move || place.read()).await;
                 let read = read.map_err(|error| error.to_string())?;
@@ -68,11 +65,11 @@ impl UnlockSettings {
                     .map(SavedKeys::into_keys)
                     .map_err(|error| chain_text(&error))
             }
-            _ => Err("this way to unlock the manager is off".to_owned()),
+            _ => Err("this unlock method is disabled".to_owned()),
         }
     }
 
-    /// The text for a way whose key is not, or no longer, that of this manager.
+    /// Returns the message for a method that provides a wrong or outdated key.
     pub(crate) fn outdated(&self, way: Way, is_locked: bool) -> String {
         let from = self
             .describe(way)
@@ -80,33 +77,33 @@ impl UnlockSettings {
         let remedy = self.renewal_hint(way);
         match is_locked {
             true => format!(
-                "{from} does not open this manager, as after a rotation of the unlock key: run \
-                 `waxseal unlock` here with the right one; {remedy}"
+                "{from} does not unlock this manager, possibly because the unlock key was \
+                 rotated; run `waxseal unlock` on this node with the current key; {remedy}"
             ),
             false => format!(
-                "{from} is not the present unlock key, so this manager stays locked after a restart: \
-                 {remedy}"
+                "{from} is not the current unlock key, so this manager will stay locked after a \
+                 restart; {remedy}"
             ),
         }
     }
 
-    /// What an operator does so that a way has the present key.
+    /// Returns advice on how to update a method with the current key.
     fn renewal_hint(&self, way: Way) -> String {
         match (way, &self.key_file) {
             _ if self.save_command.is_some() && !self.is_file(way) => {
-                "the daemon has its save command store the present one".to_owned()
+                "the daemon will run its save command to store the current key".to_owned()
             }
             (Way::KeyFile, Some(KeyPlace::File(path))) => format!(
-                "the daemon writes the present one to a file that holds nothing else; otherwise \
-                 run (umask 077; waxseal swarm unlock-key -q >{})",
+                "the daemon updates the file if it contains only keys; otherwise, run (umask 077; \
+                 waxseal swarm unlock-key -q >{})",
                 shell_word(path)
             ),
             (Way::KeyFile, Some(KeyPlace::Credential { name, .. })) => format!(
-                "run waxseal swarm unlock-key -q | systemd-creds encrypt --name={name} - FILE, with \
-                 the file that the daemon's unit names, and restart the daemon"
+                "run waxseal swarm unlock-key -q | systemd-creds encrypt --name={name} - FILE, \
+                 where FILE is the path in the daemon's unit, and restart the daemon"
             ),
-            _ => "store the one that waxseal swarm unlock-key -q prints where that program finds \
-                  it, or have --unlock-key-save-command do that"
+            _ => "store the output of waxseal swarm unlock-key -q where the command can find it, \
+                 or set --unlock-key-save-command to do that automatically"
                 .to_owned(),
         }
     }

@@ -11,20 +11,20 @@ use waxseal_autolock::UnlockKey;
 /// Maximum number of keys in a store; `SavedKeys::parse` rejects more.
 pub(super) const MAX_STORED_KEYS: usize = 8;
 
-/// When this process enrolled, and when it last confirmed its presence. A new process has no such
-/// times, so every unlock replaces the secret.
+/// The times when this process enrolled and last confirmed its enrollment. They are not persisted,
+/// so every unlock replaces the secret.
 #[derive(Clone, Copy)]
 pub(crate) struct EnrollmentTimes {
     pub(super) enrolled: Instant,
     pub(super) confirmed: Instant,
 }
 
-/// What this process remembers about the stores.
+/// In-memory record of saved and replaced keys.
 #[derive(Default)]
 pub(crate) struct StoreHistory {
-    /// The keys that the save command accepted last.
+    /// The keys that the save command most recently accepted.
     pub(super) last_saved: Mutex<Vec<UnlockKey>>,
-    /// Keys that sealed this manager's key file earlier, with the time they were replaced.
+    /// Keys that previously sealed this manager's key file, with the time each was replaced.
     pub(super) retired: Mutex<Vec<(UnlockKey, Instant)>>,
     pub(super) is_saving: AtomicBool,
 }

@@ -2,11 +2,11 @@
 //!
 //! Other managers may share either store, so three rules apply:
 //!
-//! 1. Immediately before each write, a quorum confirms that the key is the cluster's current one.
+//! 1. Immediately before each write, a quorum confirms that the key is the cluster's current key.
 //! 2. A new key is stored before this manager's key file is sealed with it. An interruption at any
 //!    point leaves a stored key that opens the file.
-//! 3. An earlier key stays until every manager has confirmed a later one. Then it is removed, because
-//!    it would still open an earlier copy of a disk.
+//! 3. An old key is kept until every manager has confirmed a newer one. It is then removed, because
+//!    it would still open an old copy of a disk.
 
 use std::{
     sync::{Arc, atomic::Ordering},
@@ -29,14 +29,14 @@ pub(super) const QUORUM_TIMEOUT: Duration = Duration::from_secs(5);
 /// writes of a second rotation.
 const REMOVAL_DELAY: Duration = Duration::from_secs(10);
 
-/// A place to which this daemon writes unlock keys.
+/// A destination to which this daemon writes unlock keys.
 #[derive(Clone, Copy)]
 pub(super) enum Store<'a> {
     File(&'a KeyPlace),
     Command(&'a CommandLine),
 }
 
-/// Reasons why a key was not stored.
+/// The reason that a key was not stored.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum NotStored {
     /// No quorum confirmed that the key is current.
@@ -48,7 +48,7 @@ pub(crate) enum NotStored {
 }
 
 impl UnlockSettings {
-    /// The store from which a method reads the key, if this daemon can write to it.
+    /// Returns the store that a method reads its key from, if the daemon can write to it.
     pub(super) fn store(&self, way: Way) -> Option<Store<'_>> {
         match (way, &self.key_file) {
             (Way::KeyFile, Some(place @ KeyPlace::File(_))) => Some(Store::File(place)),
@@ -62,7 +62,7 @@ impl LocalManager {
         self.context.config.live.borrow().unlock.clone()
     }
 
-    /// The key that the key file is sealed with now.
+    /// Returns the key that currently seals the key file.
     pub(crate) async fn held_key(&self) -> UnlockState {
         let keys = self.keys.lock().await;
         UnlockState {
@@ -71,11 +71,11 @@ impl LocalManager {
         }
     }
 
-    /// Gives every unlock method the cluster's new key, before the key file is sealed with it. A
-    /// failed write is only reported, because the old key may be compromised.
+    /// Stores the cluster's new key for every unlock method before the key file is sealed with it.
+    /// A failed write is reported but is not an error, because the old key may be compromised.
     ///
     /// # Errors
-    /// [`NotStored::Unconfirmed`] or [`NotStored::Superseded`]; the key file must keep its key then.
+    /// On [`NotStored::Unconfirmed`] or [`NotStored::Superseded`], the key file must keep its key.
     pub(crate) async fn store_next_key(
         &self,
         manager: &Manager,
@@ -91,8 +91,8 @@ impl LocalManager {
         let held = self.held_key().await;
         let obsolete = self.obsolete_keys(held.epoch);
         let settings = self.unlock_settings();
-        // The command comes first: if a credential shares the save command, only the command can
-        // tell what that store holds.
+        // Handle the command first. If a credential shares the save command, the key command is the
+        // only way to read that store.
         for way in settings.ways().collect::<Vec<_>>().into_iter().rev() {
             let Some(store) = settings.store(way) else {
                 continue;
@@ -101,7 +101,7 @@ impl LocalManager {
             if matches!(store, Store::Command(_)) && last_saved.contains(next) {
                 continue;
             }
-            // The store can hold keys of another cluster, such as the original of a restored one.
+            // The store may hold keys for another cluster, such as the source of a restore.
             let found = self.read_store(&settings, way).await.ok();
             let keys = match &found {
                 Some(found) => plan_keys(next, found, &obsolete),
@@ -117,7 +117,7 @@ impl LocalManager {
         Ok(())
     }
 
-    /// The keys that a method would provide at the next start.
+    /// Returns the keys that a method would provide at the next start.
     pub(super) async fn read_store(
         &self,
         settings: &UnlockSettings,
@@ -133,8 +133,8 @@ impl LocalManager {
         settings.fetch(way).await
     }
 
-    /// Replaces a store's keys if `current` is still the cluster's key. The caller holds `saving`.
-    /// Returns false if the file holds other text, which this daemon doesn't change.
+    /// Replaces a store's keys if `current` is still the cluster's key. The caller must hold
+    /// `saving`. Returns false, without writing, if the file contains anything other than keys.
     pub(super) async fn write_store(
         &self,
         store: Store<'_>,
@@ -160,12 +160,12 @@ impl LocalManager {
                 self.stores.is_saving.store(false, Ordering::Relaxed);
                 saved.map_err(|error| {
                     NotStored::Failed(format!(
-                        "the unlock key is not stored: {}",
+                        "failed to store the unlock key: {}",
                         chain_text(&error)
                     ))
                 })?;
                 *self.stores.last_saved.lock() = owned;
-                tracing::info!(%command, "the unlock key was stored");
+                tracing::info!(%command, "stored the unlock key");
                 Ok(true)
             }
         }
@@ -185,7 +185,7 @@ impl LocalManager {
         }
     }
 
-    /// Keys that this manager used earlier, and that no manager needs anymore.
+    /// Returns the keys that this manager used before and that no manager needs anymore.
     pub(super) fn obsolete_keys(&self, held_epoch: u64) -> Vec<UnlockKey> {
         if self.others_need_older_keys(held_epoch) {
             return Vec::new();
@@ -204,7 +204,7 @@ impl LocalManager {
         manager.read(|state| unlock_key::others_need_older_keys(state, &node_id, held_epoch))
     }
 
-    /// Sets or clears a method's problem, and logs a new one.
+    /// Sets or clears a method's problem, and logs the problem if it is new.
     pub(super) fn note(&self, way: Way, problem: Option<String>) {
         let is_news = self.context.unlock_ways.set(way, problem.clone());
         if let Some(problem) = problem.filter(|_| is_news) {
@@ -219,8 +219,8 @@ pub(crate) async fn catch_up(manager: &Manager) -> bool {
     matches!(caught_up, Ok(Ok(())))
 }
 
-/// The keys to write to a store that holds `found`; `None` if it needs no change. Unknown keys stay,
-/// because an offline manager or another cluster may need them.
+/// Returns the keys to write to a store that holds `found`, or `None` if no change is needed.
+/// Unknown keys are kept, because an offline manager or another cluster may need them.
 pub(super) fn plan_keys<'k>(
     current: &'k UnlockKey,
     found: &'k [UnlockKey],

@@ -1,4 +1,4 @@
-//! The ways in which a manager is unlocked, and what keeps one from working now.
+//! Unlock methods and their current problems.
 
 use std::{
     collections::BTreeMap,
@@ -7,23 +7,23 @@ use std::{
 
 use parking_lot::Mutex;
 
-/// A way in which a manager is unlocked.
+/// A method of unlocking a manager.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Way {
-    /// Somebody entered the unlock key.
+    /// An operator entered the unlock key.
     Operator,
     /// A file or a systemd credential.
     KeyFile,
-    /// A program's output.
+    /// The output of a command.
     Command,
-    /// Shares that their keepers entered.
+    /// Key shares entered by their holders.
     Shares,
     /// The other managers.
     Peers,
 }
 
 impl Way {
-    /// Its name in logs and in the API.
+    /// Returns the name used in logs and in the API.
     pub(crate) fn name(self) -> &'static str {
         match self {
             Way::Operator => "operator",
@@ -35,7 +35,7 @@ impl Way {
     }
 }
 
-/// The state of the ways, for readers that do not wait.
+/// The state of the unlock methods, readable without waiting.
 #[derive(Default)]
 pub(crate) struct WayStates {
     problems: Mutex<BTreeMap<Way, String>>,
@@ -46,7 +46,7 @@ pub(crate) struct WayStates {
 }
 
 impl WayStates {
-    /// Sets a way's problem, or clears it. Returns true if that is news.
+    /// Sets or clears a method's problem. Returns true if it changed.
     pub(crate) fn set(&self, way: Way, problem: Option<String>) -> bool {
         let mut problems = self.problems.lock();
         match problem {
@@ -59,27 +59,22 @@ impl WayStates {
         }
     }
 
-    /// A way's problem.
     pub(crate) fn problem(&self, way: Way) -> Option<String> {
         self.problems.lock().get(&way).cloned()
     }
 
-    /// Sets whether there is anything to unlock.
     pub(crate) fn set_sealed(&self, is_sealed: bool) {
         self.is_sealed.store(is_sealed, Ordering::Relaxed);
     }
 
-    /// Sets whether the other managers may unlock this one.
     pub(crate) fn set_peers(&self, has_peers: bool) {
         self.has_peers.store(has_peers, Ordering::Relaxed);
     }
 
-    /// Returns true if the other managers may unlock this one.
     pub(crate) fn has_peers(&self) -> bool {
         self.has_peers.load(Ordering::Relaxed)
     }
 
-    /// Returns true if this node's keys are sealed with an unlock key.
     pub(crate) fn is_sealed(&self) -> bool {
         self.is_sealed.load(Ordering::Relaxed)
     }

@@ -1,5 +1,4 @@
-//! The format of events: the one that the client asks for in `Accept`, else that of its API
-//! version.
+//! Chooses the event stream format from the `Accept` header, or else from the API version.
 
 use std::convert::Infallible;
 
@@ -9,19 +8,16 @@ use http::{HeaderMap, HeaderValue, header::ACCEPT, request::Parts};
 
 use crate::http::{APPLICATION_JSON, routes::Extracted, version::ApiVersion};
 
-/// The supported media types; of equally weighted ones the first is used. Ranges such as `*/*` are
-/// ignored.
+/// The supported media types. The first one wins a tie, and ranges such as `*/*` are ignored.
 const SUPPORTED: [&str; 3] = [JSON_LINES, "application/x-ndjson", JSON_SEQUENCE];
 /// One object per line.
 pub(super) const JSON_LINES: &str = "application/jsonl";
-/// Also one object per line, with [`SEPARATOR`] before each (RFC 7464).
+/// One object per line, each preceded by [`SEPARATOR`] (RFC 7464).
 const JSON_SEQUENCE: &str = "application/json-seq";
 const SEPARATOR: &[u8] = &[0x1E];
-/// The first version in which lines of objects have a media type of their own; before, it was that
-/// of JSON.
+/// The first API version that uses the JSON Lines media type instead of plain JSON.
 const LINES_SINCE: ApiVersion = ApiVersion::new(52);
 
-/// The format of an event stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct EventFormat {
     pub(super) content_type: HeaderValue,
@@ -42,7 +38,7 @@ impl EventFormat {
         }
     }
 
-    /// The line of an event, ready to be sent.
+    /// Frames an event line for sending.
     pub(super) fn write(&self, line: Bytes) -> Bytes {
         match self.is_sequence {
             true => [SEPARATOR, &line].concat().into(),
@@ -51,7 +47,7 @@ impl EventFormat {
     }
 }
 
-/// The supported media type with the highest weight.
+/// Returns the supported media type with the highest weight in `Accept`.
 fn preferred(headers: &HeaderMap) -> Option<&'static str> {
     let mut best = (0.0, None);
     for offered in SUPPORTED {

@@ -38,10 +38,9 @@ const FILTERS: &[&str] = &[
     "daemon",
 ];
 
-/// The first version that answers 400 to an invalid time.
+/// The first API version that returns 400 for an invalid time.
 const BAD_REQUEST_SINCE: ApiVersion = ApiVersion::new(52);
 
-/// The routes of this module.
 pub(crate) fn routes() -> Routes {
     Routes::new().get(
         "/events",
@@ -87,7 +86,7 @@ async fn events(
         stream::iter(lines.into_iter().map(move |line| Ok(written.write(line))))
     };
     match until {
-        // The past has no new events.
+        // The time range is in the past, so no new events can match.
         Some(until) if until <= now => {
             let past = api.hub.recent(&wanted);
             Ok(respond::stream(
@@ -116,10 +115,10 @@ async fn events(
     }
 }
 
-/// Parses unix seconds with up to 9 fractional digits; an empty text is `None`.
+/// Parses Unix seconds with up to nine fractional digits. Returns `None` for an empty string.
 ///
 /// # Errors
-/// 500 with the text of the engine's parser.
+/// Returns 500 with the same message as Docker Engine's parser.
 pub(crate) fn unix_time(text: &str) -> Result<Option<OffsetDateTime>, ApiError> {
     if text.is_empty() {
         return Ok(None);

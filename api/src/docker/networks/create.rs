@@ -1,4 +1,4 @@
-//! Creation of networks.
+//! Network creation.
 
 use std::{collections::BTreeMap, net::IpAddr};
 
@@ -27,11 +27,11 @@ use crate::{
     json::common::{Labels, new_id},
 };
 
-/// The driver of networks that span nodes.
+/// The driver for networks that span nodes.
 const OVERLAY: &str = "overlay";
-/// The network that each engine makes for overlay networks.
+/// The bridge that each engine creates for its overlay networks.
 const GATEWAY_BRIDGE: &str = "docker_gwbridge";
-/// Drivers of networks that are local to a node, and that services can use in the swarm scope.
+/// Node-local drivers whose networks services can use in the swarm scope.
 const LOCAL_DRIVERS: [&str; 3] = ["bridge", "ipvlan", "macvlan"];
 
 /// `NetworkCreateRequest`.
@@ -124,7 +124,7 @@ fn forbidden(text: impl Into<String>) -> ApiError {
     ApiError::new(StatusCode::FORBIDDEN, text)
 }
 
-/// Engines up to 24 answer 500 for input of which newer ones say 400.
+/// Builds an invalid input error. Docker Engine 24 and earlier return 500, and later ones 400.
 fn invalid(version: ApiVersion, text: String) -> ApiError {
     match version.is_modern() {
         true => ApiError::bad_request(text),
@@ -132,7 +132,7 @@ fn invalid(version: ApiVersion, text: String) -> ApiError {
     }
 }
 
-/// 409 for a name that another network has.
+/// Builds the 409 error for a network name that is already in use.
 pub(crate) fn taken(name: &str) -> ApiError {
     ApiError::new(
         StatusCode::CONFLICT,
@@ -140,7 +140,7 @@ pub(crate) fn taken(name: &str) -> ApiError {
     )
 }
 
-/// Refuses the names of networks that every engine has.
+/// Rejects an empty name and the names of Docker Engine's built-in networks.
 fn check_name(name: &str, version: ApiVersion) -> Result<(), ApiError> {
     if name.is_empty() {
         return Err(invalid(version, "invalid name: ".to_owned()));
@@ -156,7 +156,7 @@ fn check_name(name: &str, version: ApiVersion) -> Result<(), ApiError> {
     }
 }
 
-/// Refuses the name of another network before anything else, whatever the driver.
+/// Rejects a name that is already in use, regardless of the driver.
 fn check_free(state: &State, name: &str) -> Result<(), ApiError> {
     if state.is_network_name_taken(name) {
         return Err(taken(name));
@@ -164,7 +164,7 @@ fn check_free(state: &State, name: &str) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// Checks the network against those of the cluster.
+/// Checks the network for conflicts with the cluster's existing networks.
 fn check_in(state: &State, network: &Network) -> Result<(), ApiError> {
     let spec = network.spec.as_ref();
     if spec.is_some_and(|spec| spec.ingress && !spec.attachable)
@@ -178,7 +178,7 @@ fn check_in(state: &State, network: &Network) -> Result<(), ApiError> {
     Ok(state.check_network(network)?)
 }
 
-/// Refuses what no cluster can have, in the engine's order and with its texts.
+/// Rejects requests that are invalid in any cluster, with Docker Engine's order and messages.
 fn check(request: &CreateJson, version: ApiVersion) -> Result<(), ApiError> {
     let name = request.name.as_str();
     let configs = request.ipam.as_ref().and_then(|ipam| ipam.config.as_ref());
@@ -200,7 +200,8 @@ fn check(request: &CreateJson, version: ApiVersion) -> Result<(), ApiError> {
     }
     if request.config_only {
         return Err(ApiError::not_implemented(format!(
-            "template {name} was not created: templates for --config-from are kept by each Docker Engine, so create it there"
+            "config-only network {name} was not created, because each Docker Engine stores its \
+             own networks for --config-from; create it on each engine"
         )));
     }
     if driver == OVERLAY {
@@ -225,7 +226,9 @@ fn check(request: &CreateJson, version: ApiVersion) -> Result<(), ApiError> {
     if request.scope != "swarm" {
         let driver = if driver.is_empty() { "bridge" } else { driver };
         return Err(ApiError::not_implemented(format!(
-            "network {name} was not created: networks of driver {driver} belong to a single Docker Engine and this node runs no containers; for a network of the cluster use docker network create --driver overlay {name}"
+            "network {name} was not created, because {driver} networks belong to a single Docker \
+             Engine and this node doesn't run containers; to create a cluster network, run docker \
+             network create --driver overlay {name}"
         )));
     }
     check_labels(request)
@@ -237,20 +240,22 @@ fn check_labels(request: &CreateJson) -> Result<(), ApiError> {
         true => Err(ApiError::rpc(
             Code::PermissionDenied,
             format!(
-                "label {LABEL_PREDEFINED} is for internally created predefined networks and cannot be applied by users"
+                "label {LABEL_PREDEFINED} is for internally created predefined networks and \
+                 cannot be applied by users"
             ),
         )),
         false => Ok(()),
     }
 }
 
-/// Refuses on a node that is no manager, as the engine does.
+/// Fails if this node is not a manager, as Docker Engine does.
 fn check_role(api: &Shared) -> Result<(), ApiError> {
     let local = api.node.local();
     match local.state {
         LocalNodeState::Inactive => Err(ApiError::internal(NOT_A_MANAGER)),
         LocalNodeState::Active if !local.control_available => Err(forbidden(
-            "Cannot create a multi-host network from a worker node. Please create the network from a manager node.",
+            "Cannot create a multi-host network from a worker node. Please create the network \
+             from a manager node.",
         )),
         _ => Ok(()),
     }
@@ -297,7 +302,7 @@ fn network(id: String, request: CreateJson) -> Network {
     }
 }
 
-/// Problems of a new network that would show only once services use it.
+/// Returns warnings about problems that would surface only when services use the new network.
 fn warnings(state: &State, id: &str) -> String {
     let Some(network) = state.network(id) else {
         return String::new();
@@ -306,7 +311,8 @@ fn warnings(state: &State, id: &str) -> String {
     let within = state.nodes_within(network);
     if !within.is_empty() {
         warnings.push(format!(
-            "the subnet of network {} holds the address of {}, which its tasks cannot reach then: create it again with another --subnet",
+            "the subnet of network {} contains the address of {}, which will be unreachable from \
+             tasks on this network; recreate the network with a different --subnet",
             network_name(network),
             within.join(", ")
         ));

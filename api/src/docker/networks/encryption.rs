@@ -1,4 +1,4 @@
-//! Engines whose encrypted networks do not work together.
+//! Detects Docker Engine versions that are incompatible on encrypted networks.
 
 use waxseal_cluster::{
     State, node_name,
@@ -6,13 +6,13 @@ use waxseal_cluster::{
     runs_containers,
 };
 
-/// The port of VXLAN that every engine encrypts.
+/// The VXLAN port on which every engine version encrypts traffic.
 const DEFAULT_PORT: u32 = 4789;
 
-/// A release of the Docker Engine: major, minor, patch.
+/// A Docker Engine version as (major, minor, patch).
 type Release = (u32, u32, u32);
 
-/// Warns of an encrypted network that some engines of the cluster would not carry.
+/// Returns a warning if an encrypted network would not work on some of the cluster's engines.
 pub(super) fn warning(state: &State, network: &Network) -> Option<String> {
     let driver = network.driver_state.as_ref()?;
     driver.options.get("encrypted")?;
@@ -28,20 +28,22 @@ pub(super) fn warning(state: &State, network: &Network) -> Option<String> {
     let old = names(&|release| !encrypts_other_ports(release));
     if ![0, DEFAULT_PORT].contains(&port) && !old.is_empty() {
         return Some(format!(
-            "the engines of {} do not encrypt traffic on the data path port {port}: update them to 24.0.3 or later",
+            "Docker Engine on {} does not encrypt traffic on data path port {port}; upgrade to \
+             24.0.3 or later",
             old.join(", ")
         ));
     }
     let odd = names(&numbers_differently);
     (!odd.is_empty() && odd.len() < engines.len()).then(|| {
         format!(
-            "encrypted traffic does not pass between the engines of {} and the others: update them",
+            "encrypted traffic can't pass between Docker Engine on {} and the other engines; \
+             upgrade the listed engines",
             odd.join(", ")
         )
     })
 }
 
-/// The release of a node's engine; additions such as `+dfsg1` are ignored.
+/// Parses a node's engine version, ignoring suffixes such as `+dfsg1`.
 fn release(node: &Node) -> Option<Release> {
     let engine = node.description.as_ref()?.engine.as_ref()?;
     let mut numbers = engine.engine_version.split('.').map(|part| {
@@ -53,12 +55,12 @@ fn release(node: &Node) -> Option<Release> {
     Some((numbers.next()??, numbers.next()??, numbers.next()??))
 }
 
-/// Engines encrypt on other ports than the default since 23.0.7 and 24.0.3.
+/// Docker Engine encrypts traffic on non-default ports since 23.0.7 and 24.0.3.
 fn encrypts_other_ports(release: Release) -> bool {
     release >= (24, 0, 3) || release.0 == 23 && release >= (23, 0, 7)
 }
 
-/// Some releases compute the numbers of their encrypted connections in another way.
+/// Returns true for versions that number their encrypted connections differently.
 fn numbers_differently(release: Release) -> bool {
     matches!(
         release,

@@ -1,4 +1,4 @@
-//! The JSON of networks.
+//! JSON representation of networks.
 
 use std::collections::BTreeMap;
 
@@ -20,13 +20,13 @@ use crate::{
     json::common::{Labels, Time},
 };
 
-/// Label of networks that exist without having been created.
+/// The label that marks predefined networks.
 pub(super) const LABEL_PREDEFINED: &str = "com.docker.swarm.predefined";
-/// The first version in which networks report whether they have IPv4.
+/// The first API version in which networks report whether IPv4 is enabled.
 const IPV4_SINCE: ApiVersion = ApiVersion::new(48);
-/// The first version in which networks report their use of addresses.
+/// The first API version in which networks report their address usage.
 pub(super) const STATUS_SINCE: ApiVersion = ApiVersion::new(52);
-/// Length of the name of an engine among the peers of a network.
+/// The length of an engine's name in a network's peer list.
 const PEER_NAME: usize = 12;
 
 /// `NetworkResource`.
@@ -50,7 +50,7 @@ pub(super) struct NetworkJson {
     ingress: bool,
     config_from: ConfigFromJson,
     config_only: bool,
-    /// Only engines know containers; `null` in the swarm scope.
+    /// Always `null` in the swarm scope, because only engines track containers.
     #[schemars(with = "Option<BTreeMap<String, serde_json::Value>>")]
     containers: Option<BTreeMap<String, ()>>,
     options: Option<BTreeMap<String, String>>,
@@ -88,7 +88,7 @@ struct ConfigFromJson {
     network: String,
 }
 
-/// What the managers know of a network in use.
+/// Runtime details that the managers have about a network.
 #[derive(Clone, Debug, Default, Serialize, JsonSchema)]
 #[serde(rename_all = "PascalCase")]
 pub(super) struct Details {
@@ -100,7 +100,7 @@ pub(super) struct Details {
     status: Option<StatusJson>,
 }
 
-/// An engine that takes part in the network.
+/// An engine that participates in the network.
 #[derive(Clone, Debug, Serialize, JsonSchema)]
 #[schemars(rename = "Peer")]
 struct PeerJson {
@@ -110,7 +110,6 @@ struct PeerJson {
     ip: String,
 }
 
-/// A service in the network.
 #[derive(Clone, Debug, Default, Serialize, JsonSchema)]
 #[schemars(rename = "NetworkService")]
 struct ServiceJson {
@@ -118,14 +117,13 @@ struct ServiceJson {
     vip: String,
     #[serde(rename = "Ports")]
     ports: Vec<String>,
-    /// A number that each engine gives by itself.
+    /// An index that each engine assigns locally.
     #[serde(rename = "LocalLBIndex")]
     local_lb_index: u64,
     #[serde(rename = "Tasks")]
     tasks: Vec<TaskJson>,
 }
 
-/// A task in the network.
 #[derive(Clone, Debug, Serialize, JsonSchema)]
 #[schemars(rename = "NetworkTask")]
 struct TaskJson {
@@ -164,7 +162,7 @@ struct SubnetJson {
 }
 
 impl NetworkJson {
-    /// A network of the cluster.
+    /// Converts a cluster network.
     pub(super) fn of(
         network: &Network,
         details: Option<Details>,
@@ -204,7 +202,7 @@ impl NetworkJson {
         }
     }
 
-    /// A predefined network in one of its scopes.
+    /// Converts a predefined network in the given scope.
     pub(super) fn predefined(
         network: Predefined,
         scope: &'static str,
@@ -219,8 +217,7 @@ impl NetworkJson {
             created,
             scope,
             driver: network.driver.to_owned(),
-            // An engine reports this for its predefined networks, whether or not they assign
-            // addresses.
+            // Docker Engine reports this even for predefined networks that have no addresses.
             enable_ipv4: (version >= IPV4_SINCE).then_some(true),
             enable_ipv6: false,
             ipam: IpamJson {
@@ -252,7 +249,7 @@ fn ipam_config(config: &IpamConfig) -> IpamConfigJson {
 }
 
 impl Details {
-    /// Peers, and for `verbose` services, of a network.
+    /// Collects a network's peers and, if requested, its services and status.
     pub(super) fn of(
         state: &State,
         network: &Network,
@@ -260,7 +257,7 @@ impl Details {
         has_status: bool,
     ) -> Details {
         let is_in = |address: &&NetworkAddress| address.network_id == network.id;
-        // Nodes of ours have an address too, and carry no traffic of containers.
+        // Waxseal nodes also get an address, but they don't carry container traffic.
         let nodes = state
             .nodes()
             .filter(|node| runs_containers(node) && node.addresses.iter().any(|one| is_in(&one)));
@@ -292,7 +289,7 @@ fn status(usage: Vec<SubnetUsage>) -> StatusJson {
     }
 }
 
-/// Ports are listed in the network that they are published through.
+/// Lists a network's services. Ports appear only in the network that publishes them.
 fn services(state: &State, network: &Network) -> BTreeMap<String, ServiceJson> {
     let is_ingress = network.spec.as_ref().is_some_and(|spec| spec.ingress);
     let in_network = |service: &Service| {
@@ -328,7 +325,7 @@ fn services(state: &State, network: &Network) -> BTreeMap<String, ServiceJson> {
         .collect()
 }
 
-/// The engine's text for a port of the routing mesh.
+/// Formats a routing mesh port as Docker Engine does.
 fn port_text(port: &PortConfig) -> String {
     format!(
         "Target: {}, Publish: {}",

@@ -1,4 +1,4 @@
-//! The list of networks, its filters, and removal of all that nobody uses.
+//! Lists, filters, and prunes networks.
 
 use std::sync::Arc;
 
@@ -28,9 +28,7 @@ use crate::{
     json::common::{Labels, no_labels},
 };
 
-/// Filters of the list.
 const FILTERS: [&str; 7] = ["dangling", "driver", "id", "label", "name", "scope", "type"];
-/// Filters of a prune.
 const PRUNE_FILTERS: [&str; 3] = ["label", "label!", "until"];
 
 /// Marks a list response that contains the cluster's networks. A worker, or a manager that can't
@@ -45,7 +43,7 @@ pub(super) async fn list(
 ) -> Result<Response, ApiError> {
     let filters = params.filters(&FILTERS)?;
     check_filters(&filters, version)?;
-    // Predefined networks belong to the node, whether it is in a swarm or not.
+    // Predefined networks belong to the node, whether or not it is in a swarm.
     let created = created(&api).await.unwrap_or_default();
     let predefined = PREDEFINED
         .into_iter()
@@ -101,7 +99,7 @@ fn is_predefined_listed(network: Predefined, filters: &Filters) -> bool {
         && filters.labels("label", &Labels::new())
 }
 
-/// Names match by a part, as for an engine's local networks: clients expect that.
+/// Names match by substring, as clients expect from Docker Engine's local networks.
 fn is_listed(state: &State, network: &Network, filters: &Filters) -> bool {
     let driver = network.driver_state.as_ref();
     filters.any("name", |part| network_name(network).contains(part))
@@ -129,7 +127,7 @@ fn labels(network: &Network) -> &Labels {
     annotations.map_or(no_labels(), |annotations| &annotations.labels)
 }
 
-/// Removes all networks that nobody uses, but for the ingress network.
+/// Removes all unused networks except the ingress network.
 pub(super) async fn prune(
     Shares(api): Shares<Shared>,
     Caller(actor): Caller,
@@ -161,7 +159,7 @@ pub(super) async fn prune(
         });
         match api.propose(actor.clone(), op).await {
             Ok(_) => removed.push(network),
-            // The network is in use by now, or someone else removed it.
+            // The network is now in use, or another client removed it.
             Err(error) if error.status.is_client_error() => {}
             Err(error) => return Err(error),
         }
@@ -169,7 +167,7 @@ pub(super) async fn prune(
     respond::ok(&pruned(&removed))
 }
 
-/// A time as clients write it: a duration before now (`24h`), a date, or Unix seconds.
+/// Parses a time given as a duration before now (`24h`), a date, or Unix seconds.
 fn moment(text: &str, now: OffsetDateTime) -> Result<OffsetDateTime, ApiError> {
     if let Ok(ago) = humantime::parse_duration(text) {
         return Ok(now - ago);

@@ -1,7 +1,7 @@
-//! Networks: those of the cluster, and the engine's own that tasks can be attached to.
+//! Cluster networks, and the engine's built-in networks that tasks can attach to.
 //!
-//! An engine that is a manager also lists its local networks. Nodes of ours run no containers and
-//! have none, so the lists show the cluster's networks and the [`predefined`] ones.
+//! A Docker Engine manager also lists its local networks. Waxseal nodes don't run containers and
+//! have no local networks, so lists show only cluster networks and the [`predefined`] ones.
 
 mod create;
 mod encryption;
@@ -35,7 +35,6 @@ use crate::{
 
 pub(crate) use self::{create::taken, list::CompleteList};
 
-/// The routes of this module.
 pub(crate) fn routes() -> Routes {
     Routes::new()
         .get(
@@ -47,31 +46,31 @@ pub(crate) fn routes() -> Routes {
         )
         .post(
             "/networks/create",
-            doc("Create a network of the cluster").creates::<create::CreatedJson>(),
+            doc("Create a cluster network").creates::<create::CreatedJson>(),
             create::create,
         )
         .post(
             "/networks/prune",
-            doc("Remove the networks that nobody uses")
+            doc("Remove unused networks")
                 .query(&["filters"])
                 .answers::<PrunedJson>(),
             list::prune,
         )
         .get(
             "/networks/{id}",
-            doc("A network")
+            doc("Inspect a network")
                 .query(&["scope", "verbose"])
                 .answers::<NetworkJson>(),
             inspect,
         )
         .delete(
             "/networks/{id}",
-            doc("Remove a network that nobody uses").no_content(),
+            doc("Remove an unused network").no_content(),
             remove,
         )
 }
 
-/// The network with this id, exact name or beginning of an id. Predefined ones are found by name.
+/// Finds a cluster network by ID, exact name, or ID prefix.
 fn found(state: &State, input: &str) -> Result<Arc<Network>, ApiError> {
     match state.find_network(input) {
         Lookup::Found(network) => Ok(network),
@@ -82,10 +81,10 @@ fn found(state: &State, input: &str) -> Result<Arc<Network>, ApiError> {
     }
 }
 
-/// Replaces the names of networks in a service's spec by their ids.
+/// Replaces network names in a service spec with IDs.
 ///
 /// # Errors
-/// 404 for a network that does not exist, 400 for the beginning of several ids.
+/// Returns 404 for an unknown network, or 400 for an ambiguous ID prefix.
 pub(crate) fn resolve(state: &State, spec: &mut ServiceSpec) -> Result<(), ApiError> {
     spec.networks_beside_task &= state.keeps_networks_beside_task();
     let task = spec.task.as_mut();
@@ -100,7 +99,7 @@ pub(crate) fn resolve(state: &State, spec: &mut ServiceSpec) -> Result<(), ApiEr
     Ok(())
 }
 
-/// Returns true on a manager. Other nodes have none of the cluster's networks.
+/// Returns true on a manager. Other nodes don't have the cluster's networks.
 fn has_networks(api: &Shared) -> bool {
     let local = api.node.local();
     match local.state {
@@ -125,7 +124,7 @@ async fn inspect(
     if !["", "swarm"].contains(&scope.as_str()) || !has_networks(&api) {
         return Err(ApiError::not_found("network", &id));
     }
-    // Without a version in the path, `version` is the engine's, which may predate the status.
+    // For an unversioned path, `version` is the engine's, which may predate the status field.
     let has_status = version >= STATUS_SINCE || (is_verbose && named.is_none());
     let lookup = move |state: &State| {
         let network = found(state, &id)?;
@@ -168,7 +167,7 @@ struct PrunedJson {
     networks_deleted: Option<Vec<String>>,
 }
 
-/// Names for the report of a prune; `null` if there are none.
+/// Builds the prune report. The list is `null` if nothing was removed.
 fn pruned(networks: &[Arc<Network>]) -> PrunedJson {
     let names = networks
         .iter()

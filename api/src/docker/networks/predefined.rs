@@ -1,9 +1,9 @@
-//! The engine's own networks that tasks can be attached to.
+//! The engine's built-in networks that tasks can attach to.
 //!
-//! As in an engine, each exists twice: in the local scope, which lists show, and in the swarm
-//! scope, which the CLI asks for before it attaches a service. An engine gives a network an id apart
-//! from its name. Here the name is also the id, since the objects refer to these networks by name,
-//! and a client that sends back what it looked up (the CLI does) sends the name.
+//! As in Docker Engine, each network exists in two scopes. Lists show the local scope, and the CLI
+//! looks up the swarm scope before it attaches a service. Unlike in Docker Engine, the name is also
+//! the ID. Cluster objects refer to these networks by name, so a client that sends back the ID it
+//! looked up (as the CLI does) ends up sending the name.
 
 use axum::response::Response;
 
@@ -15,19 +15,17 @@ use crate::{
 
 /// The scope in which services are attached.
 const SWARM: &str = "swarm";
-/// The scope that networks are listed with.
+/// The scope in which predefined networks are listed.
 pub(super) const LOCAL: &str = "local";
 
-/// A network that exists without having been created.
+/// A built-in network that always exists.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Predefined {
-    /// The name, which is also the id.
+    /// The name, which is also the ID.
     pub(crate) name: &'static str,
-    /// Its driver.
     pub(crate) driver: &'static str,
 }
 
-/// The node's own network, no network, and the engine's default network.
 pub(super) const PREDEFINED: [Predefined; 3] = [
     Predefined {
         name: "host",
@@ -43,13 +41,12 @@ pub(super) const PREDEFINED: [Predefined; 3] = [
     },
 ];
 
-/// The network with this name or id.
+/// Finds a predefined network by name or ID.
 pub(crate) fn find(input: &str) -> Option<Predefined> {
     PREDEFINED.into_iter().find(|network| network.name == input)
 }
 
-/// The creation time of the cluster, which is also that of its predefined networks; `None` if it is
-/// not known.
+/// Returns the cluster's creation time, if known. Predefined networks report it as their own.
 pub(super) async fn created(api: &Shared) -> Option<Time> {
     let created = api.store.read(|state| {
         let meta = state.cluster().and_then(|cluster| cluster.meta.as_ref());
@@ -58,7 +55,7 @@ pub(super) async fn created(api: &Shared) -> Option<Time> {
     created.await.ok()
 }
 
-/// A network is in both scopes, and the local one comes first.
+/// Inspects a predefined network, defaulting to the local scope.
 pub(super) async fn inspect(
     api: &Shared,
     version: ApiVersion,

@@ -1,13 +1,12 @@
-//! Checks of addresses that do not depend on the host.
+//! Address checks that don't depend on the host.
 
 use std::net::IpAddr;
 
 use crate::http::error::ApiError;
 
-/// Default port of managers.
+/// The default manager port.
 const DEFAULT_PORT: u16 = 2377;
 
-/// Refuses an empty address.
 pub(super) fn not_empty(what: &str, address: &str) -> Result<(), ApiError> {
     if address.is_empty() {
         return Err(ApiError::bad_request(format!(
@@ -17,7 +16,7 @@ pub(super) fn not_empty(what: &str, address: &str) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// Adds the default port to the address of a manager without one.
+/// Normalizes a manager address, adding the default port if it is missing.
 pub(crate) fn remote(address: &str) -> Result<String, ApiError> {
     not_empty("remoteAddr", address)?;
     let address = address.strip_prefix("tcp://").unwrap_or(address);

@@ -1,4 +1,4 @@
-//! Changes of the root CA, for the cluster's settings and for our own routes.
+//! Root CA changes, shared by the swarm update route and the Waxseal routes.
 
 use waxseal_ca::{
     import,
@@ -20,20 +20,20 @@ use crate::{
     json::swarm::Concealed,
 };
 
-/// Parses a certificate and key from an operator, with the counter that forces a new root.
+/// Parses an operator's certificate and key, along with the counter that forces a rotation.
 ///
 /// # Errors
-/// If the certificate or the key is malformed.
+/// Fails if the certificate or the key is malformed.
 pub(crate) fn wanted(cert: &str, key: &Concealed, forced: u64) -> Result<RequestedCa, ApiError> {
     RequestedCa::read(cert.as_bytes(), key.0.as_bytes(), forced)
         .map_err(|refusal| refused(&refusal))
 }
 
-/// Applies a requested change of the root to the cluster object, which already has the new
-/// settings. Nothing is proposed yet.
+/// Applies a requested root CA change to the cluster object, which must already have the new
+/// settings. Doesn't propose anything.
 ///
 /// # Errors
-/// Errors with the engine's texts; the object must not be used then.
+/// Returns the same messages as Docker Engine. After an error, the object must be discarded.
 pub(crate) async fn change_root(
     api: &Shared,
     cluster: &mut ClusterObject,
@@ -49,8 +49,8 @@ pub(crate) async fn change_root(
         cas: external_cas_of(cluster),
         current: root.ca_cert.clone(),
     };
-    // 1. Without a key for the present root, its external CA must be reachable, as it signs until a
-    // new root takes over.
+    // 1. If the cluster doesn't have the current root's key, its external CA must be reachable,
+    //    because that CA signs until a new root takes over.
     if root.ca_key.is_empty() && !is_key_of_current(wanted, root) {
         signers.reach(&root.ca_cert, "current").await?;
     }
@@ -84,7 +84,7 @@ pub(crate) async fn change_root(
         other => other,
     };
     apply(cluster, change, options, timestamp(now));
-    // The error was about the former signer.
+    // Any recorded error applied to the previous signer.
     cluster.signer_trouble = None;
     if let Some(root) = &mut cluster.root_ca {
         root.last_forced_rotation = wanted.forced();
@@ -92,7 +92,7 @@ pub(crate) async fn change_root(
     Ok(())
 }
 
-/// Returns true if the request has the key of the present root, which replaces the external CA.
+/// Returns true if the request includes the current root's key, replacing the external CA.
 fn is_key_of_current(wanted: &RequestedCa, root: &RootCa) -> bool {
     wanted.has_key() && import::same_certificates(wanted.cert_pem().as_bytes(), &root.ca_cert)
 }
@@ -123,7 +123,7 @@ fn apply(
     }
 }
 
-/// A refusal as the engine's error.
+/// Converts a rejected change to the matching Docker Engine error.
 pub(super) fn refused(refusal: &ChangeRefusal) -> ApiError {
     match refusal {
         ChangeRefusal::CrossSign(_) => ApiError::rpc(Code::Internal, refusal),
@@ -131,7 +131,7 @@ pub(super) fn refused(refusal: &ChangeRefusal) -> ApiError {
     }
 }
 
-/// Checks that all managers can read the change.
+/// Checks that the cluster's feature level is high enough for the change.
 async fn check_level(
     api: &Shared,
     cluster: &ClusterObject,
@@ -139,13 +139,13 @@ async fn check_level(
     is_supported: bool,
 ) -> Result<(), ApiError> {
     let (level, what) = match change {
-        _ if !is_supported => (ROOTS_LEVEL, "a root of this kind"),
+        _ if !is_supported => (ROOTS_LEVEL, "this type of root CA"),
         Change::KeepRoot {
             issuer_chain_pem, ..
         } if issuer_chain_pem.as_bytes() != cluster.signing_way => {
-            (ISSUERS_LEVEL, "another issuer below the root")
+            (ISSUERS_LEVEL, "changing the issuer under the root CA")
         }
-        _ => (ROTATION_LEVEL, "a rotation of the root"),
+        _ => (ROTATION_LEVEL, "rotating the root CA"),
     };
     if cluster.feature_level >= level {
         return Ok(());
@@ -162,14 +162,14 @@ async fn check_level(
     });
     let behind = match behind.await {
         Ok(behind) if !behind.is_empty() => behind,
-        _ => "one of them".to_owned(),
+        _ => "the outdated managers".to_owned(),
     };
     let present = cluster.feature_level;
     Err(ApiError::rpc(
         Code::FailedPrecondition,
         format_args!(
-            "the managers of this cluster are at feature level {present} and {what} needs \
-             {level}; update waxseal on {behind}"
+            "{what} requires feature level {level}, but the managers are at level {present}; \
+             upgrade waxseal on {behind}"
         ),
     ))
 }

@@ -1,4 +1,4 @@
-//! The settings of `swarm init --force-new-cluster`, which are merged into the existing cluster's.
+//! Merges the settings from `swarm init --force-new-cluster` into the existing cluster.
 
 use waxseal_ca::rotation::RequestedCa;
 use waxseal_cluster::{
@@ -21,10 +21,10 @@ use crate::{
     json::swarm::{InitBody, Spec},
 };
 
-/// Attempts to update the cluster object, which the new leader also changes.
+/// Maximum attempts to update the cluster object, which the new leader also modifies.
 const MAX_ATTEMPTS: usize = 10;
 
-/// The settings that a request names.
+/// The settings specified in the request.
 pub(super) struct ForcedSettings {
     spec: Spec,
     external_cas: Vec<ExternalCa>,
@@ -32,15 +32,15 @@ pub(super) struct ForcedSettings {
 }
 
 impl ForcedSettings {
-    /// Checks the request against the existing cluster, before anything is changed.
+    /// Validates the request against the existing cluster before anything is changed.
     pub(super) fn new(
         mut body: InitBody,
         request: &InitRequest,
         cluster: &ClusterObject,
     ) -> Result<ForcedSettings, ApiError> {
         overlay::check_unchanged(&body, cluster)?;
-        // A missing --autolock can't be told from --autolock=false. It leaves autolock as it is, so
-        // that a recovery never decrypts a manager's keys by accident.
+        // A missing --autolock looks the same as --autolock=false. Both leave autolock unchanged,
+        // so that a recovery never decrypts a manager's keys by accident.
         body.spec.encryption_config.auto_lock_managers = request.auto_lock_managers;
         let ca = request.spec.ca_config.as_ref();
         let settings = ForcedSettings {
@@ -52,7 +52,7 @@ impl ForcedSettings {
         Ok(settings)
     }
 
-    /// Applies the settings once this manager leads the cluster alone.
+    /// Applies the settings once this node is the cluster's only manager and leader.
     pub(super) async fn apply(
         &self,
         api: &Shared,
@@ -65,14 +65,14 @@ impl ForcedSettings {
         };
         applying.await.map_err(|error| {
             ApiError::internal(format!(
-                "this node is now the only manager, but applying the requested settings failed: {}; \
-                 set them with `docker swarm update` and `docker node update`",
+                "this node is now the only manager, but applying the requested settings failed: \
+                 {}; set them with `docker swarm update` and `docker node update`",
                 error.message
             ))
         })
     }
 
-    /// The new settings and the requested root; `None` if the request changes nothing.
+    /// Returns the new settings and the requested root, or `None` if nothing changes.
     fn merged(
         &self,
         cluster: &ClusterObject,
@@ -142,7 +142,7 @@ mod tests {
 
     use crate::testing::{Client, FakeCluster};
 
-    /// The request of the Docker CLI with these additional fields.
+    /// Returns the Docker CLI's request with `fields` added.
     fn forced(fields: Value) -> Value {
         let mut body = json!({
             "ListenAddr": "0.0.0.0:2377",

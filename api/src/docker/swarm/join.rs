@@ -1,4 +1,4 @@
-//! Init and join of this node.
+//! Swarm init and join routes.
 
 use axum::{extract::State, response::Response};
 use http::StatusCode;
@@ -26,7 +26,7 @@ use crate::{
     waxseal::root_ca::rotate_to,
 };
 
-/// `POST /swarm/init`. All checks come before the first change.
+/// Handles `POST /swarm/init`. All validation happens before the first change.
 pub(super) async fn init(
     State(api): State<Shared>,
     Caller(actor): Caller,
@@ -36,8 +36,8 @@ pub(super) async fn init(
     if !body.force_new_cluster {
         check_not_in_swarm(&api.node.local())?;
     }
-    // The first manager's certificate is signed here. For a root whose key an external CA has, the
-    // cluster starts with another root and rotates to it, as an engine does.
+    // The first manager's certificate is signed locally. If an external CA holds the root's key,
+    // start with a temporary root and then rotate, as Docker Engine does.
     let ca = &mut body.spec.ca_config;
     let external_root = match ca.signing_ca_key.0.is_empty() {
         true => std::mem::take(&mut ca.signing_ca_cert),
@@ -66,8 +66,8 @@ pub(super) async fn init(
     respond::ok(&node_id)
 }
 
-/// Refuses a node that is in a swarm. If it did not start, the cluster refuses it, with the cause
-/// if it is a manager, as leaving would not help it.
+/// Rejects a node that is already in a swarm. A node that failed to start is left for the cluster
+/// to reject, which reports the cause for a manager, since leaving would not help.
 fn check_not_in_swarm(local: &LocalNode) -> Result<(), ApiError> {
     match local.state {
         LocalNodeState::Inactive | LocalNodeState::Error => Ok(()),
@@ -77,7 +77,7 @@ fn check_not_in_swarm(local: &LocalNode) -> Result<(), ApiError> {
     }
 }
 
-/// The engine's error for settings that a new cluster does not accept.
+/// Builds Docker Engine's error for invalid settings in a new cluster.
 fn settings_error(error: &ApiError) -> ApiError {
     ApiError::internal(format!(
         "error updating cluster settings: {}",
@@ -120,7 +120,7 @@ fn init_request(body: &InitBody) -> Result<InitRequest, ApiError> {
     })
 }
 
-/// The signing CA of a new cluster: a new root, or one in the request with its key.
+/// Returns a new cluster's CA config, with the root and key from the request, if any.
 fn signing_ca(spec: &Spec) -> Result<CaConfig, ApiError> {
     let ca = &spec.ca_config;
     let cas = external_cas(&ca.external_cas)?;
@@ -143,7 +143,7 @@ fn signing_ca(spec: &Spec) -> Result<CaConfig, ApiError> {
     })
 }
 
-/// `POST /swarm/join`.
+/// Handles `POST /swarm/join`.
 pub(super) async fn join(
     State(api): State<Shared>,
     Json(body): Json<JoinBody>,
@@ -172,7 +172,7 @@ pub(super) async fn join(
     Ok(respond::empty(StatusCode::OK))
 }
 
-/// The availability of a new node; an empty text means active.
+/// Parses a new node's availability. An empty string means active.
 fn availability(text: &str) -> Result<Availability, ApiError> {
     match text {
         "" | "active" => Ok(Availability::Active),

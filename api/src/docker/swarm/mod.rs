@@ -1,4 +1,4 @@
-//! Routes of the cluster itself.
+//! The `/swarm` routes.
 
 mod address;
 pub(crate) mod ca;
@@ -28,7 +28,6 @@ use crate::{
     json::swarm::{Swarm, UnlockBody},
 };
 
-/// The routes of this module.
 pub(crate) fn routes() -> Routes {
     Routes::new()
         .get(
@@ -38,7 +37,7 @@ pub(crate) fn routes() -> Routes {
         )
         .post(
             "/swarm/init",
-            doc("Create a cluster; returns the id of this node").answers::<String>(),
+            doc("Create a cluster and return this node's ID").answers::<String>(),
             join::init,
         )
         .post("/swarm/join", doc("Join a cluster").empty(), join::join)

@@ -1,5 +1,5 @@
-//! Settings of init and join for overlay networks. Values that every engine refuses get the
-//! engine's error.
+//! Overlay network settings for init and join. Values that every Docker Engine rejects get the same
+//! error as in Docker Engine.
 
 use std::ops::RangeInclusive;
 
@@ -8,21 +8,21 @@ use waxseal_cluster::objects::Cluster;
 
 use crate::{http::error::ApiError, json::swarm::InitBody};
 
-/// The Docker Engine's default if the request has no pools; an empty list, which the CLI sends,
-/// stays empty and means the same.
+/// Docker Engine's default if the request omits the pools. An empty list, which the CLI sends, is
+/// stored as empty and has the same meaning.
 const DEFAULT_POOL: &str = "10.0.0.0/8";
-/// The Docker Engine's default size of subnets from the pool.
+/// Docker Engine's default prefix length for subnets allocated from the pool.
 const DEFAULT_SUBNET_SIZE: u32 = 24;
-/// Limit for the subnet size of IPv4.
+/// The longest IPv4 prefix.
 const MAX_SUBNET_SIZE: u32 = 32;
-/// The smallest subnet with room for a gateway and a task.
+/// The longest prefix that leaves addresses for a gateway and a task.
 const SMALLEST_USABLE: u32 = 30;
-/// The Docker Engine's default port of VXLAN.
+/// Docker Engine's default VXLAN port.
 const DEFAULT_DATA_PATH_PORT: u32 = 4789;
-/// The Docker Engine's limits for the port of the data path.
+/// The data path ports that Docker Engine allows.
 const DATA_PATH_PORTS: RangeInclusive<u32> = 1024..=49151;
 
-/// Settings of overlay networks for a new cluster.
+/// Overlay network settings for a new cluster.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Settings {
     pub(super) pools: Vec<String>,
@@ -30,11 +30,11 @@ pub(super) struct Settings {
     pub(super) data_path_port: u32,
 }
 
-/// The settings of an init request, with defaults filled in.
+/// Returns the settings from an init request, with defaults filled in.
 ///
 /// # Errors
-/// 500 with the engine's text for pools and ports that it refuses; 400 for pools that no overlay
-/// network could use.
+/// Returns 500 with Docker Engine's message for pools and ports that it also rejects, or 400 for
+/// pools that no overlay network could use.
 pub(super) fn settings(body: &InitBody) -> Result<Settings, ApiError> {
     let or_default = |value: u32, default: u32| if value == 0 { default } else { value };
     let settings = Settings {
@@ -55,10 +55,10 @@ pub(super) fn settings(body: &InitBody) -> Result<Settings, ApiError> {
     Ok(settings)
 }
 
-/// Rejects settings that differ from an existing cluster's, because its networks already use those.
+/// Rejects settings that differ from the existing cluster's, which its networks already use.
 ///
 /// # Errors
-/// 400 with the flag to leave out.
+/// Returns 400 with the name of the flag to omit.
 pub(super) fn check_unchanged(body: &InitBody, cluster: &Cluster) -> Result<(), ApiError> {
     let pools = body.default_addr_pool.as_deref().unwrap_or_default();
     let has_default_pool = cluster.default_addr_pool.is_empty() && pools == [DEFAULT_POOL];
@@ -75,12 +75,12 @@ pub(super) fn check_unchanged(body: &InitBody, cluster: &Cluster) -> Result<(), 
         return Ok(());
     };
     Err(ApiError::bad_request(format!(
-        "--force-new-cluster can't change {flag}, because existing networks depend on it; leave out \
-         the address pool and port flags to keep the cluster's values"
+        "--force-new-cluster can't change {flag}, because existing networks depend on it; leave \
+         out the address pool and port flags to keep the cluster's values"
     )))
 }
 
-/// Refuses pools that are not networks, or are smaller than the requested subnets.
+/// Rejects pools that are invalid, overlap, or are smaller than the requested subnets.
 fn check_pools(pools: &[String], subnet_size: u32) -> Result<(), ApiError> {
     if subnet_size > MAX_SUBNET_SIZE {
         return Err(ApiError::internal(format!(
@@ -89,7 +89,8 @@ fn check_pools(pools: &[String], subnet_size: u32) -> Result<(), ApiError> {
     }
     if subnet_size > SMALLEST_USABLE {
         return Err(ApiError::bad_request(format!(
-            "subnets of size {subnet_size} have no room for a gateway and a task: use {SMALLEST_USABLE} or less"
+            "a /{subnet_size} subnet is too small for a gateway and a task; use a mask length of \
+             {SMALLEST_USABLE} or less"
         )));
     }
     let mut known: Vec<Ipv4Net> = Vec::new();
@@ -106,7 +107,7 @@ fn check_pools(pools: &[String], subnet_size: u32) -> Result<(), ApiError> {
         }
         let IpNet::V4(net) = net else {
             return Err(ApiError::bad_request(format!(
-                "address pool {pool} is refused: overlay networks have IPv4 only"
+                "invalid address pool {pool}: overlay networks support only IPv4"
             )));
         };
         if let Some(other) = known
@@ -176,10 +177,10 @@ mod tests {
         }
     }
 
-    /// The settings of the CLI with and without such flags, and those of libraries.
+    /// Covers what the CLI sends with and without these flags, and what client libraries send.
     #[test]
     fn settings_are_kept_and_defaults_filled_in() {
-        /// Pools, subnet size and port.
+        /// Address pools, subnet size, and port.
         type Kept<'a> = (&'a [&'a str], u32, u32);
         let cases: [(Value, Kept<'_>); 4] = [
             (

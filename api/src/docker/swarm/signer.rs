@@ -1,4 +1,4 @@
-//! External CAs, also those that have the key of the cluster's root.
+//! External CAs, including those that hold the cluster's root key.
 
 use waxseal_ca::{
     import,
@@ -18,17 +18,17 @@ use crate::{
     json::swarm::ExternalCa,
 };
 
-/// Limit on the external CAs of a cluster, as they are tried one after the other, for 5 s each.
+/// Maximum number of external CAs. They are tried in sequence, for up to 5 s each.
 const MAX_EXTERNAL_CAS: usize = 16;
 
-/// Parses the external CAs of a request.
+/// Parses the external CAs in a request.
 ///
 /// # Errors
-/// For another protocol than cfssl, and for too many CAs.
+/// Fails if there are too many CAs, or if one uses a protocol other than cfssl.
 pub(super) fn external_cas(given: &[ExternalCa]) -> Result<Vec<objects::ExternalCa>, ApiError> {
     if given.len() > MAX_EXTERNAL_CAS {
         return Err(ApiError::invalid_argument(format!(
-            "{} external CAs are given, and a cluster has {MAX_EXTERNAL_CAS} at most",
+            "too many external CAs: got {}, but the maximum is {MAX_EXTERNAL_CAS}",
             given.len()
         )));
     }
@@ -59,11 +59,11 @@ fn external_ca(given: &ExternalCa) -> Result<objects::ExternalCa, ApiError> {
     })
 }
 
-/// Refuses addresses that cannot be called. A Docker Engine keeps them and fails once it needs
-/// them; here the error comes first.
+/// Rejects unusable CA URLs up front. Docker Engine accepts them and fails only when it first needs
+/// them.
 ///
 /// # Errors
-/// For an address without HTTPS.
+/// Fails if a URL doesn't use HTTPS.
 pub(super) fn check_addresses(cas: &[objects::ExternalCa]) -> Result<(), ApiError> {
     let is_https = |ca: &objects::ExternalCa| {
         let uri: Option<http::Uri> = ca.url.parse().ok();
@@ -72,13 +72,13 @@ pub(super) fn check_addresses(cas: &[objects::ExternalCa]) -> Result<(), ApiErro
     match cas.iter().find(|ca| !is_https(ca)) {
         None => Ok(()),
         Some(ca) => Err(ApiError::invalid_argument(format_args!(
-            "invalid HTTP scheme: the external CA {:?} needs an address that begins with https://",
+            "invalid HTTP scheme: the external CA URL {:?} must start with https://",
             url_without_credentials(&ca.url)
         ))),
     }
 }
 
-/// The external CAs in a cluster's settings.
+/// Returns the external CAs in a cluster's settings.
 pub(super) fn external_cas_of(cluster: &ClusterObject) -> Vec<objects::ExternalCa> {
     let settings = cluster
         .spec
@@ -87,16 +87,16 @@ pub(super) fn external_cas_of(cluster: &ClusterObject) -> Vec<objects::ExternalC
     settings.map_or_else(Vec::new, |settings| settings.external_cas.clone())
 }
 
-/// The external CAs of a cluster with its new settings.
+/// A cluster's external CAs, according to its new settings.
 pub(super) struct Signers<'a> {
     pub(super) api: &'a Shared,
     pub(super) cas: Vec<objects::ExternalCa>,
-    /// The trusted root in PEM.
+    /// The trusted root, as PEM.
     pub(super) current: Vec<u8>,
 }
 
 impl Signers<'_> {
-    /// Checks that a CA with the key of `root` answers; `which` names that root in the error.
+    /// Checks that a CA holding the key of `root` responds. `which` names the root in the error.
     pub(super) async fn reach(&self, root: &[u8], which: &str) -> Result<(), ApiError> {
         let urls = signer_urls(&self.cas, root, &self.current);
         let node = &self.api.node;
@@ -110,7 +110,7 @@ impl Signers<'_> {
         }
     }
 
-    /// Lets the CA of the current root cross-sign the new one.
+    /// Asks the current root's external CA to cross-sign the new root.
     pub(super) async fn cross_sign(&self, new: UnsignedRoot) -> Result<NewRoot, ApiError> {
         let urls = signer_urls(&self.cas, &self.current, &self.current);
         let signed = self

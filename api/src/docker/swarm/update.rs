@@ -1,4 +1,4 @@
-//! Changing the cluster: settings, tokens, unlock key.
+//! Updates the cluster's settings, join tokens, and unlock key.
 
 use axum::{extract::State, response::Response};
 use http::StatusCode;
@@ -25,7 +25,7 @@ use crate::{
     json::swarm::Spec,
 };
 
-/// Tokens and keys to replace besides the settings.
+/// The tokens and keys to rotate along with the settings update.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Rotate {
     worker_token: bool,
@@ -52,19 +52,19 @@ impl Rotate {
     }
 }
 
-/// `POST /swarm/update`. The body has all settings.
+/// Handles `POST /swarm/update`. The body contains the complete settings.
 pub(super) async fn update(
     State(api): State<Shared>,
     params: Params,
     Caller(actor): Caller,
     Json(mut spec): Json<Spec>,
 ) -> Result<Response, ApiError> {
-    // 1. Check the request by itself.
+    // 1. Validate the query parameters.
     let read = params.version("swarm")?;
     let rotate = Rotate::of(&params)?;
-    // 2. Check this node's state, and read the present object.
+    // 2. Check this node's state and read the current cluster object.
     let old = api.cluster_object().await?;
-    // 3. Check the settings.
+    // 3. Validate the settings.
     if spec.name.is_empty() {
         "default".clone_into(&mut spec.name);
     }
@@ -82,10 +82,10 @@ pub(super) async fn update(
         settings.external_cas = cas;
     }
     validate_cluster_spec(&spec)?;
-    // 4. Replace the settings that the client read, and exactly the object that was read here.
+    // 4. Update only if the client's settings and the object read above are still current.
     let present = api.read(move |state| state.cluster_version_to_replace(read));
     let expected_version = version_of(old.meta.as_ref());
-    // A rotation that is sent twice must not void what the first one gave.
+    // A duplicate rotation request must not invalidate the result of the first.
     let is_outdated = rotate.is_any() && read != expected_version;
     if is_outdated || present.await? != Some(expected_version) {
         return Err(Refusal::Stale.into());
@@ -96,7 +96,7 @@ pub(super) async fn update(
     Ok(respond::empty(StatusCode::OK))
 }
 
-/// The cluster object with new settings, and with the root, tokens, and unlock key that they imply.
+/// Returns the cluster object with new settings and the resulting root, tokens, and unlock key.
 pub(super) async fn with_settings(
     api: &Shared,
     old: &ClusterObject,
@@ -115,7 +115,7 @@ pub(super) async fn with_settings(
     let cas = external_cas_of(&new);
     check_addresses(&cas)?;
     if cas != external_cas_of(old) {
-        // The new external CAs have no error yet.
+        // Any recorded error applied to the previous external CAs.
         new.signer_trouble = None;
     }
     rotate_tokens(&mut new, rotate)?;
@@ -123,7 +123,7 @@ pub(super) async fn with_settings(
     Ok(new)
 }
 
-/// Replaces the secret part of tokens; the digest stays.
+/// Replaces the secret part of the selected tokens, keeping the CA digest.
 fn rotate_tokens(cluster: &mut ClusterObject, rotate: Rotate) -> Result<(), ApiError> {
     let Some(root) = &mut cluster.root_ca else {
         return Ok(());
@@ -147,9 +147,9 @@ fn new_token(digest: BundleDigest) -> Result<String, ApiError> {
         .to_owned())
 }
 
-/// Applies the autolock setting to the unlock key. With autolock an existing key stays unless it is
-/// to be rotated; without it the key is removed. The epoch rises with every change, so that no node
-/// takes an old key for the newest.
+/// Applies the autolock setting to the unlock key. With autolock enabled, an existing key is kept
+/// unless `rotate` is set. With autolock disabled, the key is removed. Every change increments the
+/// epoch, so that no node mistakes an old key for the latest.
 fn change_unlock_key(
     cluster: &mut ClusterObject,
     auto_lock: bool,
@@ -176,7 +176,9 @@ fn change_unlock_key(
 }
 
 fn no_random_bytes(error: getrandom::Error) -> ApiError {
-    ApiError::internal(format!("no random bytes from the system: {error}"))
+    ApiError::internal(format!(
+        "failed to get random bytes from the system: {error}"
+    ))
 }
 
 #[cfg(test)]
@@ -188,7 +190,7 @@ mod tests {
         let mut cluster = ClusterObject::default();
         let record = |cluster: &ClusterObject| cluster.unlock_key.clone().unwrap();
 
-        // Rotation without autolock does nothing.
+        // Rotating the key does nothing while autolock is off.
         change_unlock_key(&mut cluster, false, true).unwrap();
         assert!(cluster.unlock_key.is_none());
 

@@ -1,4 +1,4 @@
-//! The bodies of requests to the engine and of its answers, which decide when a connection ends.
+//! Engine request and response bodies, which control the lifetime of their connection.
 
 use std::{
     os::unix::net::UnixStream,
@@ -20,14 +20,14 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::idle::IdleSockets;
 
-/// The task of a request's connection, which is closed on drop; that ends the request in the engine.
-/// `None` if the connection has no task and is polled with the answer's body.
+/// The task that drives a request's connection. Dropping it closes the connection, which cancels
+/// the request in the engine. `None` if the response body polls the connection instead.
 pub(crate) type Connection = Option<Arc<AbortOnDropHandle<()>>>;
 
-/// Sends and receives over a connection until it ends.
+/// A future that performs a connection's I/O until it closes.
 pub(super) type Driver = Pin<Box<dyn Future<Output = ()> + Send>>;
 
-/// Whether the body of a request was sent whole.
+/// Tracks whether a request body has been sent completely.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Upload(Arc<AtomicBool>);
 
@@ -46,7 +46,7 @@ impl Upload {
     }
 }
 
-/// The body of a request, which says when it was read to its end.
+/// A request body that records when it has been read to the end.
 struct WatchedBody {
     body: Body,
     upload: Upload,
@@ -76,19 +76,19 @@ impl hyper::body::Body for WatchedBody {
     }
 }
 
-/// The body of an answer, with the connection that it comes from.
+/// A response body and the connection that it is read from.
 pub(super) struct AnswerBody {
     body: Incoming,
-    /// True once `body` was read to its end.
+    /// True once `body` has been read to the end.
     has_ended: bool,
-    /// `None` if a task drives the connection, or it has ended.
+    /// `None` if a task drives the connection, or if the connection has closed.
     driver: Option<Driver>,
     /// Taken on drop.
     reuse: Option<Reuse>,
     _connection: Connection,
 }
 
-/// What it takes to keep a connection after its answer.
+/// The state needed to reuse a connection after its response.
 pub(super) struct Reuse {
     pub(super) sender: http1::SendRequest<Body>,
     pub(super) socket: Arc<UnixStream>,
@@ -113,7 +113,7 @@ impl AnswerBody {
 }
 
 impl Drop for AnswerBody {
-    /// Keeps the connection if hyper would send another request on it. Else it is closed, which
+    /// Keeps the connection if hyper would send another request on it. Otherwise closes it, which
     /// cancels the request in the engine.
     fn drop(&mut self) {
         let (Some(mut driver), Some(reuse)) = (self.driver.take(), self.reuse.take()) else {
@@ -141,7 +141,7 @@ impl hyper::body::Body for AnswerBody {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
         let mut frame = Pin::new(&mut self.body).poll_frame(cx);
-        // The body has said that it wants more.
+        // Polling the body signaled demand for more data, so drive the connection.
         if frame.is_pending()
             && let Some(driver) = &mut self.driver
         {

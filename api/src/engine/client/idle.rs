@@ -1,7 +1,7 @@
-//! Connections to the engine that are kept for the next request.
+//! A pool of idle engine connections.
 //!
-//! Only their sockets are kept: buffers would still hold the last request, with its registry
-//! credentials.
+//! Only the sockets are kept, because the buffers would still hold the last request, including its
+//! registry credentials.
 
 use std::{os::unix::net::UnixStream, sync::Arc};
 
@@ -11,10 +11,9 @@ use rustix::{
     net::{RecvFlags, recv},
 };
 
-/// Most connections that are kept.
 const MAX_IDLE: usize = 8;
 
-/// Sockets whose last answer was read to its end; clones share them.
+/// Sockets whose last response was read completely. Clones share the same pool.
 #[derive(Clone, Debug, Default)]
 pub(super) struct IdleSockets(Arc<Mutex<Vec<UnixStream>>>);
 
@@ -26,7 +25,7 @@ impl IdleSockets {
         }
     }
 
-    /// A socket that the engine has neither closed nor written to since.
+    /// Takes a socket that the engine hasn't closed or written to while it was idle.
     pub(super) fn take(&self) -> Option<UnixStream> {
         loop {
             let socket = self.0.lock().pop()?;

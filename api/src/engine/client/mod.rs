@@ -1,4 +1,4 @@
-//! Requests to the engine.
+//! HTTP client for the host's Docker Engine.
 
 mod bodies;
 mod idle;
@@ -28,17 +28,18 @@ use self::{
 };
 use crate::http::{error::ApiError, socket::unix};
 
-/// Time for an engine that starts to open its socket. From then on it holds requests by itself.
+/// How long to wait for a starting engine to open its socket. After that, it queues requests.
 const START_TIMEOUT: Duration = Duration::from_secs(5);
-/// Interval between attempts to connect to it meanwhile.
+/// Interval between connection attempts while the engine is starting.
 const CONNECT_INTERVAL: Duration = Duration::from_millis(50);
-/// Bodies up to this size fit into the usual send buffer of a socket.
+/// Bodies up to this size fit in a typical socket send buffer.
 const SMALL_BODY_BYTES: u64 = 64 << 10;
 
-/// The reason why the engine did not answer a request.
+/// Error for a request that got no response from the engine.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error(
-    "the Docker Engine of this host does not answer on unix://{}: {cause}; see \"systemctl status docker\"",
+    "this host's Docker Engine is not responding on unix://{}: {cause}; see \"systemctl status \
+     docker\"",
     socket.display()
 )]
 pub(super) struct NoAnswer {
@@ -52,16 +53,16 @@ impl From<NoAnswer> for ApiError {
     }
 }
 
-/// Whether a request waits for an engine that is not there.
+/// The behavior of a request when the engine is not running.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum IfDown {
-    /// It waits as long as an engine may take to start.
+    /// Wait long enough for the engine to start.
     Wait,
-    /// It fails at once.
+    /// Fail immediately.
     Fail,
 }
 
-/// The socket of this host's Docker Engine.
+/// A client for the socket of this host's Docker Engine.
 #[derive(Clone, Debug)]
 pub(super) struct EngineClient {
     socket: PathBuf,
@@ -76,10 +77,10 @@ impl EngineClient {
         }
     }
 
-    /// Sends a request and returns the answer as soon as its head is there.
+    /// Sends a request and returns the response as soon as its headers arrive.
     ///
     /// # Errors
-    /// [`NoAnswer`] if the engine cannot be reached or closes the connection.
+    /// Returns [`NoAnswer`] if the engine is unreachable or closes the connection.
     pub(super) async fn send(
         &self,
         mut request: Request<Body>,
@@ -102,7 +103,7 @@ impl EngineClient {
             .handshake(TokioIo::new(join(reader, writer)));
         let (mut sender, connection) = handshake.await.map_err(|error| self.no_answer(error))?;
         let mut driver: Driver = Box::pin(async move {
-            // The sender, or the body of the answer, reports the same error.
+            // The sender or the response body reports the same error.
             let _ = connection.with_upgrades().await;
         });
         *request.version_mut() = Version::HTTP_11;
@@ -110,15 +111,15 @@ impl EngineClient {
         host.or_insert(HeaderValue::from_static("docker"));
         let upload = Upload::default();
         let request = request.map(|body| upload.watch(body));
-        // The caller's task drives the connection, as it also reads from the client: another one would have to
-        // be woken for each part of a large image.
+        // Drive the connection from the caller's task, which also reads from the client. A separate
+        // task would have to be woken for every chunk of a large image.
         let mut answering = pin!(sender.send_request(request));
         let (answer, driver) = tokio::select! {
             biased;
             answer = &mut answering => (answer, Some(driver)),
             () = &mut driver => (answering.await, None),
         };
-        // From now on, what is sent and what is received must not wait for each other.
+        // From here on, sending and receiving must not block each other.
         let (driver, connection) = match driver {
             Some(driver) if is_upgrade || !upload.is_whole() => {
                 let task = AbortOnDropHandle::new(tokio::spawn(driver));
@@ -137,10 +138,10 @@ impl EngineClient {
         Ok((answer, connection))
     }
 
-    /// Sends an encoded request, and returns the connection on which it will be answered.
+    /// Sends an encoded request and returns the connection to read the response from.
     ///
     /// # Errors
-    /// [`NoAnswer`] if the engine cannot be reached.
+    /// Returns [`NoAnswer`] if the engine is unreachable.
     pub(super) async fn ask(&self, request: &[u8]) -> Result<UnixStream, NoAnswer> {
         let socket = self.connect(IfDown::Wait).await?;
         let sent = async {
@@ -151,16 +152,16 @@ impl EngineClient {
         sent.await.map_err(|error| self.no_answer(error))
     }
 
-    /// Completes when the engine has ended, which closes an idle connection to it.
+    /// Waits for the engine to exit, which is detected when an idle connection closes.
     pub(super) async fn ended(&self) {
         let held = async {
             let mut connection = UnixStream::connect(&self.socket).await?;
-            // An engine that stops would wait for a connection that has had no request yet.
+            // Send a ping, because a stopping engine waits for connections with no request yet.
             let ping = b"HEAD /_ping HTTP/1.1\r\nHost: docker\r\n\r\n";
             connection.write_all(ping).await?;
             copy(&mut connection, &mut sink()).await
         };
-        // An error says the same.
+        // An error also means that the engine is gone.
         let _ = held.await;
     }
 

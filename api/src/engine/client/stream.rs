@@ -1,4 +1,4 @@
-//! A connection whose answer is read even if the engine does not take the whole request.
+//! Lets the response be read even if the engine doesn't accept the entire request.
 
 use std::{
     io::{self, IoSlice},
@@ -10,13 +10,14 @@ use tokio::io::AsyncWrite;
 
 use crate::http::socket::{tunnel::is_closed, unix::UnixWriter};
 
-/// The sending side of a connection to the engine.
+/// The write half of a connection to the engine.
 ///
-/// An engine that refuses a request answers and closes, while more of the request is written. That writing
-/// fails must not end the connection before the answer is read, so what the engine does not take is dropped.
+/// An engine that rejects a request responds and closes while the request is still being written.
+/// The write error must not end the connection before the response is read, so the remaining data
+/// is discarded.
 pub(super) struct EngineWriter {
     pub(super) socket: UnixWriter,
-    /// False for a connection that is upgraded: there, both sides may send without an end.
+    /// False for an upgraded connection, where both sides may keep sending indefinitely.
     pub(super) drops_rest: bool,
 }
 

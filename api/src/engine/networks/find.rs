@@ -1,13 +1,12 @@
-//! Which network a client means.
+//! Resolves a client's network name or ID.
 
 use serde::Deserialize;
 
 use crate::http::error::ApiError;
 
-/// The scope of the cluster's networks.
+/// The scope of cluster networks.
 pub(super) const SWARM: &str = "swarm";
 
-/// What identifies a network.
 #[derive(Clone, Debug, Default, Deserialize, PartialEq, Eq)]
 #[serde(default, rename_all = "PascalCase")]
 pub(super) struct Network {
@@ -16,7 +15,7 @@ pub(super) struct Network {
     pub(super) scope: String,
 }
 
-/// Why a network is looked up. Docker uses a different order for each purpose.
+/// The purpose of a lookup. Docker uses a different search order for each.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Purpose<'a> {
     /// `scope` is empty if the client didn't specify one.
@@ -29,7 +28,7 @@ pub(super) enum Purpose<'a> {
 /// Looks for `input` in the same order as a Docker manager.
 ///
 /// # Errors
-/// 404 if no network matches, 400 if several do.
+/// Returns 404 if no network matches, or 400 if several do.
 pub(super) fn find<'a>(
     engine: &'a [Network],
     cluster: &'a [Network],
@@ -43,15 +42,15 @@ pub(super) fn find<'a>(
     let in_scope = |network: &&Network| scope.is_empty() || network.scope == scope;
     let engine = || engine.iter().filter(in_scope);
     let cluster = || cluster.iter().filter(in_scope);
-    // 1. A full id.
+    // 1. A full ID.
     if let Some(network) = engine()
         .chain(cluster())
         .find(|network| network.id == input)
     {
         return Ok(network);
     }
-    // 2. Inspection prefers the cluster: a name if the scope is `swarm`, or a unique ID prefix that
-    // isn't also the name of one of the cluster's networks.
+    // 2. Inspect prefers the cluster: a name if the scope is `swarm`, or a unique ID prefix that
+    //    isn't also the name of a cluster network.
     if let Purpose::Inspect { .. } = purpose {
         let named = cluster().find(|network| network.name == input);
         let mut prefixed = cluster().filter(|network| network.id.starts_with(input));
@@ -61,7 +60,7 @@ pub(super) fn find<'a>(
             _ => {}
         }
     }
-    // 3. The only name, then the only beginning of an id, of all.
+    // 3. A unique name, then a unique ID prefix, among all networks.
     let is_new = |network: &&Network| !cluster().any(|other| other.id == network.id);
     let all = || cluster().chain(engine().filter(is_new));
     let by_name: Vec<_> = all().filter(|network| network.name == input).collect();

@@ -1,4 +1,4 @@
-//! A Docker Engine of few routes.
+//! A fake Docker Engine with a few routes.
 
 use std::{convert::Infallible, path::PathBuf, sync::Arc};
 
@@ -27,15 +27,15 @@ use tower::Service;
 
 use crate::http::version;
 
-/// Tells the connections of an engine apart; an extension of its requests.
+/// Request extension that identifies the connection to the engine.
 #[derive(Clone, Copy)]
 pub(super) struct ConnectionNumber(pub(super) u64);
 
-/// The target of a request as the engine received it; an extension of its requests.
+/// Request extension that holds the request target as the engine received it.
 #[derive(Clone)]
 pub(super) struct Target(pub(super) String);
 
-/// An engine on a socket in a directory of its own, removed at the end.
+/// A fake engine on a socket in its own directory, which is removed when the engine stops.
 pub(super) struct FakeEngine {
     pub(super) name: &'static str,
     directory: PathBuf,
@@ -44,7 +44,7 @@ pub(super) struct FakeEngine {
 }
 
 impl FakeEngine {
-    /// An engine with ping, version, info and these routes.
+    /// Starts an engine that serves `/_ping`, `/version`, `/info`, and `routes`.
     pub(super) fn start(name: &'static str, routes: Router) -> FakeEngine {
         let version = Arc::new(Mutex::new("1.41".to_owned()));
         let router = Router::new()
@@ -73,17 +73,18 @@ impl FakeEngine {
         self.directory.join("sock")
     }
 
-    /// Where a server saves this engine's API version. The file is removed when the engine stops.
+    /// Returns the file where a server saves this engine's API version. It is removed when the
+    /// engine stops.
     pub(super) fn version_file(&self) -> PathBuf {
         self.directory.join("version")
     }
 
-    /// From now on it has this version of the API.
+    /// Changes the API version that the engine reports.
     pub(super) fn upgrade(&self, version: &str) {
         version.clone_into(&mut self.version.lock());
     }
 
-    /// Ends the engine and all of its connections.
+    /// Stops the engine and closes all of its connections.
     pub(super) async fn stop(&mut self) {
         let task = self.task.take().unwrap();
         task.abort();
@@ -111,7 +112,7 @@ async fn serve(listener: UnixListener, router: Router) {
                 router.clone().call(request.map(Body::new))
             });
             let builder = auto::Builder::new(TokioExecutor::new());
-            // Clients leave as they like.
+            // Clients may disconnect at any time.
             let _ = builder
                 .serve_connection_with_upgrades(TokioIo::new(stream), answer)
                 .await;
@@ -119,7 +120,7 @@ async fn serve(listener: UnixListener, router: Router) {
     }
 }
 
-/// The headers of all answers of an engine.
+/// Adds the headers that Docker Engine sends with every response.
 async fn describe(
     State(version): State<Arc<Mutex<String>>>,
     request: Request,
@@ -162,7 +163,7 @@ fn info() -> Value {
     })
 }
 
-/// Takes the connection over and counts what it gets to the end.
+/// Upgrades the connection and counts the bytes received until EOF.
 pub(super) async fn count(mut request: Request) -> Response {
     let upgrade = hyper::upgrade::on(&mut request);
     tokio::spawn(async move {

@@ -1,4 +1,4 @@
-//! Clients that speak HTTP/2 from their first byte.
+//! Tests clients that use HTTP/2 with prior knowledge.
 
 use std::convert::Infallible;
 
@@ -45,7 +45,7 @@ fn request(method: &str, path: &str, media_type: &str, body: Body) -> Request {
         .unwrap()
 }
 
-/// A gRPC method that returns each message as it arrives, and then a status.
+/// A gRPC method that echoes each message as it arrives and then sends a status.
 async fn echo(request: Request) -> Response {
     assert_eq!(request.version(), Version::HTTP_2);
     let mut status = HeaderMap::new();

@@ -1,4 +1,4 @@
-//! A request reaches the side and the object that the client meant.
+//! Tests that a request reaches the intended object, whether in the cluster or in the engine.
 
 use std::sync::Arc;
 
@@ -21,7 +21,7 @@ use crate::{
     testing::{FakeCluster, running::Running},
 };
 
-/// An engine with these networks, which responds to a removal with the network's ID.
+/// Starts an engine that has these networks and responds to a removal with the network's ID.
 fn engine_with(name: &'static str, networks: &Arc<Mutex<Vec<Value>>>) -> FakeEngine {
     let networks = Arc::clone(networks);
     let id = async |Path(id): Path<String>| Json(json!({"Id": id}));
@@ -119,7 +119,7 @@ async fn the_engines_copy_of_a_removed_network_is_hidden() {
     let new = create_overlay(&server, "shop").await;
     assert_eq!(got(&server, "/networks/shop").await.1["Id"], new);
     assert_eq!(got(&server, &format!("/networks/{old}")).await.1["Id"], old);
-    // A worker knows the cluster's networks only from its engine.
+    // A worker learns about cluster networks only from its engine.
     cluster.set_local(|local| local.control_available = false);
     assert!(is_listed().await);
     server.stop().await;

@@ -1,4 +1,4 @@
-//! An API version that a client negotiated stays usable.
+//! Tests that an API version stays usable once a client has negotiated it.
 
 use std::time::Duration;
 
@@ -12,10 +12,10 @@ use super::{
 };
 use crate::testing::running::Running;
 
-/// Time for the server to notice that the engine has stopped. No engine restarts faster.
+/// Time for the server to notice that the engine has stopped. A real engine never restarts faster.
 const RESTART: Duration = Duration::from_millis(100);
 
-/// The version that the engine sees in a request with this version.
+/// Returns the target that the engine receives for a request with this API version.
 async fn forwarded(server: &Running, version: &str) -> Value {
     let (head, _) = got(server, &format!("/v{version}/services")).await;
     assert!(head.starts_with("http/1.1 200"), "{version}: {head}");
@@ -30,7 +30,7 @@ async fn the_version_announced_before_the_first_engine_starts_stays_usable() {
     assert_eq!(got(&server, "/version").await.1["ApiVersion"], "1.44");
     let mut engine = FakeEngine::start("first-boot", echo_targets());
     assert_eq!(forwarded(&server, "1.44").await, "/v1.41/volumes?a=b");
-    // A client with an older maximum has negotiated that instead.
+    // A client with a lower maximum version has negotiated that version instead.
     assert_eq!(forwarded(&server, "1.43").await, "/v1.41/volumes?a=b");
     assert_eq!(forwarded(&server, "1.40").await, "/v1.40/volumes?a=b");
     let (_, target) = got(&server, "/v1.44/images/a/get").await;
@@ -38,7 +38,7 @@ async fn the_version_announced_before_the_first_engine_starts_stays_usable() {
     // At 1.41, this would delete named volumes too.
     let (_, target) = asked(&server, "POST", "/v1.44/volumes/prune", "").await;
     assert_eq!(target, "/v1.44/volumes/prune");
-    // Nobody was told this version, so it's rejected as usual.
+    // This version was never advertised, so it's rejected as usual.
     assert_eq!(got(&server, "/v1.45/volumes").await.1, "/v1.45/volumes");
     assert!(
         got(&server, "/v1.45/services")

@@ -1,4 +1,4 @@
-//! Serves a single connection: its requests, and what follows an upgrade.
+//! Serves the requests on a single connection, and any traffic after an upgrade.
 
 use std::{
     convert::Infallible,
@@ -45,18 +45,17 @@ use crate::{
     },
 };
 
-/// Largest request head, which is also what hyper reads ahead and writes at once. `docker build` sends the
-/// credentials of all registries in it.
+/// Maximum size of a request head, which is also hyper's read and write buffer size. `docker build`
+/// sends the credentials for all registries in its headers.
 const MAX_HEAD_BYTES: usize = 256 << 10;
-/// Time for a request's head on an idle connection, as long as a Docker Engine allows, so that
-/// silent clients do not take all connections.
+/// Timeout for a request head on an idle connection, the same as Docker Engine's. It keeps silent
+/// clients from using up all connections.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(5 * 60);
-/// Longest interval between checks whether a client's certificate has expired, because the clock
-/// may be set meanwhile.
+/// Maximum interval between client certificate expiration checks, since the clock can change.
 const MAX_EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(60);
-/// Shortest such interval, right before the end.
+/// Minimum interval between those checks, used just before expiration.
 const MIN_EXPIRY_CHECK_INTERVAL: Duration = Duration::from_millis(100);
-/// Time to pass on what a client sent over an upgraded connection before it disconnected.
+/// Time allowed for forwarding an upgraded connection's remaining input after a disconnect.
 const LAST_BYTES_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The two directions of a connection. They are boxed so that hyper's HTTP/1 and HTTP/2 servers are
@@ -66,7 +65,6 @@ type Halves = (
     Box<dyn AsyncWrite + Send + Unpin>,
 );
 
-/// Serves a single connection.
 #[derive(Clone)]
 pub(crate) struct ConnectionServer {
     pub(crate) api: Shared,
@@ -74,7 +72,7 @@ pub(crate) struct ConnectionServer {
 }
 
 impl ConnectionServer {
-    /// Serves a process of this host.
+    /// Serves a local client on a Unix socket.
     pub(crate) async fn serve_unix(self, stream: UnixStream, peer: Option<Peer>) {
         let gone = pin!(hangup::unix_closed(&stream));
         match stream.into_std().and_then(unix::split) {
@@ -85,11 +83,11 @@ impl ConnectionServer {
                 let served = pin!(self.serve(halves, socket, peer, gone, current));
                 repoll(served).await;
             }
-            Err(error) => warn!(%error, "cannot serve an api connection"),
+            Err(error) => warn!(%error, "failed to serve an API connection"),
         }
     }
 
-    /// Serves a caller with a certificate, for as long as that is valid.
+    /// Serves a TLS client for as long as its certificate is valid.
     pub(crate) async fn serve_verified(self, connection: VerifiedConnection) {
         let node = Arc::clone(&self.api.node);
         let VerifiedConnection {
@@ -105,14 +103,14 @@ impl ConnectionServer {
         tokio::select! {
             () = self.serve(halves, None, peer, gone, current) => {}
             () = expiry(&*node, not_after) => {
-                debug!("the certificate of an api caller has expired; its connection is closed");
+                debug!("closing an API connection because the client certificate expired");
             }
         }
         drop(slot);
     }
 
-    /// Serves a connection to its end, or until the client has `gone`. `socket` is the client's, if it is
-    /// a unix socket.
+    /// Serves a connection until it closes or `gone` completes. `socket` is the client's socket if
+    /// it is a Unix socket.
     async fn serve(
         self,
         (reader, writer): Halves,
@@ -158,16 +156,16 @@ impl ConnectionServer {
             .timer(TokioTimer::new())
             .header_read_timeout(HEAD_TIMEOUT)
             .max_buf_size(MAX_HEAD_BYTES)
-            // A client may close its sending side and wait for the answer.
+            // A client may half-close the connection and wait for the response.
             .half_close(true)
             .serve_connection(TokioIo::new(stream), service_fn(answer))
             .with_upgrades();
         let raw = tokio::select! {
-            // Requests that came before the client disconnected are answered if that takes no time.
+            // Serve requests that arrived before the disconnect if they finish immediately.
             biased;
             raw = until_raw(&mut connection, &mut raw_answers) => raw,
             () = &mut gone => {
-                debug!("an api client disconnected before it was answered");
+                debug!("an API client disconnected before the response was sent");
                 return;
             }
             () = self.api.stopped() => {
@@ -185,13 +183,13 @@ impl ConnectionServer {
             let (reader, writer) = rest.io.into_inner().into_inner();
             let client = join(rest.read_buf[..].chain(reader), writer);
             if let Err(error) = pass_raw(raw, client, socket, gone).await {
-                debug!(%error, "an answer of another socket ended early");
+                debug!(%error, "a forwarded response ended unexpectedly");
             }
         }
     }
 }
 
-/// Leaves the rest of a client's connection to `source`.
+/// Hands the rest of a client's connection over to `source`.
 async fn pass_raw(
     (traffic, source): (Traffic, UnixStream),
     client: impl AsyncRead + AsyncWrite,
@@ -209,7 +207,7 @@ async fn pass_raw(
     }
 }
 
-/// Does `work` until a while after the client has `gone`, as its last bytes may still be on their way.
+/// Runs `work` with a grace period after `gone`, since the client's last bytes may be in flight.
 async fn with_last_bytes<T>(
     work: impl Future<Output = T>,
     gone: impl Future<Output = ()>,
@@ -221,7 +219,7 @@ async fn with_last_bytes<T>(
     }
 }
 
-/// Drives a connection to its end, or until another socket has the rest of it, which is returned.
+/// Drives a connection until it closes or is handed to another socket, which is returned.
 async fn until_raw(
     connection: impl Future<Output = hyper::Result<()>>,
     raw_answers: &mut RawAnswers,
@@ -230,7 +228,7 @@ async fn until_raw(
         biased;
         ended = connection => {
             if let Err(error) = ended {
-                debug!(%error, "api connection ended early");
+                debug!(%error, "API connection closed unexpectedly");
             }
             None
         }
@@ -248,7 +246,7 @@ fn kind_of(response: &Response) -> AnswerKind {
     }
 }
 
-/// Completes at `not_after` by the cluster's clock, which may be set meanwhile.
+/// Waits until the cluster's clock reaches `not_after`, even if the clock is adjusted.
 async fn expiry(node: &dyn NodeControl, not_after: time::OffsetDateTime) {
     loop {
         let left = not_after - node.now();
@@ -277,7 +275,7 @@ mod tests {
         testing::FakeCluster,
     };
 
-    /// Takes the connection over and answers with what the client sends, once that has ended.
+    /// Upgrades the connection, reads the client's input until EOF, and echoes it.
     async fn echo(
         Extension(after_upgrade): Extension<AfterUpgrade>,
         mut request: Request,

@@ -1,9 +1,9 @@
-//! Detects clients that disconnect while they are being answered.
+//! Detects clients that disconnect while a response is in progress.
 //!
-//! A client may close its sending side and still read the answer (`nc -N`, `socat`), so that alone
-//! means nothing. For a unix socket the system reports when the other side is closed completely.
-//! Over TCP both cases look the same until something is sent. There it depends on the
-//! [`AnswerKind`], as with Docker Engines.
+//! A client may half-close its connection and still read the response (`nc -N`, `socat`), so a
+//! half-close is not a disconnect. For a Unix socket, the kernel reports when the peer has fully
+//! closed. Over TCP, the two cases look the same until something is sent, so the behavior depends
+//! on the [`AnswerKind`], as it does in Docker Engine.
 
 use std::{io, sync::Arc, time::Duration};
 
@@ -18,26 +18,26 @@ use tracing::debug;
 
 use crate::http::socket::unix::second_descriptor;
 
-/// Interval between checks of a client that has closed its sending side.
+/// Interval between checks on a half-closed client.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Time for the rest of an answer to a TCP client that has closed its sending side.
+/// Time allowed for finishing a response to a half-closed TCP client.
 const HALF_CLOSED_TIMEOUT: Duration = Duration::from_secs(60);
-/// Interval between TCP keepalive probes of such a client.
+/// Interval between TCP keepalive probes to a half-closed client.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 
-/// Kinds of answers, by what it means that a TCP client closes its sending side.
+/// The kind of response, which determines how a TCP half-close is handled.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) enum AnswerKind {
-    /// The answer has [`HALF_CLOSED_TIMEOUT`] to end.
+    /// The response must finish within [`HALF_CLOSED_TIMEOUT`].
     #[default]
     Finite,
-    /// Events or logs: the client is gone.
+    /// Events or logs. A half-close is treated as a disconnect.
     Stream,
-    /// `attach` or `exec`: the input has ended, and the output may take any time.
+    /// `attach` or `exec`. A half-close ends the input, and the output may continue indefinitely.
     Tunnel,
 }
 
-/// What a connection is being answered with.
+/// The kind of response that a connection is currently sending.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct CurrentAnswer(Arc<Mutex<AnswerKind>>);
 
@@ -53,12 +53,12 @@ impl CurrentAnswer {
 
 /// Completes when the client has closed the connection.
 pub(crate) fn unix_closed(stream: &UnixStream) -> impl Future<Output = ()> + Send + use<> {
-    // Registered for this alone, it becomes ready only when the connection is closed completely.
+    // With only this interest, the socket becomes ready only when it is fully closed.
     let watched = second_descriptor(stream, Interest::PRIORITY);
     pending_on_error(async { watched?.ready(Interest::PRIORITY).await.map(drop) })
 }
 
-/// Completes some time after the client has closed its sending side.
+/// Completes once a half-closed client is considered disconnected.
 pub(crate) fn tcp_closed(
     stream: &TcpStream,
     current: CurrentAnswer,
@@ -66,9 +66,9 @@ pub(crate) fn tcp_closed(
     let watched = second_descriptor(stream, Interest::READABLE);
     pending_on_error(async move {
         let watched = watched?;
-        // Becomes ready when the client closes its sending side, not when there is data to read.
+        // This becomes ready on a half-close, but not when there is data to read.
         watched.ready(Interest::PRIORITY).await.map(drop)?;
-        // The host of a client that has closed completely answers a probe with a reset.
+        // If the client has fully closed, its host responds to a probe with a reset.
         sockopt::set_tcp_keepidle(&watched, KEEPALIVE_INTERVAL)?;
         sockopt::set_tcp_keepintvl(&watched, KEEPALIVE_INTERVAL)?;
         sockopt::set_socket_keepalive(&watched, true)?;
@@ -89,7 +89,7 @@ pub(crate) fn tcp_closed(
 
 async fn pending_on_error(gone: impl Future<Output = io::Result<()>>) {
     if let Err(error) = gone.await {
-        debug!(%error, "cannot detect when an api client disconnects");
+        debug!(%error, "can't monitor an API client for disconnects");
         std::future::pending().await
     }
 }
@@ -137,12 +137,12 @@ mod tests {
                 .is_err()
         );
         timeout(HALF_CLOSED_TIMEOUT, gone).await.unwrap();
-        // A client that reads events or logs counts as gone at once.
+        // A client that is reading events or logs is considered gone immediately.
         current.set(AnswerKind::Stream);
         timeout(2 * POLL_INTERVAL, tcp_closed(&near, current.clone()))
             .await
             .unwrap();
-        // One that is attached to a container does not, until its host resets the connection.
+        // A client attached to a container is not gone until its host resets the connection.
         current.set(AnswerKind::Tunnel);
         let mut gone = std::pin::pin!(tcp_closed(&near, current));
         assert!(

@@ -18,14 +18,14 @@ use crate::http::{
 
 /// The first bytes that an HTTP/2 client sends (RFC 9113, 3.4).
 const PREFACE: &[u8; 24] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
-/// Maximum number of concurrent requests per connection, as in a Docker Engine.
+/// Maximum number of concurrent requests per connection, the same as in Docker Engine.
 const MAX_STREAMS: u32 = 250;
 /// Maximum size of a request's headers, as for HTTP/1.
 const MAX_HEADER_BYTES: u32 = 256 << 10;
 /// Interval between pings to a silent client, and the timeout for its reply.
 const KEEP_ALIVE: Duration = Duration::from_secs(5 * 60);
 
-/// Reads until it's clear whether the client speaks HTTP/2. Returns that, and the complete input.
+/// Reads enough to detect HTTP/2. Returns the result and a reader for the complete input.
 pub(crate) async fn detect<R: AsyncRead + Unpin>(mut reader: R) -> (bool, impl AsyncRead + Unpin) {
     let mut start = vec![0; PREFACE.len()];
     let mut length = 0;
@@ -40,7 +40,7 @@ pub(crate) async fn detect<R: AsyncRead + Unpin>(mut reader: R) -> (bool, impl A
     (start == PREFACE, Cursor::new(start).chain(reader))
 }
 
-/// Serves a connection until it ends. Once `stopped` completes, only running requests are finished.
+/// Serves a connection until it closes. After `stopped`, only in-flight requests are finished.
 pub(crate) async fn serve(
     stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
     service: EngineService,
@@ -69,7 +69,7 @@ pub(crate) async fn serve(
         }
     };
     if let Err(error) = ended {
-        debug!(%error, "api connection ended early");
+        debug!(%error, "API connection closed unexpectedly");
     }
 }
 

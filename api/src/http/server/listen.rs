@@ -1,4 +1,4 @@
-//! Listeners of the API: unix sockets, and TCP with mutual TLS.
+//! API listeners: Unix sockets, and TCP with mutual TLS.
 
 use std::{
     collections::HashMap,
@@ -21,23 +21,22 @@ use waxseal_ca::foreign_certificate::ForeignCertificate;
 
 use crate::http::extract::Peer;
 
-/// Most concurrent TLS handshakes per address. Connections with a verified certificate have a limit
-/// of their own, so callers without one cannot block them.
+/// Maximum concurrent TLS handshakes per listener. Verified connections have a separate limit, so
+/// clients without a certificate can't block them.
 const MAX_HANDSHAKES: usize = 64;
-/// Most concurrent handshakes from one source, so that no source takes all.
+/// Maximum concurrent handshakes per source, so that one source can't use them all.
 const MAX_HANDSHAKES_PER_SOURCE: usize = 16;
-/// Time for a handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A socket that the API is served on.
 pub enum Listener {
-    /// Everybody who can open the socket may call.
+    /// Anyone who can open the socket has access.
     Unix(UnixListener),
-    /// Everybody with a certificate that the configuration accepts may call.
+    /// Anyone with a certificate that the TLS configuration accepts has access.
     Tls(TlsListener),
 }
 
-/// A TCP address with mutual TLS.
+/// A TCP listener with mutual TLS.
 pub struct TlsListener {
     listener: TcpListener,
     config: watch::Receiver<Arc<ServerConfig>>,
@@ -45,12 +44,12 @@ pub struct TlsListener {
     sources: Arc<Sources>,
 }
 
-/// Running handshakes by source: an IPv4 address, or an IPv6 /64, which one host commonly has to
-/// itself.
+/// The number of handshakes in progress per source. A source is an IPv4 address or an IPv6 /64,
+/// which a single host often has to itself.
 #[derive(Debug, Default)]
 struct Sources(Mutex<HashMap<IpAddr, usize>>);
 
-/// A running handshake of a source.
+/// A permit for one handshake from a source.
 #[derive(Debug)]
 struct SourcePermit {
     sources: Arc<Sources>,
@@ -58,7 +57,7 @@ struct SourcePermit {
 }
 
 impl Sources {
-    /// Counts one more handshake from the address; `None` if its source has the most already.
+    /// Reserves a handshake for the address. Returns `None` if its source is at the limit.
     fn acquire(self: &Arc<Self>, address: IpAddr) -> Option<SourcePermit> {
         let source = match address.to_canonical() {
             IpAddr::V6(address) => {
@@ -96,29 +95,29 @@ impl Drop for SourcePermit {
 pub(crate) enum Accepted {
     /// Ready to be served.
     Unix(UnixStream, OwnedSemaphorePermit),
-    /// The caller is not verified yet.
+    /// The client has not been verified yet.
     Tls(Handshake),
 }
 
-/// A running TLS handshake.
+/// A TLS handshake in progress.
 pub(crate) struct Handshake {
     stream: TcpStream,
     acceptor: TlsAcceptor,
     permits: (OwnedSemaphorePermit, SourcePermit),
 }
 
-/// A TCP connection whose caller is verified.
+/// A TLS connection with a verified client certificate.
 pub(crate) struct VerifiedConnection {
     pub(crate) stream: TlsStream<TcpStream>,
     pub(crate) peer: Option<Peer>,
-    /// The end of the caller's certificate, which also ends the connection.
+    /// The client certificate's expiration time, at which the connection is closed.
     pub(crate) not_after: OffsetDateTime,
     pub(crate) slot: OwnedSemaphorePermit,
 }
 
 impl Listener {
-    /// Serves a TCP address. `config` must require client certificates, because every caller that
-    /// it accepts may do everything. A change of the configuration applies to new connections.
+    /// Creates a TLS listener. `config` must require client certificates, because every client that
+    /// it accepts has full access. Configuration changes apply to new connections.
     pub fn tls(listener: TcpListener, config: watch::Receiver<Arc<ServerConfig>>) -> Listener {
         Listener::Tls(TlsListener {
             listener,
@@ -144,7 +143,7 @@ impl Listener {
                 let permit = permit_of(&tls.handshakes).await?;
                 let (stream, source) = loop {
                     let (stream, address) = tls.listener.accept().await?;
-                    // A connection from a source with too many handshakes is closed.
+                    // Drop the connection if its source has too many handshakes in progress.
                     if let Some(source) = tls.sources.acquire(address.ip()) {
                         break (stream, source);
                     }
@@ -160,12 +159,12 @@ impl Listener {
 }
 
 impl Handshake {
-    /// Finishes the handshake and takes a permit of `slots`. `None` if the caller is refused or too
-    /// slow.
+    /// Finishes the handshake and acquires a permit from `slots`. Returns `None` if the client is
+    /// rejected or too slow.
     pub(crate) async fn finish(self, slots: Arc<Semaphore>) -> Option<VerifiedConnection> {
         let address = self.stream.peer_addr().ok();
         if let Err(error) = self.stream.set_nodelay(true) {
-            debug!(%error, "an api connection sends late");
+            debug!(%error, "failed to set TCP_NODELAY on an API connection");
         }
         let handshake =
             tokio::time::timeout(HANDSHAKE_TIMEOUT, self.acceptor.accept(self.stream)).await;
@@ -173,19 +172,16 @@ impl Handshake {
         let stream = match handshake {
             Ok(Ok(stream)) => stream,
             Ok(Err(error)) => {
-                debug!(?address, %error, "an api caller was refused");
+                debug!(?address, %error, "TLS handshake with an API client failed");
                 return None;
             }
             Err(_) => {
-                debug!(
-                    ?address,
-                    "an api caller did not finish its handshake in time"
-                );
+                debug!(?address, "TLS handshake with an API client timed out");
                 return None;
             }
         };
         let certificates = stream.get_ref().1.peer_certificates();
-        // The configuration requires a certificate; without one nobody is served.
+        // The configuration requires a certificate. Never serve a client without one.
         let certificate = certificates.and_then(|chain| chain.first())?;
         let digest = Sha256::digest(certificate);
         let peer = digest.first_chunk().map(|first| Peer::Certificate(*first));

@@ -39,14 +39,14 @@ use crate::{
     },
 };
 
-/// Connections served at once; more wait in the socket's backlog.
+/// Maximum concurrent connections. Additional ones wait in the socket's backlog.
 const MAX_CONNECTIONS: usize = 2048;
-/// Time for running requests after the server was told to stop.
+/// Grace period for in-flight requests at shutdown.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
-/// Delay before the next attempt after accepting a connection failed (out of descriptors).
+/// Retry delay after accepting a connection fails, such as when out of file descriptors.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// The Engine API over a [`Cluster`].
+/// An Engine API server backed by a [`Cluster`].
 pub struct Server {
     api: Shared,
     service: EngineService,
@@ -54,7 +54,7 @@ pub struct Server {
 }
 
 impl Server {
-    /// Builds the routes; nothing runs yet.
+    /// Builds the routes without starting to serve.
     pub fn new(cluster: Cluster) -> Server {
         let (router, operations) = routes().into_parts();
         let start = cluster.node.settled().map(NodeStart::new);
@@ -73,8 +73,8 @@ impl Server {
         }
     }
 
-    /// Serves the whole API: the Docker Engine on this socket answers what is not the swarm's.
-    /// The engine's API version is saved in `version_file`, so that it's known at the next start.
+    /// Serves the full API by forwarding non-swarm requests to the Docker Engine at `socket`. The
+    /// engine's API version is saved in `version_file`, so that it's known at the next start.
     #[must_use]
     pub fn with_engine(mut self, socket: PathBuf, version_file: PathBuf) -> Server {
         if let Answers::Swarm(swarm) = self.service.answers {
@@ -85,13 +85,13 @@ impl Server {
         self
     }
 
-    /// The whole API as a service, for calls within the process by the user `uid`.
+    /// Returns the API as a service, for in-process calls made as user `uid`.
     pub fn service(&self, uid: Option<u32>) -> EngineService {
         self.service.for_peer(uid.map(Peer::Uid))
     }
 
-    /// Turns the cluster's changes into events until the server stops. [`Server::serve`] does this
-    /// by itself.
+    /// Converts cluster changes into events until the server stops. [`Server::serve`] calls this
+    /// automatically.
     pub async fn follow_changes(&self) {
         let stopped = pin!(self.api.stopped());
         let follow = pin!(self.api.hub.follow(&*self.api.store));
@@ -105,8 +105,8 @@ impl Server {
         }
     }
 
-    /// Serves on all `listeners` until `shutdown` ends, then lets running
-    /// requests finish for 5 s.
+    /// Serves on all `listeners` until `shutdown` completes, then gives in-flight requests 5 s to
+    /// finish.
     pub async fn serve(&self, listeners: Vec<Listener>, shutdown: impl Future<Output = ()>) {
         let stop = async {
             shutdown.await;
@@ -122,8 +122,8 @@ impl Server {
 
     async fn accept_and_drain(&self, listeners: Vec<Listener>) {
         let slots = Arc::new(Semaphore::new(MAX_CONNECTIONS));
-        // Tasks of their own: the caller may be on the main thread, which each new connection would
-        // have to wake.
+        // Accept in separate tasks. The caller may be on the main thread, which every new
+        // connection would otherwise have to wake.
         let accepting: JoinSet<_> = listeners
             .into_iter()
             .map(|listener| accept(self.connection_server(), listener, Arc::clone(&slots)))
@@ -139,7 +139,7 @@ impl Server {
                 .map(async |mut set| while set.join_next().await.is_some() {}),
         );
         if tokio::time::timeout(DRAIN_TIMEOUT, drain).await.is_err() {
-            debug!("api connections cut after {DRAIN_TIMEOUT:?}");
+            debug!("closing the API connections that are still open after {DRAIN_TIMEOUT:?}");
         }
     }
 
@@ -185,7 +185,7 @@ async fn accept(
                 });
             }
             Err(error) => {
-                warn!(%error, "cannot accept an api connection");
+                warn!(%error, "failed to accept an API connection");
                 tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
             }
         }
@@ -197,7 +197,7 @@ pub fn openapi_document() -> serde_json::Value {
     openapi::build(&routes().into_parts().1)
 }
 
-/// All routes. Each module of this crate registers its own.
+/// Collects the routes from every module.
 pub(crate) fn routes() -> Routes {
     Routes::new()
         .merge(system::routes())

@@ -1,7 +1,7 @@
-//! The canonical form of request paths.
+//! Normalizes request paths.
 //!
-//! A Docker Engine decodes a path before it routes it. Waxseal must do the same, or an escaped
-//! cluster path would be taken for an unknown one and forwarded to the engine.
+//! Docker Engine decodes a path before routing it. Waxseal must do the same, or an escaped cluster
+//! path would be mistaken for an unknown path and forwarded to the engine.
 
 use std::fmt::Write as _;
 
@@ -10,7 +10,7 @@ use http::{HeaderValue, Method, Request, StatusCode, header};
 
 use crate::http::{error::ApiError, version};
 
-/// Paths that name an action for POST, and an object with that name for other methods.
+/// Paths that are an action for POST, but an object name for other methods.
 const ACTIONS: [&str; 5] = [
     "/configs/create",
     "/networks/create",
@@ -19,8 +19,8 @@ const ACTIONS: [&str; 5] = [
     "/services/create",
 ];
 
-/// Rewrites the request's path so that equivalent paths are routed alike. Returns the response for
-/// a path that is malformed (400), or that has empty or dot segments (301, as from an engine).
+/// Rewrites the request's path so that equivalent paths are routed the same way. Returns a response
+/// if the path is malformed (400) or has empty or dot segments (301, as in Docker Engine).
 pub(crate) fn normalize<B>(request: &mut Request<B>) -> Option<Response> {
     let sent = request.uri().path();
     let is_plain = !sent.contains('%') && !sent.contains("//") && !sent.contains("/.");
@@ -28,7 +28,7 @@ pub(crate) fn normalize<B>(request: &mut Request<B>) -> Option<Response> {
         return None;
     }
     let malformed = || {
-        let text = "the request path has an invalid URL escape; write a percent sign as %25";
+        let text = "the request path has an invalid URL escape; encode a percent sign as %25";
         Some(ApiError::bad_request(text).into_response())
     };
     let Some(mut path) = canonical(sent) else {
@@ -95,7 +95,7 @@ fn clean(path: &str) -> String {
 }
 
 fn redirect(path: &str, query: Option<&str>) -> Response {
-    let text = "the request path has an empty or dot segment; check the names in it";
+    let text = "the request path has an empty or dot segment; check the names in the path";
     let mut response = ApiError::new(StatusCode::MOVED_PERMANENTLY, text).into_response();
     let target = query.map_or_else(|| path.to_owned(), |query| format!("{path}?{query}"));
     if let Ok(target) = HeaderValue::try_from(target) {
@@ -108,7 +108,7 @@ fn redirect(path: &str, query: Option<&str>) -> Response {
 mod tests {
     use super::*;
 
-    /// The target that is routed, or the status and location of the response.
+    /// Returns the target that gets routed, or the status and location of the response.
     fn routed(method: &str, target: &str) -> String {
         let request = Request::builder().method(method).uri(target);
         let mut request = request.body(()).unwrap();

@@ -1,8 +1,8 @@
-//! Polls a future again at once when it wakes itself.
+//! Immediately polls a future again when it wakes itself.
 //!
-//! hyper hands each part of a body over through a channel whose two ends are in the same task here.
-//! tokio takes such a wake for a yield and rouses another thread to steal the task, which costs more
-//! than the part itself.
+//! hyper passes each body chunk through a channel, and here both ends are in the same task. tokio
+//! treats such a wakeup as a yield and wakes another thread to steal the task, which costs more
+//! than handling the chunk.
 
 use std::{
     future::poll_fn,
@@ -15,10 +15,10 @@ use std::{
 
 use futures::{FutureExt, task::AtomicWaker};
 
-/// Most polls in a row before other tasks have their turn.
+/// Maximum consecutive polls before yielding to other tasks.
 const MAX_POLLS: usize = 32;
 
-/// Runs `future`; wakes that come while it is polled do not go through the runtime.
+/// Runs `future`, bypassing the runtime for wakeups that occur while it is being polled.
 pub(crate) async fn repoll<F: Future + Unpin>(mut future: F) -> F::Output {
     let wakes = Arc::new(Wakes::default());
     let waker = Waker::from(Arc::clone(&wakes));
@@ -33,7 +33,7 @@ pub(crate) async fn repoll<F: Future + Unpin>(mut future: F) -> F::Output {
                 break;
             }
         }
-        // In this order no wake is lost: an earlier one has set the flag, a later one finds the task.
+        // This order loses no wakeups: an earlier one set the flag, and a later one finds the task.
         wakes.task.register(cx.waker());
         if wakes.is_woken.load(Ordering::SeqCst) {
             wakes.task.wake();
@@ -46,7 +46,7 @@ pub(crate) async fn repoll<F: Future + Unpin>(mut future: F) -> F::Output {
 #[derive(Default)]
 struct Wakes {
     is_woken: AtomicBool,
-    /// Empty while the future is polled.
+    /// Empty while the future is being polled.
     task: AtomicWaker,
 }
 

@@ -1,8 +1,8 @@
-//! The body of a request, which the client may send to its end whether or not it is read.
+//! A request body that the client can finish sending even if the handler doesn't read it.
 //!
-//! A refused client may still be sending. It gets its answer at once, and the rest of its body is
-//! read and dropped: if the connection were closed instead, the client would see an error before it
-//! has read the answer.
+//! A client may still be sending when its request is rejected. It gets the response immediately,
+//! and the rest of the body is read and discarded. If the connection were closed instead, the
+//! client would see a write error before it read the response.
 
 use std::{
     pin::Pin,
@@ -19,24 +19,24 @@ use tokio::{
     time::{Instant, timeout_at},
 };
 
-/// Most bytes to drop; a client that still sends then has had the time to read the answer.
+/// Maximum bytes to discard. By then, the client has had time to read the response.
 const MAX_DROPPED_BYTES: usize = 256 << 20;
-/// Time for the whole rest.
+/// Timeout for discarding the rest of the body.
 const TOTAL_TIMEOUT: Duration = Duration::from_secs(30);
-/// Longest pause between two parts.
+/// Maximum pause between two chunks.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A body whose rest is read and dropped when nobody reads it.
+/// A body that discards its unread remainder when it is dropped.
 #[derive(Debug)]
 pub(crate) struct RequestBody {
-    /// `None` once it was read to its end.
+    /// `None` once the body has been read to the end.
     body: Option<Incoming>,
-    /// True if the client waits until its body is read (`Expect: 100-continue`).
+    /// True if the client waits for a read before it sends the body (`Expect: 100-continue`).
     is_awaited: bool,
 }
 
 impl RequestBody {
-    /// `request` with such a body.
+    /// Wraps the body of `request`.
     pub(crate) fn of(request: Request<Incoming>) -> Request<RequestBody> {
         let is_awaited = request.headers().contains_key(EXPECT);
         request.map(|body| RequestBody {
@@ -87,7 +87,7 @@ impl Drop for RequestBody {
     }
 }
 
-/// Reads and drops the rest of a body, within these limits; the connection closes if more comes.
+/// Discards the rest of a body. If it exceeds the limits, the connection is closed.
 async fn discard(mut body: Incoming) {
     let end = Instant::now() + TOTAL_TIMEOUT;
     let mut left = MAX_DROPPED_BYTES;

@@ -1,9 +1,9 @@
-//! Escaping of request targets.
+//! Escapes request targets.
 //!
-//! `curl 'http://d/networks?filters={"name":["a"]}'` sends the quotes unescaped. An engine accepts
-//! them, hyper does not. [`EscapedLine`] adds the escapes to the first request line of a connection.
-//! The server closes a connection that needed them after its answer, so that the client's next
-//! request is the first of a connection too.
+//! `curl 'http://d/networks?filters={"name":["a"]}'` sends the quotes unescaped. Docker Engine
+//! accepts them, but hyper does not, so [`EscapedLine`] escapes the first request line of a
+//! connection. If that was necessary, the server closes the connection after the response, so that
+//! the client's next request is also the first on its connection.
 
 use std::{
     io,
@@ -18,7 +18,7 @@ use std::{
 use bytes::{Buf, Bytes};
 use tokio::io::{AsyncRead, ReadBuf};
 
-/// True once a connection's first request line was escaped.
+/// Set if a connection's first request line had to be escaped.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct EscapedFlag(Arc<AtomicBool>);
 
@@ -28,13 +28,13 @@ impl EscapedFlag {
     }
 }
 
-/// What a client sends, with an escaped first line.
+/// A reader that escapes the first line of a client's input.
 #[derive(Debug)]
 pub(crate) struct EscapedLine<R> {
     stream: R,
     /// True until the first line has ended.
     in_line: bool,
-    /// Bytes that did not fit into the reader's buffer, because escapes are longer.
+    /// Bytes that didn't fit in the caller's buffer, because escaping lengthens the line.
     pending: Bytes,
     is_escaped: EscapedFlag,
 }
@@ -49,7 +49,7 @@ impl<R> EscapedLine<R> {
         }
     }
 
-    /// The received bytes with escapes; `None` if they need none.
+    /// Escapes the received bytes. Returns `None` if nothing needs escaping.
     fn escape(&mut self, received: &[u8]) -> Option<Bytes> {
         let end = received.iter().position(|byte| *byte == b'\n');
         self.in_line = end.is_none();
@@ -89,7 +89,7 @@ impl<R: AsyncRead + Unpin> AsyncRead for EscapedLine<R> {
     }
 }
 
-/// Returns true for bytes that should be escaped in a target and often are not.
+/// Returns true for bytes that should be escaped in a request target but often aren't.
 fn is_raw(byte: u8) -> bool {
     matches!(
         byte,

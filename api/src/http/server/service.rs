@@ -19,12 +19,12 @@ pub struct EngineService {
     peer: Option<Peer>,
 }
 
-/// Who answers requests.
+/// The backend that handles requests.
 #[derive(Clone)]
 pub(super) enum Answers {
-    /// The swarm's part of the API is all there is.
+    /// Only the swarm API is served.
     Swarm(SwarmApi),
-    /// The engine of this host has the rest.
+    /// The host's engine handles everything outside the swarm API.
     Whole(WholeRouter),
 }
 
@@ -36,13 +36,13 @@ impl EngineService {
         }
     }
 
-    /// The same service for a known caller.
+    /// Returns a copy of the service for the given caller.
     pub(super) fn for_peer(&self, peer: Option<Peer>) -> EngineService {
         let answers = self.answers.clone();
         EngineService { answers, peer }
     }
 
-    /// Answers one request.
+    /// Handles one request.
     pub fn answer<B>(&self, request: Request<B>) -> impl Future<Output = Response> + Send + use<B>
     where
         B: hyper::body::Body<Data = bytes::Bytes> + Send + 'static,

@@ -1,23 +1,23 @@
-//! Answers that another socket sends.
+//! Responses that are forwarded directly from another socket.
 
 use std::{convert::Infallible, future::pending};
 
 use tokio::{net::UnixStream, sync::mpsc};
 
-/// Lets a handler leave the rest of the connection to another socket; an extension of every request
-/// that came over a connection.
+/// Lets a handler hand the rest of the connection over to another socket. Every request that
+/// arrives over a connection has this extension.
 #[derive(Clone, Debug)]
 pub(crate) struct RawAnswer(mpsc::Sender<(Traffic, UnixStream)>);
 
-/// Where the server learns of it.
+/// The channel on which the server receives the handover.
 pub(crate) type RawAnswers = mpsc::Receiver<(Traffic, UnixStream)>;
 
-/// What is left to pass between the client and the other socket.
+/// The kind of traffic to forward between the client and the other socket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Traffic {
-    /// An answer that may be large.
+    /// A response that may be large.
     Download,
-    /// An answer, and the client's input.
+    /// A response, plus input from the client.
     Interactive,
 }
 
@@ -27,8 +27,8 @@ pub(crate) fn channel() -> (RawAnswer, RawAnswers) {
 }
 
 impl RawAnswer {
-    /// The client gets all that `source` sends, an answer with its head, and nothing after it. The handler is
-    /// not continued.
+    /// Forwards everything from `source`, including the response head, and then closes the client's
+    /// connection. Never returns to the handler.
     pub(crate) async fn leave_to(self, source: UnixStream, traffic: Traffic) -> Infallible {
         // The server outlives its handlers.
         let _ = self.0.send((traffic, source)).await;

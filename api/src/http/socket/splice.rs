@@ -1,8 +1,8 @@
-//! Moves a large answer from one unix socket to another, inside the kernel.
+//! Copies a large response from one Unix socket to another inside the kernel.
 //!
-//! An engine writes an image in 100,000 small parts per GiB. A reader that waits on the socket is
-//! woken for nearly each, at the engine's expense, and wakes the client in turn. So the parts are
-//! collected at intervals that are too short for the runtime's timers, by a thread.
+//! Docker Engine writes an image in about 100,000 small chunks per GiB. A reader that waits on the
+//! socket is woken for almost every chunk, at the engine's expense, and wakes the client in turn.
+//! Instead, a dedicated thread collects the chunks at intervals too short for the runtime's timers.
 
 use std::{
     io,
@@ -24,37 +24,36 @@ use tokio::sync::oneshot;
 
 use crate::http::socket::unix::enlarge_send_buffer;
 
-/// The most that is on its way from one socket to the other.
+/// Maximum amount of data in flight between the sockets.
 const PIPE_BYTES: usize = 1 << 20;
-/// What should arrive during a pause. The sender has to wait from about 200 KiB on.
+/// Target amount of data per pause. The sender blocks at about 200 KiB.
 const BATCH_BYTES: usize = 128 << 10;
-/// Longest pause between two batches.
 const MAX_PAUSE: Duration = Duration::from_micros(200);
-/// Change of the pause from one batch to the next.
+/// The amount by which the pause is adjusted between batches.
 const PAUSE_STEP: Duration = Duration::from_micros(5);
-/// How late the kernel may end a pause, in nanoseconds; its default is as long as a pause.
+/// How late the kernel may end a pause, in nanoseconds. The default is as long as a pause.
 const TIMER_SLACK: Option<NonZeroU64> = NonZeroU64::new(1_000);
 
-/// Passes on what `from` receives, until its other end closes. Both sockets must be non-blocking.
-/// They are shut down when this ends or is dropped.
+/// Forwards data from `from` until its peer closes. Both sockets must be non-blocking, and both are
+/// shut down when this future completes or is dropped.
 pub(crate) async fn pass(from: UnixStream, to: Arc<UnixStream>) -> io::Result<()> {
     let from = Arc::new(from);
     let _sockets = ShutdownOnDrop([Arc::clone(&from), Arc::clone(&to)]);
     let (done, result) = oneshot::channel();
-    // Not one of the runtime's blocking threads: slow clients would keep them from disk syncs.
+    // Avoid the runtime's blocking pool, where slow clients would starve disk syncs.
     thread::Builder::new()
         .name("download".to_owned())
         .spawn(move || done.send(pass_batches(&from, &to)))?;
     result.await.map_err(io::Error::other)?
 }
 
-/// Ends the thread, whichever socket it waits for.
+/// Unblocks the thread, whichever socket it is waiting on.
 struct ShutdownOnDrop([Arc<UnixStream>; 2]);
 
 impl Drop for ShutdownOnDrop {
     fn drop(&mut self) {
         for socket in &self.0 {
-            // The other end may have closed it.
+            // The peer may have closed the socket already.
             let _ = socket.shutdown(Shutdown::Both);
         }
     }
@@ -62,7 +61,7 @@ impl Drop for ShutdownOnDrop {
 
 fn pass_batches(from: &UnixStream, to: &UnixStream) -> io::Result<()> {
     let (outlet, inlet) = pipe_with(PipeFlags::CLOEXEC)?;
-    // If the system refuses these, the transfer is only slower.
+    // If these calls fail, the transfer is just slower.
     let _ = fcntl_setpipe_size(&inlet, PIPE_BYTES);
     let _ = set_current_timer_slack(TIMER_SLACK);
     enlarge_send_buffer(to);
@@ -81,7 +80,7 @@ fn pass_batches(from: &UnixStream, to: &UnixStream) -> io::Result<()> {
     }
 }
 
-/// Moves what can be moved at once, after waiting for `socket` if that is nothing.
+/// Moves as much data as possible, waiting on `socket` until there is some progress.
 fn move_some(from: &impl AsFd, to: &impl AsFd, socket: PollFd<'_>) -> io::Result<usize> {
     let mut awaited = [socket];
     loop {
@@ -110,10 +109,10 @@ mod tests {
 
     use super::*;
 
-    /// More than all buffers on the way take.
+    /// Larger than all buffers along the way combined.
     const LARGE: usize = 8 << 20;
 
-    /// The end of a connection that is passed, and its other end.
+    /// Returns both ends of a connection: the one to splice and its peer.
     fn pair() -> (UnixStream, tokio::net::UnixStream) {
         let (near, far) = tokio::net::UnixStream::pair().unwrap();
         (near.into_std().unwrap(), far)
@@ -151,7 +150,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_cancelled_transfer_leaves_no_thread() {
-        // The thread waits for a silent engine, or for a client that does not read.
+        // The thread is blocked on an idle engine, or on a client that isn't reading.
         for sent in [Vec::new(), vec![0; LARGE]] {
             let ((from, mut engine), (to, _client)) = (pair(), pair());
             let to = Arc::new(to);

@@ -1,4 +1,4 @@
-//! Copies bytes both ways between a client and the engine.
+//! Copies bytes in both directions between a client and the engine.
 
 use std::{io, pin::pin, time::Duration};
 
@@ -7,15 +7,15 @@ use tokio::{
     time::timeout,
 };
 
-/// First size of the buffer for each direction. Most tunnels carry little, and freed memory is wiped.
+/// Initial buffer size per direction. Most tunnels carry little data, and freed memory is wiped.
 const SMALL_BUFFER_BYTES: usize = 2 << 10;
-/// Its size once that was filled.
+/// The size that a buffer grows to after it first fills up.
 const LARGE_BUFFER_BYTES: usize = 64 << 10;
-/// Time for a client to close its side after the end of the output.
+/// Time allowed for a client to close its side after the output ends.
 const LINGER_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Copies until the engine has sent all, or the client is gone. The end of the client's input is
-/// passed on as a half-close.
+/// Copies until the engine finishes sending or the client disconnects. The end of the client's
+/// input is forwarded as a half-close.
 pub(crate) async fn tunnel(
     client: impl AsyncRead + AsyncWrite,
     engine: impl AsyncRead + AsyncWrite,
@@ -29,17 +29,18 @@ pub(crate) async fn tunnel(
             input = &mut input => input,
             output = &mut output => {
                 output?;
-                // Closing with unread input would reset the connection before the client has read all.
+                // Closing with unread input would reset the connection before the client read all
+                // output.
                 return timeout(LINGER_TIMEOUT, input).await.unwrap_or(Ok(()));
             }
         }
     };
     match input {
         Ok(()) => output.await,
-        // The engine has closed, and its last output is still on the way. The client may not read
-        // that before its input is taken.
+        // The engine has closed, but its last output is still in flight. The client might not read
+        // that output until its input has been consumed.
         Err(error) if is_closed(&error) => {
-            // If it was the client that closed, this tells the engine.
+            // If it was the client that closed, this notifies the engine.
             let _ = to_engine.shutdown().await;
             let mut nowhere = sink();
             tokio::select! {

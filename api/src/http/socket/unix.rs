@@ -1,7 +1,8 @@
-//! The two sides of a connection over a unix socket.
+//! The read and write halves of a Unix socket connection.
 //!
-//! Those of tokio are registered for reading and writing at once, so the system also reports each part that the
-//! other side has taken. That woke the process tens of thousands of times for a large image.
+//! tokio's halves are registered for both reading and writing, so the kernel also reports every
+//! chunk that the peer consumes. That woke the process tens of thousands of times for a large
+//! image.
 
 use std::{
     io::{self, IoSlice},
@@ -22,24 +23,22 @@ use rustix::net::{
 };
 use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf, unix::AsyncFd};
 
-/// The side that receives.
 #[derive(Debug)]
 pub(crate) struct UnixReader {
     socket: AsyncFd<Arc<UnixStream>>,
 }
 
-/// The side that sends.
 #[derive(Debug)]
 pub(crate) struct UnixWriter {
     socket: Arc<UnixStream>,
-    /// A second descriptor of the socket, while that has no room.
+    /// A duplicate descriptor that waits for writability while the send buffer is full.
     full: Option<AsyncFd<Arc<OwnedFd>>>,
 }
 
-/// Send buffer for images and files; the kernel doubles it.
+/// Send buffer size for images and files. The kernel doubles this value.
 const LARGE_BUFFER_BYTES: usize = 1 << 20;
 
-/// A non-blocking connection. Unlike TCP it is made or refused at once, so there is nothing to await.
+/// Opens a non-blocking connection. Unlike with TCP, it succeeds or fails immediately.
 pub(crate) fn connect(path: &Path) -> io::Result<UnixStream> {
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
     let socket = socket_with(AddressFamily::UNIX, SocketType::STREAM, flags, None)?;
@@ -47,7 +46,7 @@ pub(crate) fn connect(path: &Path) -> io::Result<UnixStream> {
     Ok(socket.into())
 }
 
-/// Takes a non-blocking connection over.
+/// Splits a non-blocking connection into its two halves.
 pub(crate) fn split(stream: UnixStream) -> io::Result<(UnixReader, UnixWriter)> {
     let socket = Arc::new(stream);
     let reader = UnixReader {
@@ -56,7 +55,7 @@ pub(crate) fn split(stream: UnixStream) -> io::Result<(UnixReader, UnixWriter)> 
     Ok((reader, UnixWriter { socket, full: None }))
 }
 
-/// A registered descriptor of the same socket, for another use of it.
+/// Duplicates a socket's descriptor and registers the copy with its own interest.
 pub(crate) fn second_descriptor(
     socket: &impl AsFd,
     interest: Interest,
@@ -69,13 +68,14 @@ fn register<S: AsRawFd + Into<OwnedFd>>(
     socket: Arc<S>,
     interest: Interest,
 ) -> io::Result<AsyncFd<Arc<S>>> {
-    // SAFETY: the registration owns the descriptor, which stays open and the same until then.
+    // SAFETY: the registration owns the descriptor, so it stays open and unchanged while
+    // registered.
     Ok(unsafe { AsyncFd::register_with_interest(socket, interest) }?)
 }
 
-/// Lets a socket take more before its writer has to wait. That costs memory only while it is used.
+/// Enlarges a socket's send buffer so that writes block less. Memory is used only on demand.
 pub(crate) fn enlarge_send_buffer(socket: &impl AsFd) {
-    // Only root may exceed the system's limit. With a smaller buffer a transfer is only slower.
+    // Only root can exceed the system limit. A smaller buffer just makes transfers slower.
     let _ = set_socket_send_buffer_size_force(socket, LARGE_BUFFER_BYTES)
         .or_else(|_| set_socket_send_buffer_size(socket, LARGE_BUFFER_BYTES));
 }
@@ -98,25 +98,25 @@ impl AsyncRead for UnixReader {
     }
 }
 
-/// Reads what is there into the free part of `buffer`.
-#[expect(unsafe_code, reason = "the buffer is not initialised before")]
+/// Reads the available data into the unfilled part of `buffer`.
+#[expect(unsafe_code, reason = "reads into an uninitialized buffer")]
 fn receive(socket: &UnixStream, buffer: &mut ReadBuf<'_>) -> io::Result<()> {
-    // SAFETY: bytes are only written to it.
+    // SAFETY: the unfilled part is only written to, never read.
     let free = unsafe { buffer.unfilled_mut() };
     let length = rustix::io::read(socket, free)?.0.len();
-    // SAFETY: the system has written so many.
+    // SAFETY: the kernel initialized `length` bytes.
     unsafe { buffer.assume_init(length) };
     buffer.advance(length);
     Ok(())
 }
 
 impl UnixWriter {
-    /// The socket, which is non-blocking.
+    /// Returns the underlying non-blocking socket.
     pub(crate) fn socket(&self) -> Arc<UnixStream> {
         Arc::clone(&self.socket)
     }
 
-    /// Calls `write` whenever the socket has room, until that takes something or fails.
+    /// Calls `write` whenever the socket is writable, until it makes progress or fails.
     fn poll_with(
         &mut self,
         cx: &mut Context<'_>,
@@ -180,7 +180,7 @@ mod tests {
 
     use super::*;
 
-    /// More than the buffers of a socket take.
+    /// Larger than a socket's buffers.
     const LARGE: usize = 8 << 20;
 
     #[tokio::test]

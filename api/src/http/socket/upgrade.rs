@@ -1,20 +1,20 @@
-//! Connections that a handler uses after it has answered `101 Switching Protocols`.
+//! Connections that a handler keeps using after it responds with `101 Switching Protocols`.
 
 use std::{fmt, sync::Arc};
 
 use futures::{FutureExt, future::BoxFuture};
 use parking_lot::Mutex;
 
-/// What a connection is used for after its last answer; an extension of every request.
+/// The work to run on a connection after its last response. Every request has this extension.
 ///
-/// The handler gets the raw connection from `hyper::upgrade::on`. It must not use that before it has
-/// answered, and leaves the work here. So the connection still counts as one of the server's, and
-/// ends with its client, its certificate or the server.
+/// The handler gets the raw connection from `hyper::upgrade::on`, but can't use it until it has
+/// responded, so it stores the work here. The server therefore still tracks the connection, and
+/// closes it when the client disconnects, the certificate expires, or the server stops.
 #[derive(Clone, Default)]
 pub(crate) struct AfterUpgrade(Arc<Mutex<Option<BoxFuture<'static, ()>>>>);
 
 impl AfterUpgrade {
-    /// Leaves `work` to the server.
+    /// Hands `work` to the server.
     pub(crate) fn set(&self, work: impl Future<Output = ()> + Send + 'static) {
         *self.0.lock() = Some(work.boxed());
     }

@@ -1,11 +1,11 @@
-//! Answers for routes that only container engines have, and for unknown paths.
+//! Responses for unknown paths and for routes that only a container engine has.
 
 use axum::response::{IntoResponse, Response};
 use http::{Method, StatusCode, Uri};
 
 use crate::http::error::ApiError;
 
-/// First path segments of the Engine API that are not about the swarm.
+/// First path segments of Engine API routes that are unrelated to the swarm.
 const ENGINE_ONLY: &[&str] = &[
     "build",
     "commit",
@@ -18,14 +18,16 @@ const ENGINE_ONLY: &[&str] = &[
     "volumes",
 ];
 
-/// Path endings of requests that attach containers to networks.
+/// Path suffixes of the requests that connect containers to networks or disconnect them.
 const NETWORK_CONTAINER_ACTIONS: [&str; 2] = ["/connect", "/disconnect"];
 
-/// Advice for requests that only a container engine can answer.
-const USE_AN_ENGINE: &str = "containers are run by Docker Engine workers; this daemon has no engine, so run \"waxseal engine attach\" on its host, point DOCKER_HOST at such a worker, or run tasks from here with \"docker service create\"";
+/// Advice for requests that only a container engine can handle.
+const USE_AN_ENGINE: &str = "containers are run by Docker Engine workers; this daemon has no engine attached, so run \
+     \"waxseal engine attach\" on its host, point DOCKER_HOST at a worker that has an engine, or \
+     run tasks with \"docker service create\"";
 
-/// Returns true if engines answer `HEAD` for the path: `docker cp` uses it for a file in a
-/// container.
+/// Returns true if Docker Engine supports `HEAD` for the path, which `docker cp` uses for a file in
+/// a container.
 pub(crate) fn allows_head(path: &str) -> bool {
     path.starts_with("/containers/") && path.ends_with("/archive")
 }
@@ -39,8 +41,8 @@ fn is_engine_only(path: &str) -> bool {
     (ENGINE_ONLY.contains(&first) && !path.ends_with('/')) || of_network
 }
 
-/// 404 for a single container, image, volume or plugin, of which there are none; 501 for other
-/// requests to a container engine; else 404 `page not found`.
+/// Returns 404 for a lookup of a container, image, volume, or plugin, since none exist. Other
+/// container engine requests get 501, and everything else gets 404 `page not found`.
 pub(crate) async fn fallback(method: Method, uri: Uri) -> Response {
     let path = uri.path();
     if is_engine_only(path) {
@@ -57,8 +59,8 @@ pub(crate) async fn fallback(method: Method, uri: Uri) -> Response {
     }
 }
 
-/// The engine's text for a missing object, if the path is that of one. `docker inspect NAME` looks
-/// for a container first, and for a service only if there is none.
+/// Returns Docker Engine's not-found message if the path refers to one object. `docker inspect
+/// NAME` looks for a container first, and looks for a service only if there is no such container.
 fn missing_object(path: &str) -> Option<String> {
     let (kind, name) = path.strip_prefix('/')?.split_once('/')?;
     if kind == "volumes" {

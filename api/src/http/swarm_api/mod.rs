@@ -1,4 +1,4 @@
-//! The swarm's part of the API: version prefix, headers, routes.
+//! The swarm part of the API: version prefix, headers, and routes.
 
 pub(crate) mod fallback;
 pub(crate) mod node_start;
@@ -23,12 +23,12 @@ use crate::http::{
     version::{ApiVersion, Prefix, ServedVersions, VersionRange, Versions, prefix, with_path},
 };
 
-/// The routes of the swarm; cheap to clone.
+/// The swarm routes. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct SwarmApi {
     router: Router,
     start: Option<Arc<NodeStart>>,
-    /// The versions that requests may name.
+    /// The API versions that requests may use.
     pub(crate) versions: ServedVersions,
 }
 
@@ -41,7 +41,7 @@ impl SwarmApi {
         }
     }
 
-    /// Answers a request. Its [`Peer`] is an extension.
+    /// Handles a request, taking its [`Peer`] from the extensions.
     pub(crate) fn answer(
         &self,
         mut request: Request<Body>,
@@ -71,8 +71,8 @@ impl SwarmApi {
     }
 }
 
-/// Removes the version prefix from the path, and adds version and caller to the request. Returns the
-/// response to requests that do not reach a route.
+/// Strips the version prefix from the path and attaches the version and caller to the request.
+/// Returns a response if the request should not be routed.
 fn read_prefix(request: &mut Request<Body>, versions: Versions) -> Option<Response> {
     if request.method() == Method::OPTIONS {
         return Some(respond::empty(StatusCode::OK));
@@ -86,12 +86,12 @@ fn read_prefix(request: &mut Request<Body>, versions: Versions) -> Option<Respon
         Prefix::TooOld(text) => return Some(too_old(text, oldest)),
     };
     let names_version = rest.is_some();
-    // The one list that engines also serve with a slash at its end.
+    // This is the only list that Docker Engine also serves with a trailing slash.
     let rest = match rest.unwrap_or(path) {
         "/networks/" => Some("/networks"),
         _ => rest,
     };
-    // Only these paths have HEAD; the router would derive it from any GET.
+    // Only these paths support HEAD. The router would otherwise allow it for every GET.
     let is_headless = request.method() == Method::HEAD && {
         let path = rest.unwrap_or(path);
         path != "/_ping" && !fallback::allows_head(path)
@@ -124,7 +124,8 @@ fn too_new(text: &str, newest: ApiVersion) -> Response {
 /// Clients older than [`ApiVersion::MIN`] read errors as plain text.
 fn too_old(text: &str, oldest: ApiVersion) -> Response {
     let message = format!(
-        "client version {text} is too old. Minimum supported API version is {oldest}, please upgrade your client to a newer version"
+        "client version {text} is too old. Minimum supported API version is {oldest}, please \
+         upgrade your client to a newer version"
     );
     if ApiVersion::parse(text) >= ApiVersion::MIN {
         return ApiError::bad_request(message).into_response();
@@ -138,7 +139,7 @@ fn too_old(text: &str, oldest: ApiVersion) -> Response {
     response
 }
 
-/// Adds the headers that clients use to negotiate.
+/// Adds the headers that clients use for version negotiation.
 fn describe(headers: &mut HeaderMap, newest: ApiVersion) {
     const SERVER: HeaderValue =
         HeaderValue::from_static(concat!("Waxseal/", env!("CARGO_PKG_VERSION"), " (linux)"));

@@ -1,16 +1,16 @@
-//! Holds requests back while the node starts with the state on its disk.
+//! Delays requests while the node loads its state from disk.
 //!
-//! The socket is served before that. Without the wait, a manager would tell its first clients that it
-//! is in no swarm, or a worker.
+//! The socket starts serving before the state is loaded. Without this delay, a manager would report
+//! to its first clients that it is a worker or not in a swarm.
 
 use std::time::Duration;
 
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 
-/// Time after the server's start at which requests no longer wait.
+/// How long after server startup requests stop waiting.
 const START_TIMEOUT: Duration = Duration::from_secs(20);
-/// Paths that do not depend on the start, or report on it.
+/// Paths that don't depend on node startup, or that report its progress.
 const ANSWERED_AT_ONCE: [&str; 4] = [
     "/_ping",
     "/version",
@@ -18,14 +18,14 @@ const ANSWERED_AT_ONCE: [&str; 4] = [
     "/waxseal/v1/status",
 ];
 
-/// The start of the local node.
+/// Tracks the local node's startup.
 pub(crate) struct NodeStart {
     ended: CancellationToken,
     deadline: Instant,
 }
 
 impl NodeStart {
-    /// `ended` is cancelled at the end of the start, whatever its result.
+    /// `ended` is canceled when startup finishes, whether or not it succeeded.
     pub(crate) fn new(ended: CancellationToken) -> NodeStart {
         NodeStart {
             ended,
@@ -33,7 +33,7 @@ impl NodeStart {
         }
     }
 
-    /// What a request for `path`, without its version, has to wait for.
+    /// Returns a future to await if a request for the unversioned `path` must wait.
     pub(crate) fn wait(&self, path: &str) -> Option<impl Future<Output = ()> + Send + use<>> {
         if self.ended.is_cancelled() || ANSWERED_AT_ONCE.contains(&path) {
             return None;
@@ -41,7 +41,7 @@ impl NodeStart {
         let ended = timeout_at(self.deadline, self.ended.clone().cancelled_owned());
         // Boxed, so that the futures of all later requests stay small.
         Some(Box::pin(async move {
-            // After the deadline, the route says what state the node is in.
+            // After the deadline, let the route report the node's state.
             let _ = ended.await;
         }))
     }

@@ -1,4 +1,4 @@
-//! A client of a server in the same process.
+//! A client for an in-process server.
 
 use std::sync::Arc;
 
@@ -15,7 +15,7 @@ use crate::{
 
 pub(super) struct Client(EngineService);
 
-/// Status and body; a body that is not JSON is a string.
+/// The status and body of a response. A non-JSON body is stored as a string.
 pub(super) type Answer = (u16, Value);
 
 impl Client {
@@ -80,14 +80,14 @@ impl Client {
         self.send("POST", path, &[], body).await
     }
 
-    /// Creates a service and returns its id.
+    /// Creates a service and returns its ID.
     pub(super) async fn create(&self, spec: &Value) -> String {
         let (status, answer) = self.post("/services/create", spec).await;
         assert_eq!(status, 201, "{answer}");
         answer["ID"].as_str().unwrap().to_owned()
     }
 
-    /// The version of a service.
+    /// Returns the version of a service.
     pub(super) async fn version(&self, service: &str) -> u64 {
         let (status, answer) = self.get(&format!("/services/{service}")).await;
         assert_eq!(status, 200, "{answer}");
@@ -95,7 +95,7 @@ impl Client {
     }
 }
 
-/// `status` with that message.
+/// Builds an error response with this status and message.
 pub(super) fn error(status: u16, message: &str) -> Answer {
     (status, serde_json::json!({"message": message}))
 }

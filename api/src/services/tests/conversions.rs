@@ -1,4 +1,4 @@
-//! Round trips of recorded requests, and refusals.
+//! Tests round trips of recorded requests, and rejected requests.
 
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -12,9 +12,9 @@ use crate::{
     json::decode::{Rest, decode},
 };
 
-/// Requests to a Docker Engine 20.10, and the specs that it returned for them.
+/// Requests sent to Docker Engine 20.10, and the specs that it returned for them.
 const SPECS: &str = include_str!("../../../tests/data/service-specs.jsonl");
-/// Requests that it refused, and its errors.
+/// Requests that Docker Engine 20.10 rejected, and its errors.
 const ERRORS: &str = include_str!("../../../tests/data/service-errors.jsonl");
 
 #[derive(Deserialize)]
@@ -39,7 +39,7 @@ fn object(sent: &Value) -> Result<ServiceSpec, ApiError> {
     Ok(spec)
 }
 
-/// The JSON as a client parses it, so that numbers have only the digits that are sent.
+/// Returns the JSON as a client would parse it, so that numbers have only the digits that are sent.
 fn rendered(json: &impl serde::Serialize) -> Value {
     serde_json::from_str(&serde_json::to_string(json).unwrap()).unwrap()
 }
@@ -50,7 +50,7 @@ fn lines<'a, T: Deserialize<'a>>(text: &'a str) -> Vec<T> {
         .collect()
 }
 
-/// Adds a field that newer clients expect and 20.10 did not have.
+/// Adds a field that newer clients expect but Docker 20.10 didn't have.
 fn with_newer_fields(mut read: Value) -> Value {
     let container = &mut read["TaskTemplate"]["ContainerSpec"];
     if let Some(privileges) = container.get_mut("Privileges") {
@@ -333,7 +333,7 @@ fn a_spec_can_be_sent_back_as_it_was_read() {
     }
 }
 
-/// Options that nodes carry out for native tasks, and those that `stack deploy` always sends.
+/// Covers the options that nodes apply to native tasks, and those that `stack deploy` always sends.
 #[test]
 fn native_tasks_accept_options_of_processes() {
     let sent = minimal(json!({

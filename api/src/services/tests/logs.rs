@@ -1,4 +1,4 @@
-//! Logs through the routes.
+//! Tests the log routes.
 
 use std::{sync::Arc, time::Duration};
 
@@ -28,7 +28,7 @@ use crate::{
     testing::FakeCluster,
 };
 
-/// The fake cluster with two lines of output, followed by `More` if the client follows.
+/// A fake cluster that emits two log lines, and then `More` if the client follows the log.
 struct LoggingCluster {
     inner: Arc<FakeCluster>,
     asked: Mutex<Vec<LogRequest>>,
@@ -36,17 +36,17 @@ struct LoggingCluster {
     dropped: Mutex<Option<oneshot::Sender<()>>>,
 }
 
-/// The output after the two lines.
+/// The output that follows the first two lines.
 #[derive(Clone, Copy)]
 enum More {
     Nothing,
     /// Two failures.
     Failures,
-    /// A number of long lines, written this long after now.
+    /// A number of long lines, with timestamps this far in the future.
     Lines(usize, time::Duration),
 }
 
-/// Bytes of a long line.
+/// Length of a long line, in bytes.
 const LONG: usize = 16 * 1024;
 
 impl LoggingCluster {
@@ -140,7 +140,7 @@ impl Store for LoggingCluster {
             stream::empty().boxed()
         };
         self.asked.lock().push(request);
-        // The sender goes away with the stream.
+        // The sender is dropped along with the stream.
         Ok(lines
             .chain(stream::iter(more))
             .chain(end)
@@ -224,14 +224,14 @@ async fn reading_ends_when_the_client_disconnects() {
     let first = lines.frame().await.unwrap().unwrap().into_data().unwrap();
     assert!(first.starts_with(&frame(1, b"out\n")), "{first:?}");
     drop(lines);
-    // The sender was dropped with the stream, unused.
+    // The sender was dropped along with the stream, without sending anything.
     let gone = tokio::time::timeout(Duration::from_secs(5), is_dropped)
         .await
         .unwrap();
     assert!(gone.is_err());
 }
 
-/// The last frame from the daemon.
+/// Encodes `text` as a frame of a multiplexed log stream.
 fn frame(stream: u8, text: &[u8]) -> Vec<u8> {
     let length = u32::try_from(text.len()).unwrap();
     let mut frame = vec![stream, 0, 0, 0];
@@ -259,7 +259,7 @@ async fn a_follower_that_does_not_read_live_lines_is_disconnected() {
     client.create(&service(false)).await;
     let begin = Instant::now();
     let body = opened(&client, "&follow=1").await;
-    // The lines are no longer read, though the client is still connected.
+    // The server stops reading lines even though the client is still connected.
     assert!(is_dropped.await.is_err());
     assert_eq!(begin.elapsed(), Duration::from_secs(10));
     let all = rest(body).await;
@@ -312,7 +312,7 @@ async fn until_ends_the_stream_and_omits_later_lines() {
         let begin = Instant::now();
         let body = opened(&client, &format!("&follow=1&until={until}")).await;
         assert_eq!(&rest(body).await[..], two);
-        // Timers count in milliseconds.
+        // Timers have millisecond resolution.
         let (left, spent) = (left.max(time::Duration::ZERO), begin.elapsed());
         assert!(spent >= left && spent < left + Duration::from_millis(2));
     }

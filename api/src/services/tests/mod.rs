@@ -1,4 +1,4 @@
-//! Services, tasks, networks and logs: conversions, and the routes as clients see them.
+//! Tests the conversions and routes for services, tasks, networks, and logs.
 
 mod client;
 mod conversions;

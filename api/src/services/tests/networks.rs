@@ -1,4 +1,4 @@
-//! Networks through the routes; `testing/scenarios/transcripts.rs` compares them with recordings.
+//! Tests the network routes. `testing/scenarios/transcripts.rs` compares them with recordings.
 
 use std::sync::Arc;
 
@@ -136,7 +136,7 @@ async fn networks_beside_the_task_are_read_back_there_by_clients_that_know_the_p
         let spec = &read["Spec"];
         [&spec["Networks"], &spec["TaskTemplate"]["Networks"]].map(Value::clone)
     };
-    // A manager of an earlier release would not record it.
+    // A manager from an earlier release wouldn't record where the networks were specified.
     let client = Client::of(&FakeCluster::manager_of_level(5).await);
     client.create(&spec).await;
     assert_eq!(places(&client, "1.43").await, [Value::Null, host.clone()]);
@@ -144,7 +144,7 @@ async fn networks_beside_the_task_are_read_back_there_by_clients_that_know_the_p
     client.create(&spec).await;
     assert_eq!(places(&client, "1.43").await, [host.clone(), Value::Null]);
     assert_eq!(places(&client, "1.44").await, [Value::Null, host]);
-    // A client changes them in what it has read.
+    // A client reads the spec, changes the networks, and sends it back.
     let mut spec = client.get("/v1.43/services/web").await.1["Spec"].take();
     spec["Networks"] = none.clone();
     let version = client.version("web").await;
@@ -263,7 +263,7 @@ async fn a_cluster_with_older_managers_rotates_once_and_reports_that() {
 
 const ROTATE_ALL: &str = "/waxseal/v1/networks/keys/rotate?all=true";
 
-/// Makes all nodes confirm the newest key, and returns its time.
+/// Makes all nodes confirm the newest key, and returns the key's Lamport time.
 fn confirm_keys(cluster: &Arc<FakeCluster>) -> u64 {
     let newest = newest_key(cluster);
     cluster.edit(|snapshot| {

@@ -1,4 +1,4 @@
-//! Services, networks and image lookups through the routes.
+//! Tests the routes for services, networks, and image lookups.
 
 use serde_json::{Value, json};
 
@@ -210,7 +210,7 @@ async fn invalid_updates_are_refused_with_the_engines_text() {
     );
 }
 
-/// Nodes keep the files of native tasks in memory; an engine has no such limit.
+/// Nodes keep the files of native tasks in memory. Docker Engine has no such limit.
 #[tokio::test]
 async fn more_secrets_than_a_native_task_may_have_are_refused() {
     let client = manager().await;
@@ -251,14 +251,14 @@ async fn more_secrets_than_a_native_task_may_have_are_refused() {
 #[tokio::test]
 async fn a_service_is_created_updated_rolled_back_and_removed() {
     let client = manager().await;
-    // 1. Created, with the answer of either time.
+    // 1. Create, and check the response in both the old and the new API version.
     let (status, created) = client.post("/v1.41/services/create", &service("web")).await;
     let id = created["ID"].as_str().unwrap().to_owned();
     assert_eq!((status, created), (201, json!({"ID": id})));
     let created = client.post("/services/create", &service("db")).await.1;
     assert_eq!(created["Warnings"], Value::Null);
     assert!(created.as_object().unwrap().contains_key("Warnings"));
-    // 2. Read by id, name and prefix.
+    // 2. Read by ID, name, and prefix.
     let (status, read) = client.get(&format!("/services/{id}")).await;
     assert_eq!((status, &read["Spec"]["Name"]), (200, &json!("web")));
     assert_eq!(read["Spec"]["Mode"], json!({"Replicated": {"Replicas": 1}}));
@@ -270,7 +270,7 @@ async fn a_service_is_created_updated_rolled_back_and_removed() {
     );
     let filled = client.get("/services/web?insertDefaults=true").await.1;
     assert_eq!(filled["Spec"]["UpdateConfig"]["Parallelism"], 1);
-    // 3. Updated and rolled back.
+    // 3. Update and roll back.
     let mut spec = read["Spec"].clone();
     spec["TaskTemplate"]["ContainerSpec"]["Image"] = json!("bb:2");
     let version = read["Version"]["Index"].as_u64().unwrap();
@@ -300,7 +300,7 @@ async fn a_service_is_created_updated_rolled_back_and_removed() {
         back["UpdateStatus"]["Message"],
         "manually requested rollback"
     );
-    // 4. Removed.
+    // 4. Remove.
     assert_eq!(client.delete("/services/web").await, (200, json!("")));
     assert_eq!(client.get("/services/web").await.0, 404);
 }
@@ -434,7 +434,7 @@ async fn a_service_that_no_node_can_run_is_accepted_with_a_warning() {
         create("d", "host:latest", json!([])).await,
         Vec::<Value>::new()
     );
-    // The reasons are those of a waiting task, and there are none if no task waits.
+    // The warning gives the same reasons as a pending task would, and none if no task is pending.
     let mut spec = service("big");
     let reserved = json!({"Reservations": {"NanoCPUs": 100_000_000_000_i64}});
     spec["TaskTemplate"]["Resources"] = reserved;
@@ -464,7 +464,7 @@ async fn a_service_that_no_node_can_run_is_accepted_with_a_warning() {
             .unwrap()
             .contains("insufficient")
     );
-    // A Waxseal node runs no images.
+    // A Waxseal node doesn't run images.
     assert_eq!(
         create("e", "bb:1", json!(["node.hostname==ours"]))
             .await

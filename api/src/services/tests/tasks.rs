@@ -1,4 +1,4 @@
-//! Tasks through the routes.
+//! Tests the task routes.
 
 use std::sync::Arc;
 
@@ -20,7 +20,7 @@ use crate::{
     testing::FakeCluster,
 };
 
-/// A task of the service, on the node, running.
+/// Adds a running task for the service on the given node.
 async fn add_task(cluster: &Arc<FakeCluster>, service: &str, id: &str, node: &str, slot: u64) {
     let now = cluster.now();
     let mut task = cluster.look(|state| {
@@ -74,7 +74,7 @@ fn service(name: &str, network: &str) -> Value {
     })
 }
 
-/// Two services with tasks `task1a`, `task1b` and `task2` on `vm` and `w1`.
+/// Creates two services with the tasks `task1a`, `task1b`, and `task2` on `vm` and `w1`.
 async fn cluster() -> (Arc<FakeCluster>, Client) {
     let cluster = FakeCluster::manager().await;
     let client = Client::of(&cluster);
@@ -178,7 +178,7 @@ async fn tasks_are_listed_by_filters() {
     );
 }
 
-/// Clients that wait for an update poll this.
+/// Clients poll this filter while they wait for an update.
 #[tokio::test]
 async fn tasks_of_an_earlier_spec_are_not_up_to_date() {
     let (_, client) = cluster().await;
@@ -193,7 +193,7 @@ async fn tasks_of_an_earlier_spec_are_not_up_to_date() {
     assert_eq!(ids(&client.get(path).await), ["task1a", "task1b"]);
     update(&|spec| spec["Mode"]["Replicated"]["Replicas"] = json!(5)).await;
     assert_eq!(ids(&client.get(path).await), ["task1a", "task1b"]);
-    // Other constraints alone do not replace tasks whose nodes satisfy them.
+    // Changing only the constraints doesn't replace tasks whose nodes still satisfy them.
     update(&|spec| {
         spec["TaskTemplate"]["Placement"] = json!({"Constraints": ["node.hostname==w1"]})
     })

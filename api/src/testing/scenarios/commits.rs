@@ -1,4 +1,4 @@
-//! A change that took effect is never reported as rejected.
+//! Tests that a change that took effect is never reported as rejected.
 
 use std::sync::Arc;
 
@@ -35,7 +35,7 @@ fn service(name: &str) -> Value {
     json!({"Name": name, "TaskTemplate": {"ContainerSpec": {"Image": "bb:1"}}})
 }
 
-/// A valid request for every other route, in an order that works: route, object, and body.
+/// Returns a valid request (route, object, and body) for each remaining route, in a working order.
 #[rustfmt::skip]
 fn requests() -> Vec<(&'static str, &'static str, Value)> {
     let payload = json!({"Name": "a", "Data": "eA=="});
@@ -81,7 +81,7 @@ fn requests() -> Vec<(&'static str, &'static str, Value)> {
     ]
 }
 
-/// A cluster with the nodes that [`requests`] names.
+/// Creates a cluster with the nodes that [`requests`] refers to.
 async fn cluster() -> Arc<FakeCluster> {
     let cluster = FakeCluster::manager().await;
     cluster.add_worker("engine", false);
@@ -181,7 +181,7 @@ async fn an_error_after_the_commit_says_that_the_change_took_effect() {
         );
         let is_partial = start.starts_with("part");
         assert_eq!(answer.text.contains("does not have a leader"), is_partial);
-        // The next request has committed nothing.
+        // The next request doesn't commit anything.
         let answer = client.post(path, &revocation).await;
         assert!(answer.status.is_server_error(), "{path}: {}", answer.text);
         assert!(!answer.text.contains("took effect"), "{}", answer.text);

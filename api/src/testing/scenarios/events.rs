@@ -1,4 +1,4 @@
-//! Events.
+//! Tests the event stream.
 
 use std::sync::Arc;
 
@@ -69,8 +69,8 @@ async fn events_are_replayed_and_followed() {
     assert_eq!(past("").await, 2, "the third is at a fraction after");
     assert_eq!(past("&filters=%7B%22type%22:[%22config%22]%7D").await, 1);
     assert_eq!(past("&filters=%7B%22secret%22:[%22db-1%22]%7D").await, 1);
-    // As in an engine, the key does not select a kind, and several keys must all match. Ids have no
-    // dash, so these values match names alone.
+    // As in Docker Engine, the filter key doesn't select an object type, and all keys must match.
+    // IDs never contain a dash, so these values can only match names.
     for (filters, found) in [
         (r#"{"service":["db-"]}"#, 1),
         (r#"{"container":["db-1"],"secret":["db-1"]}"#, 1),
@@ -139,7 +139,7 @@ async fn the_number_of_event_readers_is_limited() {
             .message()
             .starts_with("256 clients read events or logs already")
     );
-    // Readers of logs count towards the same limit.
+    // Log readers count toward the same limit.
     let body = json!({
         "Name": "s", "TaskTemplate": {"ContainerSpec": {"Image": "bb:1"}, "Networks": [{"Target": "host"}]},
     });

@@ -1,4 +1,4 @@
-//! What clients rely on, by recorded exchanges and by hand.
+//! Tests the behavior that clients rely on, with recorded exchanges and handwritten scenarios.
 
 mod commits;
 mod events;

@@ -1,4 +1,4 @@
-//! Nodes.
+//! Tests the node routes.
 
 use axum::body::Body;
 use serde_json::json;
@@ -93,7 +93,7 @@ async fn a_nodes_status_does_not_outdate_what_clients_read() {
     let now = client.get(&format!("/nodes/{worker}")).await.json();
     assert_eq!(now["Spec"]["Availability"], "drain");
     assert_eq!(now["Status"]["State"], "down");
-    // The spec changed now.
+    // This time the spec has changed, so the version is out of date.
     assert_eq!(client.post(&path, &set).await.status, 500);
 }
 
@@ -258,7 +258,7 @@ async fn the_raft_group_is_shown_with_and_without_a_leader() {
     assert_eq!(shown["managers"][3]["voter"], json!(false));
     assert_eq!(shown["managers"][3]["reachability"], json!("unknown"));
 
-    // Without a leader, reads of the state fail but this does not, and it says what to do.
+    // Without a leader, state reads fail, but this route still works and explains what to do.
     group.leader = None;
     cluster.set_group(group);
     cluster.refuse(|| ClusterError::NoLeader);

@@ -1,4 +1,4 @@
-//! Secrets and configs.
+//! Tests the secret and config routes.
 
 use serde_json::json;
 

@@ -1,4 +1,4 @@
-//! The OpenAPI document matches the served routes.
+//! Tests that the OpenAPI document matches the served routes.
 
 use axum::body::Body;
 use schemars::generate::SchemaSettings;
@@ -101,7 +101,7 @@ fn every_json_answer_is_described() {
         assert_eq!(is_json, doc.answer.is_some(), "{method} {path}");
         assert!(!doc.summary.is_empty(), "{method} {path}");
     }
-    // Names of bodies are unique, and every reference has a target.
+    // Body names are unique, and every reference resolves.
     let document = crate::openapi_document();
     for name in document["components"]["schemas"]
         .as_object()
@@ -154,7 +154,7 @@ fn an_undescribed_field_is_reported() {
     assert_eq!(fault("Managers", json!({"leader": null, "lag": 1})), None);
 }
 
-/// Sends requests about missing objects, with the smallest possible body.
+/// Sends requests for missing objects, with the smallest possible body.
 #[tokio::test]
 async fn every_route_answers_as_documented() {
     for cluster in [FakeCluster::inactive(), FakeCluster::manager().await] {

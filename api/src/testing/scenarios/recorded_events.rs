@@ -1,4 +1,4 @@
-//! Recorded events of a Docker Engine, reproduced by the same changes here.
+//! Reproduces events recorded from Docker Engine by making the same changes.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -103,7 +103,7 @@ fn service(id: &str, attributes: &Attributes, when: &str) -> Arc<objects::Servic
     })
 }
 
-/// The change behind an event.
+/// Returns the change that caused an event.
 fn change_of(event: &Value) -> ChangeRecord {
     let id = event["Actor"]["ID"].as_str().unwrap();
     let attributes: Attributes =
@@ -173,10 +173,10 @@ fn change_of(event: &Value) -> ChangeRecord {
     }
 }
 
-/// A client of a server that has seen these changes.
+/// Returns a client for a server that has seen the changes behind these events.
 async fn after(events: &[Value]) -> Client {
     let cluster = FakeCluster::manager().await;
-    // The last event is in the past, so that answers end.
+    // Move the clock past the last event, so that the responses terminate.
     cluster.advance(60 * 24 * 60 * 60);
     let server = Arc::new(Server::new(Arc::clone(&cluster).into()));
     let client = Client::over(server.service(None));
@@ -220,8 +220,8 @@ async fn events_match_the_recorded_ones() {
 #[tokio::test]
 async fn event_filters_select_as_in_the_engine() {
     let calls = lines(CALLS).into_iter().filter(|call| {
-        // Requests without an end follow new events, which `events_are_replayed_and_followed`
-        // tests.
+        // Requests without `until` wait for new events, and `events_are_replayed_and_followed`
+        // covers those.
         let path = call["path"].as_str();
         path.is_some_and(|path| path.contains("until="))
     });
@@ -230,7 +230,7 @@ async fn event_filters_select_as_in_the_engine() {
         Some(events) => events.clone(),
         None => Vec::new(),
     };
-    // A long one was cut; what is left stands in its place.
+    // A long stream was shortened in the recording, and a string marks the omitted part.
     let mut all = BTreeMap::new();
     for event in calls.iter().flat_map(stream).filter(Value::is_object) {
         all.insert(event["timeNano"].as_i64().unwrap(), event);
@@ -249,7 +249,7 @@ async fn event_filters_select_as_in_the_engine() {
         if recorded.iter().any(Value::is_string) {
             told.retain(|event| expected.contains(event));
         }
-        // The engine had more events in between and had dropped the first ones.
+        // The engine had emitted more events in the meantime and had dropped the oldest ones.
         let first = expected.first().map(|event| event["timeNano"].as_i64());
         told.retain(|event| Some(event["timeNano"].as_i64()) >= first);
         assert_eq!(told, expected, "{path}");

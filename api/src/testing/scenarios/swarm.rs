@@ -1,4 +1,4 @@
-//! The cluster itself.
+//! Tests the `/swarm` routes.
 
 use serde_json::json;
 use waxseal_autolock::UnlockKey;
@@ -141,7 +141,7 @@ async fn init_accepts_ca_settings_without_a_rotation() {
     assert_eq!(client.post(&path, &swarm["Spec"]).await.status, 200);
     let swarm = client.get("/swarm").await.json();
     assert_eq!(swarm["RootRotationInProgress"], false);
-    // The password is shown only to clients that may change the settings, because they send it
+    // The password is shown only to clients that can change the settings, because they send it
     // back.
     let info = client.get("/info").await;
     assert!(!info.text.contains("hunter2"));
@@ -252,7 +252,7 @@ async fn a_rotation_that_is_sent_twice_happens_once() {
     assert_eq!(client.post(&rotate, &before["Spec"]).await.status, 200);
     let tokens = client.get("/swarm").await.json()["JoinTokens"].clone();
     assert_eq!(client.post(&rotate, &before["Spec"]).await.status, 500);
-    // The settings are still those that were read.
+    // The settings haven't changed since they were read, so the old version is still accepted.
     assert_eq!(client.post(&path, &before["Spec"]).await.status, 200);
     assert_eq!(client.get("/swarm").await.json()["JoinTokens"], tokens);
 }
@@ -316,14 +316,14 @@ async fn a_forced_rotation_shows_the_new_issuer_and_the_old_trust() {
     let key = "CertIssuerPublicKey";
     assert_ne!(of(&during, key), of(&before, key));
     assert_eq!(during["JoinTokens"], before["JoinTokens"]);
-    // Sending the same settings again changes nothing …
+    // Sending the same settings again changes nothing.
     assert_eq!(update(&|_| {}).await, 200);
     assert_eq!(of(&swarm().await, key), of(&during, key));
-    // … another counter starts a new rotation …
+    // A different counter starts a new rotation.
     assert_eq!(update(&|ca| ca["ForceRotate"] = json!(2)).await, 200);
     let second = swarm().await;
     assert_ne!(of(&second, key), of(&during, key));
-    // … and the present root with its key ends it.
+    // Sending the current root with its key cancels the rotation.
     let (cert, signing_key) = cluster.look(|state| {
         let root = state.cluster().unwrap().root_ca.clone().unwrap();
         let text = |pem: Vec<u8>| String::from_utf8(pem).unwrap();
@@ -385,7 +385,7 @@ async fn unlock_depends_on_the_state_of_the_node() {
     assert_eq!(unlock(&as_in_a_file).await, (200, String::new()));
 }
 
-/// Without an external CA that answers, the root keeps signing with its own key.
+/// Unless an external CA is reachable, the root keeps signing with its own key.
 #[tokio::test]
 async fn without_its_key_a_root_needs_an_external_ca_that_answers() {
     let cluster = FakeCluster::manager().await;
@@ -401,13 +401,13 @@ async fn without_its_key_a_root_needs_an_external_ca_that_answers() {
         let path = format!("/swarm/update?version={}", before["Version"]["Index"]);
         client.post(&path, &spec).await
     };
-    // 1. While the key is here, URLs for the current root are ordinary settings.
+    // 1. While the cluster has the key, URLs for the current root are ordinary settings.
     let cas = json!([{"Protocol": "cfssl", "URL": "https://127.0.0.1:9/sign"}]);
     assert_eq!(update(json!({"ExternalCAs": cas})).await.status, 200);
     let shown = client.get("/swarm").await.json();
     let shown = &shown["Spec"]["CAConfig"]["ExternalCAs"][0];
     assert_eq!(shown["URL"], "https://127.0.0.1:9/sign");
-    // 2. The key is dropped only if an external CA answers, and the same holds for a new root.
+    // 2. The key is dropped only if an external CA is reachable. The same applies to a new root.
     let other = RootAuthority::generate(cluster.now()).unwrap();
     for (want, cas) in [
         (root.as_str(), cas.clone()),
@@ -455,7 +455,7 @@ async fn without_its_key_a_root_needs_an_external_ca_that_answers() {
     assert_eq!(key, (false, false));
 }
 
-/// Changes the CA's settings and returns status and text of the answer.
+/// Settings are returned exactly as they were written.
 #[tokio::test]
 async fn settings_are_read_back_as_they_were_written() {
     let cluster = FakeCluster::inactive();
@@ -479,7 +479,7 @@ async fn settings_are_read_back_as_they_were_written() {
     let init = json!({"ListenAddr": "0.0.0.0:2377", "Spec": spec});
     assert_eq!(client.post("/swarm/init", &init).await.status, 200);
     assert_eq!(client.get("/swarm").await.json()["Spec"], spec);
-    // A private key in the certificate's file is the only thing that is dropped.
+    // Only a private key in the certificate file is dropped.
     let with_key = format!("{}{}", ca.cert_pem(), &*ca.key_pem());
     let trimmed = ca.cert_pem().trim_end();
     for (written, read) in [(trimmed, trimmed), (with_key.as_str(), ca.cert_pem())] {
@@ -512,7 +512,7 @@ async fn a_root_with_an_external_key_is_rotated_with_a_signature_of_the_external
     let cas = json!([{"Protocol": "cfssl", "URL": "https://127.0.0.1:9/sign"}]);
     let before = root_of(&cluster);
     let current = String::from_utf8(before.ca_cert.clone()).unwrap();
-    // 1. An external CA that answers takes over. Errors of an earlier one no longer matter.
+    // 1. A reachable external CA takes over, and errors from an earlier CA are cleared.
     let trouble = NoteSigner {
         trouble: Some(SignerTrouble::default()),
     };
@@ -525,7 +525,7 @@ async fn a_root_with_an_external_key_is_rotated_with_a_signature_of_the_external
     assert_eq!(change_ca(&client, given).await.0, 200);
     assert!(root_of(&cluster).ca_key.is_empty());
     assert!(!is_in_trouble().await);
-    // 2. A rotation to a root with an external key fails, too …
+    // 2. A rotation to another root with an external key fails.
     let other = RootAuthority::generate(cluster.now()).unwrap();
     let second = json!({"Protocol": "cfssl", "URL": "https://a", "CACert": other.cert_pem()});
     let both = json!([cas[0], second]);
@@ -536,7 +536,7 @@ async fn a_root_with_an_external_key_is_rotated_with_a_signature_of_the_external
         text.contains("a different external CA is not supported"),
         "{text}"
     );
-    // 3. … but one to a new root here succeeds if the external CA signs it.
+    // 3. A rotation to a new local root succeeds if the external CA signs it.
     let (status, text) = change_ca(&client, json!({"ForceRotate": 1})).await;
     assert_eq!(status, 500);
     let refusal = "unable to generate a cross-signed certificate for root rotation: the CA is";
@@ -547,7 +547,7 @@ async fn a_root_with_an_external_key_is_rotated_with_a_signature_of_the_external
     let rotation = root_of(&cluster).root_rotation.unwrap();
     assert!(rotation.cross_signed_ca_cert.starts_with(b"cross-signed"));
     assert!(!rotation.ca_key.is_empty());
-    // 4. With the present root's own key the external CA is no longer asked.
+    // 4. Once the current root's key is restored, the external CA is no longer used.
     let key = String::from_utf8(before.ca_key.clone()).unwrap();
     let back = json!({"SigningCACert": current, "SigningCAKey": key, "ForceRotate": 1});
     assert_eq!(change_ca(&client, back).await.0, 200);

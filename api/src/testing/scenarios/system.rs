@@ -1,4 +1,4 @@
-//! Nodes in every state, and how requests are read.
+//! Tests nodes in every state, and request parsing.
 
 use axum::body::Body;
 use http_body_util::BodyExt;
@@ -92,7 +92,7 @@ async fn requests_for_container_engines_are_refused_with_a_reason() {
     ] {
         let answer = client.send(method, path, Body::empty()).await;
         assert_eq!(answer.status, 501, "{method} {path}");
-        // The transport sends no content for HEAD.
+        // The transport omits the body of a HEAD response.
         let message = answer.message();
         assert!(
             method == "HEAD"
@@ -100,7 +100,7 @@ async fn requests_for_container_engines_are_refused_with_a_reason() {
             "{method} {path}: {message}"
         );
     }
-    // Clients look for a container by name, and continue with services if there is none.
+    // Clients first look for a container with the name, and then fall back to services.
     for (path, text) in [
         ("/containers/a/json", "No such container: a; "),
         ("/v1.24/images/a/b:1/json", "No such image: a/b:1; "),
@@ -144,7 +144,7 @@ async fn lists_of_containers_images_and_volumes_are_empty() {
 async fn fields_of_info_and_networks_depend_on_the_version() {
     let client = Client::of(&FakeCluster::manager().await);
     let has = async |path: &str, field: &str| client.get(path).await.json().get(field).is_some();
-    // A client that names no version may be older than the field.
+    // A client that doesn't specify a version may be old enough to expect these fields.
     assert!(has("/info", "BridgeNfIptables").await && has("/info", "KernelMemoryTCP").await);
     for (minor, bridge, kernel, ipv4) in [
         (47, true, true, false),
@@ -298,7 +298,7 @@ async fn bodies_need_a_json_content_type_from_1_42_on() {
 #[tokio::test]
 async fn bodies_have_a_size_limit() {
     let client = Client::of(&FakeCluster::manager().await);
-    // The largest that the CLI sends: a config of twice the limit.
+    // The largest body that the CLI sends: a config that is twice the size limit.
     let sent = json!({"Name": "a", "Data": "A".repeat(2_730_668)});
     let answer = client.post("/configs/create", &sent).await;
     assert_eq!(answer.status, 400);
@@ -316,7 +316,7 @@ async fn bodies_have_a_size_limit() {
         "request body is larger than 4194304 bytes"
     );
 
-    // Without a length, in pieces.
+    // A chunked body without a content length.
     let piece = || Ok::<_, std::io::Error>(bytes::Bytes::from(vec![b' '; 1 << 20]));
     let pieces = futures::stream::iter((0..5).map(move |_| piece()));
     let response = client

@@ -1,4 +1,4 @@
-//! Every recording of a Docker cluster, compared with Waxseal.
+//! Replays every recording of a Docker cluster against Waxseal.
 
 use super::super::transcript::{Counts, play};
 

@@ -1,4 +1,4 @@
-//! Certificates on record and join tokens with limits.
+//! Tests the routes for issued certificates and limited tokens.
 
 use std::sync::Arc;
 
@@ -14,7 +14,7 @@ use crate::cluster::{NodeControl, Store};
 const CERTIFICATES: &str = "/waxseal/v1/certificates";
 const TOKENS: &str = "/waxseal/v1/join-tokens";
 
-/// A worker with two certificates on record, the newest first; their serials.
+/// Adds a worker with two recorded certificates, and returns their serial numbers, newest first.
 async fn with_certificates(cluster: &Arc<FakeCluster>) -> [String; 2] {
     let id = cluster.add_worker("w", true);
     for number in [1u8, 2] {
@@ -101,7 +101,7 @@ async fn certificates_are_selected_by_serial_prefix_or_node() {
         .await
         .json();
     assert_eq!((serials(&one).len(), &one["total"]), (1, &json!(2)));
-    // The serial as `openssl` prints it.
+    // Use the serial number format that `openssl` prints.
     let shown = client.get(&format!("{CERTIFICATES}/01:01:01")).await.json();
     assert_eq!(shown["serial"], former.as_str());
     assert_eq!(shown["hostname"], "w");
@@ -139,7 +139,7 @@ async fn a_whole_name_counts_before_the_start_of_an_id() {
     };
     let start = &id[..id.len() - 1];
     assert_eq!((found(&id).await, found(start).await), (2, 2));
-    // Another node has that name, and no certificates.
+    // Add a node that has the prefix as its name and has no certificates.
     cluster.add_worker(start, true);
     assert_eq!((found(&id).await, found(start).await), (2, 0));
 }

@@ -1,4 +1,4 @@
-//! Networks of a recorded cluster, as far as managers do not choose them here in the same way.
+//! Sets up the network state of a recorded cluster where Waxseal managers would choose differently.
 
 use std::net::Ipv4Addr;
 
@@ -11,7 +11,7 @@ use crate::{
     services::{ServiceSpecJson, service_spec},
 };
 
-/// The request that makes a cluster with the ports and pools of the recorded one.
+/// Returns a request that creates a cluster with the recorded ports and address pools.
 pub(in super::super) fn init_request(shown: Option<&Value>) -> InitRequest {
     let mut request = plain_init();
     if let Some(shown) = shown {
@@ -24,7 +24,7 @@ pub(in super::super) fn init_request(shown: Option<&Value>) -> InitRequest {
     request
 }
 
-/// Gives the ingress network the id that it has in these answers.
+/// Sets the ingress network's ID to the one in these responses.
 pub(in super::super) fn ingress<'a>(
     cluster: &FakeCluster,
     answers: impl Iterator<Item = &'a Value>,
@@ -48,7 +48,7 @@ pub(in super::super) fn ingress<'a>(
     });
 }
 
-/// Gives these containers, and no others, a place in a network, as engines ask for it.
+/// Replaces all network attachments with attachments for these containers, as engines request them.
 pub(in super::super) fn attached(cluster: &FakeCluster, containers: &Value) {
     cluster.edit(|snapshot| {
         snapshot.tasks.retain(|task| !is_attachment(task));
@@ -77,7 +77,7 @@ pub(in super::super) fn attached(cluster: &FakeCluster, containers: &Value) {
     });
 }
 
-/// The id of the ingress network, if it is in an answer: by itself or in a task.
+/// Returns the ingress network's ID if the response contains it, either directly or inside a task.
 fn ingress_id(value: &Value) -> Option<&str> {
     if value["Ingress"] == true
         && let Some(id) = value["Id"].as_str()
@@ -94,7 +94,7 @@ fn ingress_id(value: &Value) -> Option<&str> {
     }
 }
 
-/// The addresses of a recorded task.
+/// Returns the addresses of a recorded task.
 pub(super) fn addresses(task: &Value) -> Vec<objects::NetworkAddress> {
     let attachments = task["NetworksAttachments"].as_array();
     let address = |attachment: &Value| {
@@ -109,7 +109,7 @@ pub(super) fn addresses(task: &Value) -> Vec<objects::NetworkAddress> {
     attachments.filter_map(address).collect()
 }
 
-/// The ports that a recorded task has opened on its node.
+/// Returns the ports that a recorded task has opened on its node.
 pub(super) fn port_status(status: &Value) -> Option<objects::PortStatus> {
     let ports = status["PortStatus"].get("Ports")?;
     let spec = serde_json::json!({

@@ -1,4 +1,4 @@
-//! Nodes that are down or need help, and the next step for each.
+//! Suggests next steps for nodes that are down or need attention.
 
 use std::collections::BTreeMap;
 
@@ -10,26 +10,25 @@ use waxseal_cluster::{
     plan::is_revoked,
 };
 
-/// Limit on the nodes that a step names; `waxseal node ls` lists all.
+/// Maximum number of nodes to name in a step. `waxseal node ls` lists all of them.
 const MAX_NAMED: usize = 3;
-/// Time until a node that leaves is found to be down; it may already have joined again by then.
+/// Maximum time to detect that a node has left. It may have joined again by then.
 const MAX_DETECTION_DELAY: Duration = Duration::seconds(20);
 
-/// The remedy for a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Remedy {
-    /// The node belongs to another swarm since `--force-new-cluster`.
+    /// The node has been in a different swarm since `--force-new-cluster`.
     JoinThisSwarm,
     /// The node must be started.
     Start,
-    /// Its certificate was revoked.
+    /// The node's certificate was revoked.
     JoinAgain,
-    /// Its host has joined again as another node.
+    /// The node's host has joined again as a new node.
     RemoveRecord,
 }
 
-/// One step for each remedy that is due. While `two_swarms` have a leader, no step abandons one of
-/// them yet.
+/// Returns one step for each remedy that applies. If `two_swarms` is set, both swarms have a
+/// leader, so steps that would abandon one of them are omitted.
 pub(super) fn steps(state: &State, now: OffsetDateTime, two_swarms: bool) -> Vec<Warning> {
     let mut due: BTreeMap<Remedy, Vec<&Node>> = BTreeMap::new();
     for node in state.nodes() {
@@ -57,7 +56,7 @@ fn remedy(state: &State, node: &Node, now: OffsetDateTime) -> Option<Remedy> {
         return None;
     }
     let revoked = is_revoked(state, node, now);
-    // Both are recorded immediately.
+    // A split and a revocation are both recorded immediately.
     let found_after = match parted || revoked {
         true => Duration::ZERO,
         false => MAX_DETECTION_DELAY,
@@ -81,16 +80,16 @@ fn is_down(node: &Node) -> bool {
     node_state(node) == Some(NodeState::Down)
 }
 
-/// Returns true for a manager that the leader does not reach, which is known before its node is
-/// found to be down.
+/// Returns true for a manager that the leader can't reach, which is detected before the node is
+/// marked as down.
 fn is_unreachable(node: &Node) -> bool {
     let status = node.manager_status.as_ref();
     status
         .is_some_and(|status| !status.leader && status.reachability() == Reachability::Unreachable)
 }
 
-/// Returns true if the same host has joined again under another id. It joined after this node was
-/// lost, which was noticed up to `found_after` later.
+/// Returns true if the same host has joined again with a different ID since this node was lost. The
+/// loss may have been detected up to `found_after` late.
 fn has_come_back(state: &State, node: &Node, found_after: Duration) -> bool {
     let addr = |node: &Node| node.status.as_ref().map(|status| status.addr.clone());
     // Several daemons may run on one host with different ports.
@@ -128,44 +127,47 @@ fn step(remedy: Remedy, nodes: &[&Node]) -> String {
     let either = |one: &'static str, more: &'static str| if is_one { one } else { more };
     let (named, it) = (names(nodes), either("it", "them"));
     let if_gone = || {
-        let it_is = either("it is", "one is");
-        format!("if {it_is} gone for good: {}", removal(nodes, is_one))
+        let it_is = either("it is", "any of them is");
+        format!(
+            "if {it_is} permanently gone, run {}",
+            removal(nodes, is_one)
+        )
     };
     match remedy {
         Remedy::JoinThisSwarm => format!(
-            "waxseal swarm leave --force on {named}, {} of another swarm since --force-new-cluster, \
-             then join {it} to this one; {}",
-            either("which is", "which are"),
+            "run waxseal swarm leave --force on {named}, {} in a different swarm since \
+             --force-new-cluster, then join {it} to this swarm; {}",
+            either("which has been", "which have been"),
             if_gone(),
         ),
         Remedy::Start => {
             let unlock = match nodes.iter().any(|node| node.manager_status.is_some()) {
-                true => ", or run waxseal unlock where a manager is locked",
+                true => ", or run waxseal unlock on any locked manager",
                 false => "",
             };
             let state = match nodes.iter().all(|node| is_down(node)) {
                 true => either("which is down", "which are down"),
-                false => either("which does not answer", "which do not answer"),
+                false => either("which is not responding", "which are not responding"),
             };
             format!("start {named}, {state}{unlock}; {}", if_gone())
         }
         Remedy::JoinAgain => format!(
-            "waxseal swarm leave --force on {named}, whose {} revoked, then join {it} again; to take \
-             out the old {}: {}",
+            "run waxseal swarm leave --force on {named}, whose {} revoked, then join {it} again; \
+             to remove the old {}, run {}",
             either("certificate was", "certificates were"),
             either("record", "records"),
             removal(nodes, true),
         ),
         Remedy::RemoveRecord => format!(
-            "{}, to take out the old {} of {named}, which joined again under {}",
+            "run {} to remove the old {} for {named}, which joined again with {}",
             removal(nodes, true),
             either("record", "records"),
-            either("another id", "other ids"),
+            either("a new ID", "new IDs"),
         ),
     }
 }
 
-/// The commands that remove one of these nodes or all. A manager has to be demoted first.
+/// Returns the commands that remove one or all of these nodes, demoting any managers first.
 fn removal(nodes: &[&Node], by_id: bool) -> String {
     let nodes = match by_id {
         true => &nodes[..nodes.len().min(MAX_NAMED)],
@@ -188,7 +190,7 @@ fn removal(nodes: &[&Node], by_id: bool) -> String {
     }
 }
 
-/// The nodes by name, and by id if names are ambiguous; only some of them if there are many.
+/// Lists nodes by name, adding the ID if a name is ambiguous. Long lists are truncated.
 fn names(nodes: &[&Node]) -> String {
     let alike = |name: &str| nodes.iter().filter(|node| hostname(node) == name).count();
     let name = |node: &&Node| match hostname(node) {
@@ -214,7 +216,8 @@ mod tests {
     use super::*;
     use crate::{cluster::NodeControl, testing::FakeCluster};
 
-    /// The next steps after `change` to the state of a manager with a worker w1.
+    /// Returns the suggested next steps after applying `change` to a cluster with a worker named
+    /// w1.
     async fn next(change: impl FnOnce(&mut Node, &mut Vec<Node>)) -> Vec<String> {
         let cluster = FakeCluster::manager().await;
         let id = cluster.add_worker("w1", true);
@@ -294,7 +297,7 @@ mod tests {
         let removed = "waxseal node rm w1-id, to take out the old record of w1, which joined again \
                        under another id";
         assert_eq!(back(1_010).await, [removed]);
-        // The other node was there before: it is another daemon on the same host.
+        // The other node joined earlier, so it's a second daemon on the same host.
         assert!(back(500).await[0].starts_with("start w1, which is down"));
     }
 

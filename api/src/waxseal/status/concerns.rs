@@ -1,4 +1,4 @@
-//! Problems of a running cluster that an operator should solve.
+//! Problems in a running cluster that need an operator's attention.
 
 use time::OffsetDateTime;
 use waxseal_api_types::{DateTime, Warning, WarningCode};
@@ -9,41 +9,40 @@ use waxseal_cluster::{
 use super::absent;
 use crate::{json::common::timestamp_text, waxseal::root_ca::rotation_waits};
 
-/// The cluster's health in the state.
+/// The cluster's health, derived from its state.
 pub(super) struct Health {
-    /// Managers that the leader reaches, itself included.
+    /// The number of managers that the leader can reach, including itself.
     pub(super) managers_up: usize,
-    /// True if managers are sealed with an unlock key.
     pub(super) autolock: bool,
-    /// When the backup was made that the cluster was restored from.
+    /// The creation time of the backup that the cluster was restored from.
     pub(super) backup_at: Option<DateTime>,
-    /// When the last complete backup was stored.
+    /// The time when the last complete backup was stored.
     pub(super) last_backup_at: Option<DateTime>,
-    /// Next steps, the most urgent first.
+    /// Next steps, most urgent first.
     pub(super) steps: Vec<Warning>,
 }
 
-/// The step for nodes that have no access since the cluster was restored.
+/// Returns the step for nodes that have been locked out since the cluster was restored.
 fn restored_nodes(state: &State) -> Option<String> {
     let waiting = state.nodes().filter(|node| awaits_approval(node)).count();
     (waiting > 0).then(|| {
         let nodes = counted(waiting, "node");
         format!(
-            "waxseal node approve --restored, to let {nodes} back in; remove those that should \
-             stay out before, with waxseal node rm --force"
+            "run waxseal node approve --restored to let {nodes} rejoin; first, use waxseal node \
+             rm --force to remove any that shouldn't rejoin"
         )
     })
 }
 
-/// The step for a task that may hold the only copy of a secret or config.
+/// Returns the step for a task that may hold the only copy of a secret's or config's data.
 fn newer_data(state: &State) -> Option<String> {
     let live = state.tasks().filter(|task| !is_final(task));
     let mut doubts = live.flat_map(|task| state.doubts(task));
     let (kind, id, _) = doubts.find(|(.., doubt)| *doubt == Doubt::Newer)?;
     let name = &state.payload_annotations(kind, id)?.name;
     Some(format!(
-        "waxseal {kind} ps {name}, because a task holds newer data than the managers, and loses it \
-         when it restarts"
+        "run waxseal {kind} ps {name}, because a task holds newer data than the managers and will \
+         lose it when it restarts"
     ))
 }
 
@@ -60,18 +59,24 @@ impl Health {
         let trouble = cluster.and_then(|cluster| cluster.signer_trouble.as_ref());
         let steps = [
             trouble.map(|trouble| {
-                WarningCode::ExternalCaFailing.warning(format!("repair the external CA, without which no certificates are signed: {}",
-                    trouble.error))
+                WarningCode::ExternalCaFailing.warning(format!(
+                    "fix the external CA, because no certificates can be signed without it: {}",
+                    trouble.error
+                ))
             }),
             restored_nodes(state).map(|step| WarningCode::NodesAwaitApproval.warning(step)),
             newer_data(state).map(|step| WarningCode::TaskHasNewerData.warning(step)),
             rotation_waits(state, now).map(|wait| {
-                let step = format!("waxseal ca status, as the rotation of the root waits for {wait}");
-WarningCode::RootRotationWaiting.warning(step)
+                let step = format!(
+                    "run waxseal ca status, because the root rotation is waiting for {wait}"
+                );
+                WarningCode::RootRotationWaiting.warning(step)
             }),
             (managers().count() == 2).then(|| {
-                WarningCode::TwoManagers.warning("waxseal swarm join-token manager, to add a third manager: with two, the loss of \
-                 either stops every change")
+                WarningCode::TwoManagers.warning(
+                    "run waxseal swarm join-token manager to add a third manager; with only two, \
+                     losing either one blocks all changes",
+                )
             }),
         ];
         Health {

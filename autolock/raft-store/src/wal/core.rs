@@ -1,4 +1,4 @@
-//! The log behind openraft's traits: seals records, indexes them, and queues them for the writer.
+//! The core of the log, which seals records, indexes them, and queues them for the writer.
 
 use parking_lot::{Mutex, MutexGuard};
 use std::ops::Range;
@@ -24,19 +24,17 @@ use crate::disk::NamedFile;
 use crate::keys::{Keys, random};
 use crate::{Disk, LogFull, LogLimits, LogUsage, SnapshotPolicy, StoreError};
 
-/// Bytes at the end of a segment that only openraft's own records may use when no other segment is
-/// ready.
+/// Bytes at the end of a segment that are reserved for openraft's internal records when the next
+/// segment isn't ready.
 const ENGINE_RESERVE_BYTES: u32 = 32 * 1024;
 
 /// A record to be appended.
 pub(crate) trait NewRecord {
-    /// Its kind.
     fn kind(&self) -> RecordKind;
-    /// Its log id.
     fn log_id(&self) -> LogId<u64>;
-    /// Bytes that [`Self::encode`] appends.
+    /// Returns the number of bytes that [`Self::encode`] appends.
     fn encoded_len(&self) -> usize;
-    /// Appends the body.
+    /// Appends the record body to `out`.
     fn encode(&self, out: &mut Vec<u8>);
 }
 
@@ -63,7 +61,7 @@ impl NewRecord for EmptyRecord {
 #[derive(Debug)]
 pub(crate) struct Tail {
     pub(crate) segment: Arc<Segment>,
-    /// Bytes of its file.
+    /// Size of the segment file in bytes.
     pub(crate) capacity: u32,
     pub(crate) offset: u32,
     pub(crate) records: u64,
@@ -87,7 +85,7 @@ impl Tail {
     }
 }
 
-/// The log's state in memory.
+/// The log's in-memory state.
 #[derive(Debug)]
 pub(crate) struct State {
     pub(crate) index: Index,
@@ -95,15 +93,14 @@ pub(crate) struct State {
     pub(crate) leaders: Leaders,
     pub(crate) vote: Option<Vote<u64>>,
     pub(crate) committed: Option<LogId<u64>>,
-    /// Whether `committed` is not yet in the log on disk.
+    /// Whether `committed` still needs to be written to disk.
     pub(crate) committed_unwritten: bool,
     pub(crate) tail: Tail,
-    /// All segments, oldest first. The last is the tail's.
+    /// All segments, oldest first. The last one is the tail segment.
     pub(crate) segments: Vec<Arc<Segment>>,
     pub(crate) closed: bool,
 }
 
-/// The log.
 #[derive(Debug)]
 pub(crate) struct Core {
     pub(crate) dir: PathBuf,
@@ -121,7 +118,7 @@ pub(crate) struct Core {
     pub(crate) writer: Option<JoinHandle<()>>,
 }
 
-/// An entry to read: its position, and its sealed body if that is in the cache.
+/// An entry to be read: its location and, if cached, its sealed body.
 #[derive(Debug)]
 pub(crate) struct Sealed {
     place: Place,
@@ -145,13 +142,13 @@ impl Core {
         }
     }
 
-    /// The longest body that a record may have.
+    /// Returns the maximum size of a record body.
     fn max_body(&self) -> usize {
         let fits = self.limits.segment_bytes as usize - SEGMENT_HEADER_LEN - record_disk_len(0);
         fits.min(self.limits.max_entry_bytes as usize)
     }
 
-    /// Appends entries. They are readable when this returns, and durable when `done` is called.
+    /// Appends entries. They are readable when this returns and durable when `done` is called.
     pub(crate) fn append(
         &self,
         entries: &[impl NewRecord],
@@ -159,7 +156,7 @@ impl Core {
     ) -> Result<(), StoreError> {
         let mut state = self.lock();
         self.check_writable(&state)?;
-        // Entries that a snapshot already covers are skipped.
+        // Skip entries that a snapshot already covers.
         let purged = state.index.purged().map(|purged| purged.index);
         let covered = entries.partition_point(|entry| Some(entry.log_id().index) <= purged);
         let entries = &entries[covered..];
@@ -167,7 +164,7 @@ impl Core {
         for entry in entries {
             let (index, len) = (entry.log_id().index, entry.encoded_len());
             if next.is_some_and(|next| next != index) {
-                let what = format!("an entry with index {index} would leave a hole");
+                let what = format!("appending entry {index} would leave a gap in the log");
                 return Err(StoreError::corrupt(&self.dir, 0, what));
             }
             if len > self.max_body() {
@@ -193,7 +190,7 @@ impl Core {
         Ok(())
     }
 
-    /// Deletes the entries from `log_id` on.
+    /// Deletes the entry at `log_id` and all later entries.
     pub(crate) fn truncate(&self, log_id: LogId<u64>, done: Done) -> Result<(), StoreError> {
         let mut state = self.lock();
         self.check_writable(&state)?;
@@ -209,11 +206,11 @@ impl Core {
         )
     }
 
-    /// Deletes the entries up to `log_id`, and removes the segments that have no others.
+    /// Deletes entries up to and including `log_id`, and removes segments with no entries left.
     pub(crate) fn purge(&self, log_id: LogId<u64>, done: Done) -> Result<(), StoreError> {
         let mut state = self.lock();
         self.check_writable(&state)?;
-        // An id after the end of the log comes from a snapshot.
+        // A log ID past the end of the log comes from a snapshot.
         if state.index.last() < Some(log_id) && state.leaders.note(log_id) {
             self.save_leaders(&state)?;
         }
@@ -275,12 +272,12 @@ impl Core {
         self.progress.set_committed(committed);
     }
 
-    /// Writes the deferred record of the last committed entry. With `note`, also saves the log's
-    /// end in the vote file.
+    /// Writes the deferred commit record. If `note` is set, also saves the log's end position in
+    /// the vote file.
     pub(crate) fn tend(&self, note: bool) -> Result<(), StoreError> {
         let mut state = self.lock();
         self.check_writable(&state)?;
-        // On a full disk the remaining space is for openraft's own records.
+        // On a full disk, the remaining space is reserved for openraft's internal records.
         let room = state.tail.capacity.saturating_sub(state.tail.offset);
         if room > ENGINE_RESERVE_BYTES || self.spare.is_ready() {
             self.write_committed(&mut state)?;
@@ -294,7 +291,7 @@ impl Core {
         }
     }
 
-    /// Records that the log lacks no entry that this manager has acknowledged.
+    /// Records that the log contains every entry that this manager has acknowledged.
     pub(crate) fn trust(&self, done: Done) -> Result<(), StoreError> {
         self.send(Op::Trust { done })
     }
@@ -325,14 +322,14 @@ impl Core {
         entries.any(is_other).then_some(committed)
     }
 
-    /// Checks that the log's files are still in place. `snapshot` is the newest snapshot's path,
-    /// and whether its file is in place.
+    /// Checks that the log's files are still in place. `snapshot` holds the latest snapshot's path
+    /// and whether that file is in place.
     pub(crate) fn look_for_files(&self, snapshot: Option<(PathBuf, bool)>) -> Result<(), LogFull> {
         let segments = self.lock().segments.clone();
         let lost = segments
             .iter()
             .find(|segment| !segment.is_in_place(&*self.disk))
-            // It may have been purged in the meantime.
+            // The segment may have been purged in the meantime.
             .filter(|lost| {
                 let state = self.lock();
                 state.segments.iter().any(|one| Arc::ptr_eq(one, lost))
@@ -350,8 +347,7 @@ impl Core {
         }
     }
 
-    /// Checks that the file written last is still in place, where the next start looks for it.
-    /// Cheap.
+    /// Cheaply checks that the tail segment is still where the next startup will look for it.
     pub(crate) fn check_place(&self) -> Result<(), LogFull> {
         if let Some(file) = self.progress.lost() {
             return Err(LogFull::Removed { file });
@@ -363,11 +359,11 @@ impl Core {
         }
     }
 
-    /// Seals under `new` from now on. Records that are already queued go to the former segment.
+    /// Seals all future records with `new`. Records already queued go to the previous segment.
     pub(crate) fn rotate_dek(&self, new: Dek, done: Done) -> Result<(), StoreError> {
         let mut state = self.lock();
         self.check_writable(&state)?;
-        // The log would stop if the next segment had no file.
+        // Make sure that the next segment's file is allocated, or the log would stop.
         self.retired
             .clear()
             .map_err(|err| StoreError::io(&self.dir, "remove files in", err))?;
@@ -387,7 +383,7 @@ impl Core {
     pub(crate) fn begin_segment(&self, done: Done) -> Result<(), StoreError> {
         let mut state = self.lock();
         self.check_writable(&state)?;
-        // The log would stop if the next segment had no file.
+        // Make sure that the next segment's file is allocated, or the log would stop.
         let next = state.tail.segment.sequence + 1;
         if !self.spare.is_ready_for(next) {
             let file = self.dir.join(segment_name(next));
@@ -397,12 +393,12 @@ impl Core {
         self.send(Op::Flush { note: false, done })
     }
 
-    /// Calls `done` when everything in the queue is written.
+    /// Calls `done` once everything in the queue has been written.
     pub(crate) fn flush(&self, done: Done) -> Result<(), StoreError> {
         self.send(Op::Flush { note: false, done })
     }
 
-    /// Refuses all later writes, and saves the log's end in the vote file.
+    /// Rejects all further writes and saves the log's end position in the vote file.
     pub(crate) fn close(&self, done: Done) -> Result<(), StoreError> {
         let mut state = self.lock();
         if !state.closed {
@@ -413,7 +409,7 @@ impl Core {
         self.send(Op::Close { done })
     }
 
-    /// The keys that segments are sealed under.
+    /// Returns the IDs of the keys used by the segments.
     pub(crate) fn deks_in_use(&self) -> Vec<DekId> {
         let state = self.lock();
         state
@@ -438,7 +434,7 @@ impl Core {
             let Tail {
                 capacity, offset, ..
             } = state.tail;
-            // A segment that was allocated on a full disk is small.
+            // A segment allocated on a full disk can be much smaller than usual.
             let reserve = self.limits.reserve_bytes.min(capacity / 4);
             (capacity.saturating_sub(offset) as usize, reserve as usize)
         };
@@ -463,7 +459,7 @@ impl Core {
 
     pub(crate) fn purge_target(&self, snapshot_index: u64, policy: &SnapshotPolicy) -> Option<u64> {
         let state = self.lock();
-        // With too many segments, everything before the snapshot is purged to reduce their number.
+        // If there are too many segments, purge everything that the snapshot covers.
         let (entries, bytes) = match state.segments.len() >= policy.max_segments {
             true => (0, 0),
             false => (policy.keep_entries, policy.keep_bytes),
@@ -471,7 +467,7 @@ impl Core {
         state.index.purge_target(snapshot_index, entries, bytes)
     }
 
-    /// The entries of a range: all, or up to `budget` bytes, but at least one.
+    /// Returns the entries in a range, limited to `budget` bytes if set but always at least one.
     pub(crate) fn find(&self, range: Range<u64>, budget: Option<usize>) -> Vec<Sealed> {
         let state = self.lock();
         let mut bytes = 0;
@@ -493,8 +489,8 @@ impl Core {
             .collect()
     }
 
-    /// Writes a record of the last committed entry, if it is new. It can wait for other records, as
-    /// a leader finds out again what is committed if this is lost.
+    /// Writes a commit record if the commit index has changed. This can wait for the next write
+    /// because the leader rediscovers the commit index if the record is lost.
     fn write_committed(&self, state: &mut State) -> Result<(), StoreError> {
         let Some(committed) = state.committed.filter(|_| state.committed_unwritten) else {
             return Ok(());
@@ -507,7 +503,7 @@ impl Core {
         )
     }
 
-    /// Seals records and queues them, in as many segments as they need.
+    /// Seals and queues records, starting new segments as needed.
     fn append_records(
         &self,
         state: &mut State,
@@ -515,7 +511,7 @@ impl Core {
         done: Option<Done>,
     ) -> Result<(), StoreError> {
         self.seal_and_queue(state, records, done).inspect_err(|_| {
-            // Some records have a number already, but will never be written.
+            // Some records were already assigned numbers but will never be written.
             state.closed = true;
         })
     }
@@ -543,7 +539,7 @@ impl Core {
         }
     }
 
-    /// Seals records that fit into the current segment, and queues them as one write.
+    /// Seals records that fit in the current segment and queues them as a single write.
     fn write(
         &self,
         state: &mut State,
@@ -585,7 +581,7 @@ impl Core {
         }))
     }
 
-    /// Continues in a new segment under the current key.
+    /// Starts a new segment that uses the current key.
     fn roll(&self, state: &mut State) -> Result<(), StoreError> {
         let first_index = state.index.next_index().unwrap_or(0);
         let previous = Some(state.tail.link());
@@ -607,18 +603,18 @@ impl Core {
 }
 
 impl Drop for Core {
-    /// Waits until the queue is written, so that this log's thread has ended before the directory
-    /// is opened again.
+    /// Waits for the queue to drain so that the writer thread exits before the directory is
+    /// reopened.
     fn drop(&mut self) {
         self.queue = None;
         if let Some(writer) = self.writer.take() {
-            // Nothing more can be done if the writer panicked.
+            // There's nothing to be done if the writer panicked.
             let _ = writer.join();
         }
     }
 }
 
-/// A new segment: the position of its first record, and its header.
+/// Builds a new segment and returns the position of its first record along with its header.
 pub(crate) fn new_segment(
     dir: &std::path::Path,
     owner: &Owner,
@@ -654,7 +650,7 @@ pub(crate) fn new_segment(
     ))
 }
 
-/// The number of leading `records` that fit into `room` bytes, and the bytes that they need.
+/// Returns how many of the leading `records` fit in `room` bytes, and their total size.
 fn fitting(records: &[impl NewRecord], room: usize) -> (usize, usize) {
     let mut taken = 0;
     for (count, record) in records.iter().enumerate() {
@@ -667,7 +663,7 @@ fn fitting(records: &[impl NewRecord], room: usize) -> (usize, usize) {
     (records.len(), taken)
 }
 
-/// Encodes a record into `out`, seals it there, and advances the tail.
+/// Encodes a record into `out`, seals it in place, and advances the tail.
 fn seal_record(
     tail: &mut Tail,
     record: &impl NewRecord,
@@ -692,7 +688,7 @@ fn seal_record(
     if out.len() != body + len {
         // Wipe the plaintext.
         out[body..].fill(0);
-        let what = "a command's encoding does not have the announced length";
+        let what = "a command's encoded length doesn't match its declared length";
         return Err(StoreError::corrupt(&segment.path, tail.offset.into(), what));
     }
     let tag = segment.cipher.seal(&header, &tail.tag, &mut out[body..]);
@@ -711,7 +707,7 @@ fn seal_record(
 }
 
 impl Sealed {
-    /// Whether it must be read from disk.
+    /// Returns whether the entry must be read from disk.
     pub(crate) fn is_on_disk(&self) -> bool {
         self.body.is_none()
     }
@@ -724,7 +720,7 @@ impl Sealed {
         self.place.header.kind
     }
 
-    /// Decrypts the entry. Blocks if it is on disk.
+    /// Decrypts the entry. Blocks if the entry isn't cached.
     pub(crate) fn open(&self) -> Result<Zeroizing<Vec<u8>>, StoreError> {
         let Place {
             segment,
@@ -737,12 +733,14 @@ impl Sealed {
             Some(body) => Zeroizing::new(body.to_vec()),
             None => {
                 let mut bytes = Zeroizing::new(vec![0; header.body_len as usize + TAG_LEN]);
-                let file = segment.file().ok_or_else(|| fail("it was never written"))?;
+                let file = segment
+                    .file()
+                    .ok_or_else(|| fail("the segment was never written"))?;
                 let read = file
                     .read_full_at(&mut bytes, u64::from(*offset) + RECORD_HEADER_LEN as u64)
                     .map_err(|err| StoreError::io(&segment.path, "read", err))?;
                 if read < bytes.len() {
-                    return Err(fail("the file is cut short"));
+                    return Err(fail("the file is truncated"));
                 }
                 bytes
             }
@@ -751,7 +749,7 @@ impl Sealed {
         let (body, tag) = bytes.split_at_mut(body_len);
         let tag: Tag = (&*tag)
             .try_into()
-            .map_err(|_| fail("the record is cut short"))?;
+            .map_err(|_| fail("the record is truncated"))?;
         segment
             .cipher
             .open(header, previous, body, &tag)

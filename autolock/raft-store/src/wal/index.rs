@@ -1,4 +1,4 @@
-//! The positions of the log's entries, and a cache of the newest ones in sealed form.
+//! An index of log entry locations, and a cache of the most recent sealed entries.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -11,11 +11,11 @@ use waxseal_autolock::{RecordHeader, Tag};
 use super::segment_file::Segment;
 use crate::LogUsage;
 
-/// The position of an entry, and what is needed to decrypt it.
+/// The location of an entry, along with the data needed to decrypt it.
 #[derive(Debug, Clone)]
 pub(crate) struct Place {
     pub(crate) segment: Arc<Segment>,
-    /// Offset of its header.
+    /// Offset of the record header in the segment.
     pub(crate) offset: u32,
     pub(crate) header: RecordHeader,
     /// The tag of the previous record.
@@ -29,20 +29,19 @@ impl Place {
     }
 }
 
-/// An entry's place, and the size of all entries before it.
 #[derive(Debug)]
 struct Indexed {
     place: Place,
-    /// Bytes of all entries before, since the log was opened.
+    /// Total size of all earlier entries, counted since the log was opened.
     bytes_before: u64,
 }
 
-/// The readable entries: all after the last purged one, without a gap.
+/// The readable entries, which follow the last purged entry without gaps.
 #[derive(Debug, Default)]
 pub(crate) struct Index {
     purged: Option<LogId<u64>>,
     entries: VecDeque<Indexed>,
-    /// Bytes of all entries since the log was opened, except truncated ones.
+    /// Total size of all entries since the log was opened, excluding truncated entries.
     bytes: u64,
 }
 
@@ -58,7 +57,7 @@ impl Index {
         self.purged
     }
 
-    /// The last entry, or the last purged one.
+    /// Returns the ID of the last entry, falling back to the last purged entry.
     pub(crate) fn last(&self) -> Option<LogId<u64>> {
         self.entries
             .back()
@@ -66,7 +65,7 @@ impl Index {
             .or(self.purged)
     }
 
-    /// The index that the next entry must have; `None` if any is allowed.
+    /// Returns the index that the next entry must have, or `None` if any index is allowed.
     pub(crate) fn next_index(&self) -> Option<u64> {
         self.last().map(|last| last.index + 1)
     }
@@ -75,7 +74,7 @@ impl Index {
         self.entries.len()
     }
 
-    /// The first readable index; meaningless without entries.
+    /// Returns the first readable index. The result is meaningless if there are no entries.
     fn first_index(&self) -> u64 {
         self.entries
             .front()
@@ -91,7 +90,7 @@ impl Index {
         });
     }
 
-    /// Forgets the entries from `index` on.
+    /// Removes the entry at `index` and all later entries.
     pub(crate) fn truncate(&mut self, index: u64) {
         while let Some(last) = self.entries.back() {
             if last.place.header.index < index {
@@ -102,7 +101,7 @@ impl Index {
         }
     }
 
-    /// Forgets the entries up to `log_id`. The last purged entry never moves back.
+    /// Removes entries up to and including `log_id`. The purge point never moves backward.
     pub(crate) fn purge(&mut self, log_id: LogId<u64>) {
         while self
             .entries
@@ -114,12 +113,12 @@ impl Index {
         self.purged = self.purged.max(Some(log_id));
     }
 
-    /// The segment of the first readable entry.
+    /// Returns the segment that contains the first readable entry.
     pub(crate) fn first_segment(&self) -> Option<&Arc<Segment>> {
         self.entries.front().map(|entry| &entry.place.segment)
     }
 
-    /// The places of the readable entries in a range of indices.
+    /// Returns the locations of the readable entries in an index range.
     pub(crate) fn range(&self, range: Range<u64>) -> impl Iterator<Item = &Place> {
         let first = self.first_index();
         let slot = |index: u64| {
@@ -133,7 +132,7 @@ impl Index {
             .map(|entry| &entry.place)
     }
 
-    /// Number and bytes of the entries after an index.
+    /// Returns the number and total size of the entries after `index`.
     pub(crate) fn usage_since(&self, index: Option<u64>) -> LogUsage {
         let start = index.map_or(0, |index| index.saturating_add(1));
         let skipped = usize::try_from(start.saturating_sub(self.first_index()))
@@ -149,8 +148,8 @@ impl Index {
         }
     }
 
-    /// The last index to purge so that at most `entries` entries and `bytes` bytes up to and
-    /// including `upto` remain.
+    /// Returns the last index to purge so that, of the entries up to and including `upto`, at most
+    /// `entries` entries and `bytes` bytes remain.
     pub(crate) fn purge_target(&self, upto: u64, entries: u64, bytes: u64) -> Option<u64> {
         let end = self.range(0..upto.saturating_add(1)).count();
         let end_bytes = match self.entries.get(end) {
@@ -169,14 +168,14 @@ impl Index {
     }
 }
 
-/// A position in the log: a segment's sequence number and an offset in it. Later ones are greater.
+/// A position in the log: a segment sequence number and an offset. Later positions sort higher.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub(crate) struct Point {
     pub(crate) sequence: u64,
     pub(crate) offset: u32,
 }
 
-/// A cache of the newest entries: their sealed bodies, each followed by its tag.
+/// A cache of the most recent entries. Each is stored as a sealed body followed by its tag.
 #[derive(Debug, Default)]
 pub(crate) struct Cache {
     /// The entries are consecutive.
@@ -198,7 +197,8 @@ impl Cache {
             .back()
             .is_some_and(|last| last.index + 1 != index)
         {
-            // This happens only after a purge past the end, so all cached entries are synced.
+            // This happens only after a purge past the end of the log, so all cached entries are
+            // synced.
             *self = Self::default();
         }
         self.bytes += body.len();
@@ -217,7 +217,7 @@ impl Cache {
         }
     }
 
-    /// Removes the oldest bodies until `limit` bytes are left, but none that is not synced yet.
+    /// Evicts the oldest bodies until at most `limit` bytes remain. Never evicts unsynced entries.
     pub(crate) fn shrink(&mut self, limit: usize, synced: Point) {
         while self.bytes > limit {
             let Some(first) = self.bodies.pop_front_if(|first| first.at < synced) else {

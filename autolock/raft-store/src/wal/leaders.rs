@@ -1,19 +1,19 @@
-//! The first entry of each of the latest leaders.
+//! Tracks the first entry from each recent leader.
 //!
-//! The log has these entries only until they are purged. A manager that was disconnected needs them
-//! to find out that the others continued without entries that it had committed.
+//! These entries are eventually purged from the log, but a manager that was disconnected needs them
+//! to detect that the other managers continued without entries that it had committed.
 
 use openraft::LogId;
 
-/// Number of leaders that are remembered.
+/// Maximum number of leaders to track.
 const MAX_LEADERS: usize = 64;
 
-/// The first known entry of each leader, oldest first. Earlier ones may be part of a snapshot.
+/// The first known entry from each leader, oldest first. A snapshot may cover earlier entries.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Leaders(Vec<LogId<u64>>);
 
 impl Leaders {
-    /// Collects the first entry of each leader from the entries of a log, in order.
+    /// Collects each leader's first entry from log entries given in order.
     pub(crate) fn of(entries: impl Iterator<Item = LogId<u64>>) -> Self {
         let mut leaders = Self::default();
         for entry in entries {
@@ -22,7 +22,7 @@ impl Leaders {
         leaders
     }
 
-    /// Adds the newest entry. Returns true if it is the first of another leader.
+    /// Records the latest entry. Returns true if it is the first entry from a new leader.
     pub(crate) fn note(&mut self, entry: LogId<u64>) -> bool {
         if self
             .0
@@ -38,7 +38,7 @@ impl Leaders {
         true
     }
 
-    /// Forgets the entries from `index` on. Returns true if there were any.
+    /// Removes entries at or after `index`. Returns true if any were removed.
     pub(crate) fn truncate(&mut self, index: u64) -> bool {
         let before = self.0.len();
         self.0.retain(|first| first.index < index);

@@ -1,4 +1,4 @@
-//! openraft's storage traits for the log.
+//! Implements openraft's storage traits for the log.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -24,13 +24,13 @@ use crate::payload::{Payload, StoreConfig};
 use crate::records::{DiskMembership, RECORDS_FORMAT};
 use crate::{Durations, LogFull, PayloadError, SnapshotStore, StoreError};
 
-/// Interval between checks whether the next segment's file is allocated.
+/// How often to check whether the next segment's file has been allocated.
 const SPARE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 type RaftResult<T> = Result<T, StorageError<u64>>;
 
-/// openraft's log and vote. Cheap to clone; all clones share one log. Dropping the last clone waits
-/// until the queue is written.
+/// Storage for openraft's log and vote. Cheap to clone; all clones share one log. Dropping the last
+/// clone waits for queued writes to finish.
 pub struct LogStore<C: StoreConfig> {
     core: Arc<Core>,
     snapshots: SnapshotStore,
@@ -58,102 +58,102 @@ impl<C: StoreConfig> LogStore<C> {
         }
     }
 
-    /// Checks that a command of this encoded size can be proposed now. Call it before you propose.
+    /// Checks that the log can accept a command of this encoded size. Call this before proposing.
     ///
     /// # Errors
-    /// [`LogFull`], to report to the client. Except for [`LogFull::Stopped`], the node still works.
+    /// Returns a [`LogFull`] for the client. Only [`LogFull::Stopped`] is fatal to the node.
     pub fn can_accept(&self, bytes: usize) -> Result<(), LogFull> {
         self.core.can_accept(bytes)
     }
 
-    /// Checks that the file written last was not removed, so that the next start finds it. Cheap;
-    /// call it before you acknowledge a write.
+    /// Checks that the tail segment hasn't been removed, so that the next startup will find it.
+    /// This is cheap; call it before acknowledging a write.
     ///
     /// # Errors
-    /// [`LogFull::Removed`].
+    /// Returns [`LogFull::Removed`] if the file is gone.
     pub fn check_place(&self) -> Result<(), LogFull> {
         self.core.check_place()
     }
 
-    /// The file that an earlier check found removed or replaced, if any.
+    /// Returns the file that an earlier check found to be removed or replaced, if any.
     pub fn lost_file(&self) -> Option<std::path::PathBuf> {
         self.core.progress.lost()
     }
 
-    /// Checks that all files of the log are still in place. Call it regularly. Blocks briefly.
+    /// Checks that all of the log's files are still in place. Call this regularly. Blocks briefly.
     ///
     /// # Errors
-    /// [`LogFull::Removed`].
+    /// Returns [`LogFull::Removed`] if a file is gone.
     pub fn look_for_files(&self) -> Result<(), LogFull> {
         self.core.look_for_files(self.snapshots.latest_file())
     }
 
-    /// Writes the deferred record of the last committed entry. Call it regularly: a manager that
-    /// knows that an entry is committed never discards it for a leader that lacks it. With `note`,
-    /// also saves the log's end in the vote file.
+    /// Writes the deferred commit record. Call this regularly, because a manager never discards an
+    /// entry that is recorded as committed, even if a leader lacks it. If `note` is set, also saves
+    /// the log's end position in the vote file.
     ///
     /// # Errors
-    /// [`StoreError::Stopped`].
+    /// Returns [`StoreError::Stopped`] if the log has stopped.
     pub fn tend(&self, note: bool) -> Result<(), StoreError> {
         self.core.tend(note)
     }
 
-    /// Records that the log has every entry that this manager has acknowledged, after
-    /// [`Recovery::doubted`](crate::Recovery::doubted).
+    /// Clears [`Recovery::doubted`](crate::Recovery::doubted) by recording that the log contains
+    /// every entry that this manager has acknowledged.
     ///
     /// # Errors
-    /// [`StoreError::Stopped`].
+    /// Returns [`StoreError::Stopped`] if the log has stopped.
     pub async fn trust(&self) -> Result<(), StoreError> {
         self.wait(|done| self.core.trust(done)).await
     }
 
-    /// The first entry of each of the latest leaders, oldest first.
+    /// Returns the first entry from each recent leader, oldest first.
     pub fn leaders(&self) -> Vec<LogId<u64>> {
         self.core.lock().leaders.iter().collect()
     }
 
-    /// Takes over the list of leaders from the sender of a snapshot whose last entry is `upto`.
+    /// Adopts the leader history from the sender of a snapshot that ends at index `upto`.
     ///
     /// # Errors
-    /// [`StoreError::Stopped`].
+    /// Returns [`StoreError::Stopped`] if the log has stopped.
     pub fn adopt_leaders(&self, leaders: &[LogId<u64>], upto: u64) -> Result<(), StoreError> {
         self.core.adopt_leaders(leaders, upto)
     }
 
-    /// Compares a leader's `entries` with the committed ones here. If one differs, the leader lacks
-    /// acknowledged entries, and the last committed entry is returned.
+    /// Compares a leader's `entries` with the locally committed entries. A mismatch means that the
+    /// leader is missing acknowledged entries; in that case, returns the last committed entry.
     pub fn contradiction(&self, entries: impl Iterator<Item = LogId<u64>>) -> Option<LogId<u64>> {
         self.core.contradiction(entries)
     }
 
-    /// Whether the next segment's file is being allocated, so that [`Self::can_accept`] may refuse
-    /// for a moment.
+    /// Returns whether the next segment's file is being allocated, during which
+    /// [`Self::can_accept`] may briefly fail.
     pub fn is_preparing(&self) -> bool {
         self.core.spare.is_preparing()
     }
 
-    /// The size of the log after an index, or of all of it for `None`.
+    /// Returns the size of the log after `index`, or of the entire log if `index` is `None`.
     pub fn usage_since(&self, index: Option<u64>) -> LogUsage {
         self.core.usage_since(index)
     }
 
-    /// The index up to which to purge after a snapshot at `snapshot_index`, by the policy; `None`
-    /// if there is nothing to purge. Pass it to `Raft::trigger().purge_log`.
+    /// Returns the last index that the policy allows purging after a snapshot at `snapshot_index`,
+    /// or `None` if there is nothing to purge. Pass the result to `Raft::trigger().purge_log`.
     pub fn purge_target(&self, snapshot_index: u64, policy: &SnapshotPolicy) -> Option<u64> {
         self.core.purge_target(snapshot_index, policy)
     }
 
-    /// Seals everything under `new` from now on. The key file on disk must already have that key.
-    /// When this returns, log and vote no longer use the former key. Then take a snapshot (or call
-    /// [`SnapshotStore::reseal`]) and purge the log up to it. Once [`Self::retired_in_use`] is
+    /// Seals all future writes with `new`, which must already be in the key file on disk. When this
+    /// returns, the log and the vote file have switched to the new key. Next, take a snapshot (or
+    /// call [`SnapshotStore::reseal`]) and purge the log up to it. Once [`Self::retired_in_use`] is
     /// empty, remove the retired keys from the key file and call [`Self::forget_retired`].
     ///
     /// # Errors
-    /// [`StoreError::NoSpace`] on a full disk: nothing has changed, the log still uses the former
-    /// key, and the manager tries again later. After any other error the manager restarts with both
+    /// Returns [`StoreError::NoSpace`] if the disk is full. The log then still uses the previous
+    /// key, and the manager retries later. After any other error, the manager restarts with both
     /// keys.
     pub async fn rotate_dek(&self, new: Dek) -> Result<(), StoreError> {
-        // After a flush, the next segment's file has been requested.
+        // Flushing ensures that the next segment's file has been requested.
         self.wait(|done| self.core.flush(done)).await?;
         self.core.spare.retry();
         while self.core.spare.is_preparing() {
@@ -162,16 +162,16 @@ impl<C: StoreConfig> LogStore<C> {
         self.wait(|done| self.core.rotate_dek(new, done)).await
     }
 
-    /// Continues in a new segment, so that a purge of all entries can also remove the current one.
+    /// Starts a new segment so that purging all entries can also remove the current segment.
     ///
     /// # Errors
-    /// [`StoreError::NoSpace`] while the new segment's file is not allocated; nothing has changed.
+    /// Returns [`StoreError::NoSpace`] and changes nothing if the new file isn't allocated yet.
     pub async fn begin_segment(&self) -> Result<(), StoreError> {
         self.wait(|done| self.core.begin_segment(done)).await
     }
 
-    /// The retired keys that segments or snapshots on disk still need. The vote is always sealed
-    /// under the current key.
+    /// Returns the retired keys that segments or snapshots on disk still use. The vote file always
+    /// uses the current key.
     pub fn retired_in_use(&self) -> Vec<DekId> {
         let current = self.core.keys.ring().current().id();
         let mut in_use: BTreeSet<_> = self.core.deks_in_use().into_iter().collect();
@@ -180,16 +180,16 @@ impl<C: StoreConfig> LogStore<C> {
         in_use.into_iter().collect()
     }
 
-    /// Deletes the retired keys that no file needs any more.
+    /// Deletes the retired keys that no file uses anymore.
     pub fn forget_retired(&self) {
-        // Purged segments that are kept for copies would be useless without their keys.
+        // Purged segments that are kept for backups would be useless without their keys.
         if let Err(error) = self.core.retired.clear() {
-            tracing::warn!(%error, "a purged file of the log is still there");
+            tracing::warn!(%error, "failed to remove a purged Raft log file");
         }
         self.core.keys.forget_retired_except(&self.retired_in_use());
     }
 
-    /// Completes with the cause when a write fails. The manager must then stop.
+    /// Waits until a write fails and returns the error. The manager must then stop.
     pub async fn failed(&self) -> Arc<StoreError> {
         loop {
             let notified = self.core.progress.failed.notified();
@@ -200,10 +200,11 @@ impl<C: StoreConfig> LogStore<C> {
         }
     }
 
-    /// Writes the queue, saves the log's end in the vote file, and refuses later writes.
+    /// Flushes the queue, saves the log's end position in the vote file, and rejects further
+    /// writes.
     ///
     /// # Errors
-    /// [`StoreError`].
+    /// Returns a [`StoreError`] if the log has stopped or a write fails.
     pub async fn close(&self) -> Result<(), StoreError> {
         self.wait(|done| self.core.close(done)).await
     }
@@ -215,20 +216,20 @@ impl<C: StoreConfig> LogStore<C> {
     ) -> Result<(), StoreError> {
         let (done, answer) = oneshot::channel();
         queue(Box::new(move |result| {
-            // The caller may have been cancelled.
+            // The caller may have been canceled.
             let _ = done.send(result);
         }))?;
         match answer.await {
             Ok(Ok(())) => Ok(()),
-            // The cause is in `failed` and in the daemon's log.
+            // The cause is reported through `failed` and in the daemon's log.
             Ok(Err(_)) | Err(_) => Err(StoreError::Stopped),
         }
     }
 
-    /// Appends an entry and waits until it is durable, for a log that openraft does not run on.
+    /// Appends an entry and waits until it is durable. Use this only when openraft isn't running.
     ///
     /// # Errors
-    /// Those of openraft's `append`.
+    /// Same as openraft's `append`.
     pub async fn append_synced(&self, entry: C::Entry) -> RaftResult<()> {
         let records = [EntryRecord::<C>::new(entry)];
         let appended = self
@@ -237,30 +238,30 @@ impl<C: StoreConfig> LogStore<C> {
         appended.map_err(|err| StorageIOError::write_logs(AnyError::new(&err)).into())
     }
 
-    /// The median duration of the latest writes; `None` until there are a few.
+    /// Returns the median duration of recent writes, or `None` until there are enough samples.
     pub fn sync_pace(&self) -> Option<Duration> {
         self.core.progress.latency.median()
     }
 
-    /// The durations of all writes with their syncs since the log was opened.
+    /// Returns a histogram of write durations, including syncs, since the log was opened.
     pub fn syncs(&self) -> Arc<Durations> {
         Arc::clone(&self.core.progress.syncs)
     }
 
-    /// Sealed bytes written since the log was opened.
+    /// Returns the number of sealed bytes written since the log was opened.
     pub fn written_bytes(&self) -> u64 {
         let written = &self.core.progress.written_bytes;
         written.load(Ordering::Relaxed)
     }
 
-    /// Reads entries, on a blocking thread if some are on disk.
+    /// Reads entries, using a blocking thread if any must be read from disk.
     async fn read(&self, range: Range<u64>, budget: Option<usize>) -> RaftResult<Vec<C::Entry>> {
         let sealed = self.core.find(range, budget);
         let opened = match sealed.iter().any(Sealed::is_on_disk) {
             false => open_entries::<C>(&sealed),
             true => tokio::task::spawn_blocking(move || {
                 let opened = open_entries::<C>(&sealed);
-                // The thread will wait for other work, with the last plaintext in its registers.
+                // Don't leave plaintext in the thread's registers while it waits for more work.
                 scrub_registers();
                 opened
             })
@@ -311,7 +312,7 @@ impl<C: StoreConfig> RaftLogStorage<C> for LogStore<C> {
         Ok(self.core.lock().vote)
     }
 
-    /// It is written with the next entries, as a leader finds it out again if it is lost.
+    /// Defers the write until the next append. If the value is lost, the leader rediscovers it.
     async fn save_committed(&mut self, committed: Option<LogId<u64>>) -> RaftResult<()> {
         self.core.save_committed(committed);
         Ok(())
@@ -348,7 +349,7 @@ impl<C: StoreConfig> RaftLogStorage<C> for LogStore<C> {
 /// An entry about to be sealed.
 struct EntryRecord<C: StoreConfig> {
     entry: Entry<C>,
-    /// The encoding of a membership.
+    /// The encoded membership, if this is a membership entry.
     membership: Vec<u8>,
     len: usize,
 }
@@ -400,7 +401,6 @@ impl<C: StoreConfig> NewRecord for EntryRecord<C> {
     }
 }
 
-/// An entry that cannot be read, and the cause.
 struct Unreadable {
     index: u64,
     cause: AnyError,
@@ -426,7 +426,7 @@ fn open_entry<C: StoreConfig>(sealed: &Sealed) -> Result<Entry<C>, Unreadable> {
         RecordKind::Membership => {
             EntryPayload::Membership(decode_membership(&body).map_err(unreadable)?.into())
         }
-        // The index has only entries, so the last two do not occur.
+        // The index contains only entries, so the last two kinds can't occur.
         RecordKind::Blank | RecordKind::Truncate | RecordKind::Committed => EntryPayload::Blank,
     };
     Ok(Entry { log_id, payload })

@@ -1,10 +1,11 @@
-//! The sealed, segmented log, and the vote file.
+//! The encrypted, segmented log and the vote file.
 //!
-//! **A full disk.** openraft stops at any storage error, so the log avoids them: the current and
-//! the next segment are allocated beforehand, the vote is overwritten in place, and a manager calls
-//! [`LogStore::can_accept`] before it proposes a command. That refuses while the next segment
-//! cannot be allocated and only the reserve for Raft's own small records is left. Reads still work,
-//! and each refusal tries to allocate again, so writes resume once there is space.
+//! **Handling a full disk.** openraft stops on any storage error, so the log avoids them. The
+//! current and next segments are preallocated, the vote is overwritten in place, and the manager
+//! calls [`LogStore::can_accept`] before proposing a command. That check fails when the next
+//! segment can't be allocated and only the reserve for Raft's small internal records is left. Reads
+//! keep working, and each failed check retries the allocation, so writes resume once space is
+//! available.
 
 mod core;
 mod index;

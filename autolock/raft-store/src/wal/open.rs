@@ -1,4 +1,4 @@
-//! Opens the directory of a store, and removes its files.
+//! Opens a store directory or removes its files.
 
 use parking_lot::Mutex;
 use std::collections::VecDeque;
@@ -29,24 +29,24 @@ use crate::records::DiskState;
 use crate::snapshots::{self, SnapshotStore};
 use crate::{Disk, StoreError};
 
-/// Smallest segment: it must hold a membership of many managers.
+/// Minimum segment size. A segment must be able to hold a membership entry with many managers.
 const MIN_SEGMENT_BYTES: usize = SEGMENT_HEADER_LEN + 8 * 1024;
 
 /// An opened store.
 #[derive(Debug)]
 pub struct Opened<C: StoreConfig> {
-    /// Log and vote.
+    /// The log and the vote.
     pub log: LogStore<C>,
-    /// Snapshots.
+    /// The snapshot store.
     pub snapshots: SnapshotStore,
-    /// The state of the files.
+    /// The state that the files were found in.
     pub recovery: Recovery,
 }
 
-/// Opens log, vote and snapshots. Blocks; reads and checks every record.
+/// Opens the log, the vote file, and the snapshots. Blocks while it verifies every record.
 ///
 /// # Errors
-/// Every [`StoreError`]; the manager must not start then.
+/// Can return any [`StoreError`]. The manager must not start after an error.
 pub fn open<C: StoreConfig>(options: StoreOptions) -> Result<Opened<C>, StoreError> {
     let (core, snapshots, recovery) = open_all(options)?;
     let log = LogStore::new(Arc::new(core), snapshots.clone());
@@ -60,16 +60,16 @@ pub fn open<C: StoreConfig>(options: StoreOptions) -> Result<Opened<C>, StoreErr
 fn open_all(options: StoreOptions) -> Result<(Core, SnapshotStore, Recovery), StoreError> {
     let keys = Arc::new(Keys::new(options.deks.clone()));
     let retired = Retired::new(options.disk.clone(), &options.dir, options.limits.copy_time);
-    // 1. The directory, without temporary files of unfinished writes.
+    // 1. Prepare the directory and remove temporary files left by unfinished writes.
     let names = prepare_dir(&options)?;
-    // 2. Its files.
+    // 2. Read the files.
     let read = match read_all(&options, &keys, &names, &retired) {
         Err(damage @ StoreError::Corrupt { .. }) => {
             open_intact_part(&options, &keys, &names, &retired, damage)?
         }
         read => read?,
     };
-    // 3. A killed process may leave unsynced file names. Sync them before the log relies on them.
+    // 3. A killed process may leave unsynced directory entries. Sync them before relying on them.
     sync_dir(&*options.disk, &options.dir)?;
     let Read {
         vote_file,
@@ -85,7 +85,7 @@ fn open_all(options: StoreOptions) -> Result<(Core, SnapshotStore, Recovery), St
     Ok((core, snapshots, recovery))
 }
 
-/// The contents of a directory.
+/// The contents of a store directory.
 struct Read {
     vote_file: VoteFile,
     state: DiskState,
@@ -99,16 +99,16 @@ fn read_all(
     names: &[String],
     retired: &Arc<Retired>,
 ) -> Result<Read, StoreError> {
-    // 1. The vote file, which has the beginning of the log and a position that it had reached.
+    // 1. Read the vote file, which records where the log starts and a position that it reached.
     let FoundVote {
         file: vote_file,
         state,
         ..
     } = open_vote(options, keys, names)?;
-    // 2. The snapshots, which must cover all purged entries.
+    // 2. Open the snapshots, which must cover all purged entries.
     let snapshots = SnapshotStore::open(options, keys, names, retired)?;
     check_purged(options, &state, &snapshots)?;
-    // 3. The log.
+    // 3. Read the log.
     let found = recovery::read_log(options, keys, names, &state)?;
     Ok(Read {
         vote_file,
@@ -118,11 +118,11 @@ fn read_all(
     })
 }
 
-/// Opens a damaged directory up to the last intact entry, if it was copied during use or the
-/// operator requested recovery.
+/// Opens a damaged directory up to the last intact entry, provided that it was copied while in use
+/// or the operator requested recovery.
 ///
 /// # Errors
-/// `damage` if neither is the case, or if a copy lacks entries from before it was made.
+/// Returns `damage` in all other cases, or if a copy is missing entries that predate it.
 fn open_intact_part(
     options: &StoreOptions,
     keys: &Arc<Keys>,
@@ -174,10 +174,10 @@ pub(super) fn open_core(options: StoreOptions) -> Result<Core, StoreError> {
     open_all(options).map(|(core, ..)| core)
 }
 
-/// Removes a store's files from a directory, when a manager is demoted or leaves. Blocks.
+/// Removes a store's files from a directory when a manager is demoted or leaves. Blocks.
 ///
 /// # Errors
-/// [`StoreError::Io`]; some files may remain.
+/// Returns [`StoreError::Io`], in which case some files may remain.
 pub fn remove_all(disk: &dyn Disk, dir: &Path) -> Result<(), StoreError> {
     let names = match disk.list(dir) {
         Err(err) if err.kind() == io::ErrorKind::NotFound => return Ok(()),
@@ -191,12 +191,12 @@ pub fn remove_all(disk: &dyn Disk, dir: &Path) -> Result<(), StoreError> {
     sync_dir(disk, dir)
 }
 
-/// Whether a directory is missing or has no files of a store. [`open`] would begin a new log there.
-/// A member of a Raft group must not do that, as its votes and acknowledged entries are lost.
-/// Blocks.
+/// Returns whether a directory is missing or contains no store files, in which case [`open`] would
+/// start a new log. An existing Raft member must not do that because its votes and acknowledged
+/// entries have been lost. Blocks.
 ///
 /// # Errors
-/// [`StoreError::Io`] if the directory cannot be read.
+/// Returns [`StoreError::Io`] if the directory can't be read.
 pub fn is_blank(disk: &dyn Disk, dir: &Path) -> Result<bool, StoreError> {
     match disk.list(dir) {
         Err(err) if err.kind() == io::ErrorKind::NotFound => Ok(true),
@@ -209,7 +209,7 @@ pub fn is_blank(disk: &dyn Disk, dir: &Path) -> Result<bool, StoreError> {
     }
 }
 
-/// Whether a store writes files with this name, including temporary and unused ones.
+/// Returns whether a file name belongs to the store, including temporary and unused files.
 fn is_store_file(name: &str) -> bool {
     let base = name
         .strip_suffix(TEMPORARY_SUFFIX)
@@ -223,16 +223,13 @@ fn sync_dir(disk: &dyn Disk, dir: &Path) -> Result<(), StoreError> {
         .map_err(|err| StoreError::io(dir, "sync", err))
 }
 
-/// Creates the directory if needed, removes temporary files, and returns the names of the others.
+/// Creates the directory if needed, removes temporary files, and lists the remaining store files.
 fn prepare_dir(options: &StoreOptions) -> Result<Vec<String>, StoreError> {
     let StoreOptions {
         dir, disk, limits, ..
     } = options;
     if (limits.segment_bytes as usize) < MIN_SEGMENT_BYTES.max(record_disk_len(0)) {
-        let err = io::Error::new(
-            io::ErrorKind::InvalidInput,
-            "segments this small hold nothing",
-        );
+        let err = io::Error::new(io::ErrorKind::InvalidInput, "the segment size is too small");
         return Err(StoreError::io(dir, "open", err));
     }
     disk.create_dir(dir)
@@ -266,9 +263,9 @@ fn open_vote(
     if let Some(found) = VoteFile::open(&**disk, dir, owner, keys)? {
         return Ok(found);
     }
-    // The vote file is created before all others.
+    // The vote file is always created first.
     if let Some(other) = names.first() {
-        let what = format!("the vote file is missing, but {other} is there");
+        let what = format!("the vote file is missing, but {other} exists");
         return Err(StoreError::corrupt(&dir.join(VOTE_FILE), 0, what));
     }
     let mut state = DiskState {
@@ -307,7 +304,7 @@ fn check_purged(
     }
 }
 
-/// Begins a new segment and starts the writer.
+/// Starts a new segment and the writer thread.
 fn start(
     options: StoreOptions,
     keys: Arc<Keys>,
@@ -336,8 +333,8 @@ fn start(
     if let (Some(last), Some((_, used))) = (segments.last(), end)
         && let Some(file) = last.file()
     {
-        // This frees the unused space of the former last segment, which may be needed to start on a
-        // full disk, and drops its torn tail. Nothing depends on it.
+        // Drop the previous segment's torn tail and free its unused space, which may be needed to
+        // start on a full disk. A failure here is harmless.
         let _ = file.set_len(used);
     }
     let spare = Spare::start(
@@ -407,7 +404,7 @@ fn start(
     })
 }
 
-/// The vote file has the leaders of purged entries, the log those of the others.
+/// The leaders of purged entries come from the vote file, and the rest come from the log.
 fn known_leaders(state: &DiskState, index: &Index) -> Leaders {
     let purged = index.purged();
     let known = state.leaders.iter().map(|first| LogId::from(*first));
@@ -424,7 +421,7 @@ fn begin_tail(
 ) -> Result<(), StoreError> {
     let sequence = tail.segment.sequence;
     let (file, bytes) = match writer.spare.take(sequence) {
-        // A small segment is enough to read and to elect a leader; commands wait for space.
+        // A small segment is enough for reads and elections. Commands have to wait for space.
         Err(err) if err.is_full() => writer.spare.take_small(sequence)?,
         file => (file?, tail.capacity),
     };

@@ -1,4 +1,4 @@
-//! Reads and verifies the log at start, and distinguishes a torn tail from corruption.
+//! Reads and verifies the log at startup, distinguishing a torn tail from corruption.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -18,20 +18,20 @@ use crate::options::StoreOptions;
 use crate::records::{DiskHead, DiskState};
 use crate::{DiskFile, OpenMode, StoreError};
 
-/// The state of the files at start, for the daemon's log and `status`.
+/// The state of the files at startup, for the daemon's log and `status`.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub struct Recovery {
-    /// Segments read.
+    /// Number of segments read.
     pub segments: usize,
-    /// Entries that can be read.
+    /// Number of readable entries.
     pub entries: u64,
-    /// Bytes read.
+    /// Number of bytes read.
     pub bytes: u64,
-    /// The rest of an interrupted write at the end, which was never acknowledged.
+    /// The remains of an interrupted, unacknowledged write at the end of the log.
     pub torn_tail: Option<TornTail>,
-    /// The last intact entry, if later ones are missing: the directory is a copy that was made
-    /// during writes, or the operator requested recovery.
+    /// The last intact entry, if later entries are missing. This happens when the directory was
+    /// copied while in use or when the operator requested recovery.
     pub cut_after: Option<u64>,
     /// This manager may have acknowledged entries that are missing: the directory is a copy, or was
     /// truncated. It must not vote until it knows what they were, and then calls
@@ -39,28 +39,28 @@ pub struct Recovery {
     pub doubted: bool,
 }
 
-/// The torn end of the last segment, which was dropped.
+/// A torn write that was dropped from the end of the last segment.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TornTail {
-    /// The segment.
+    /// Path of the segment.
     pub file: PathBuf,
     /// Offset of the torn record.
     pub offset: u64,
 }
 
-/// The log on disk.
+/// The log as found on disk.
 pub(crate) struct Found {
     pub(crate) index: Index,
     pub(crate) committed: Option<LogId<u64>>,
     pub(crate) segments: Vec<Arc<Segment>>,
-    /// The end of the last segment, and the number of its valid bytes.
+    /// The end of the last segment and its valid length in bytes.
     pub(crate) end: Option<(ChainLink, u64)>,
-    /// An allocated file without contents, which the next segment can use.
+    /// An allocated but blank file that the next segment can reuse.
     pub(crate) spare: Option<Blank>,
     pub(crate) recovery: Recovery,
 }
 
-/// The number in the name of an allocated file without contents, and the file.
+/// An allocated but blank segment file, with the sequence number from its name.
 pub(crate) type Blank = (u64, Arc<dyn DiskFile>);
 
 /// A segment with a verified header.
@@ -82,9 +82,9 @@ pub(crate) fn read_log(
         .iter()
         .filter_map(|name| Some((parse_segment_name(name)?, name)))
         .collect();
-    // 1. Segments before the first are left from a purge.
+    // 1. Skip segments that are left over from a purge.
     let kept = present.split_off(&state.first_sequence.max(1));
-    // 2. Headers. After the head there may be a segment that was not completely begun.
+    // 2. Read the headers. A segment after the head may be only partly initialized.
     let mut spare = None;
     let mut opened: Vec<Opened> = Vec::new();
     for (expected, (sequence, name)) in (state.first_sequence.max(1)..).zip(kept) {
@@ -103,7 +103,7 @@ pub(crate) fn read_log(
     if let Some(head) = head.filter(|head| !opened.iter().any(|o| is_head(o, head))) {
         return Err(missing(&options.dir, head.sequence));
     }
-    // 3. Records.
+    // 3. Replay the records.
     let mut replay = Replay::default();
     let last = opened.len().saturating_sub(1);
     let mut end = None;
@@ -120,13 +120,13 @@ pub(crate) fn read_log(
         }
     }
     if let Some(segment) = opened.last() {
-        // A killed process may leave unsynced bytes. Sync them, as they are part of the log now.
+        // A killed process may leave unsynced bytes. They are now part of the log, so sync them.
         let file = segment.segment.file().ok_or(StoreError::Stopped)?;
         file.sync_data()
             .map_err(|err| StoreError::io(&segment.segment.path, "sync", err))?;
     }
     let index = replay.index(state.purged.map(Into::into))?;
-    // 4. The log is complete, so segments left from a purge can be removed.
+    // 4. The log is complete, so the segments left over from a purge can be removed.
     for name in present.values() {
         remove(options, name)?;
     }
@@ -179,7 +179,10 @@ pub(super) fn open_segment(
     let (header, cipher) = SegmentHeader::open(&head[..read], &keys.ring(), &options.owner)
         .map_err(|err| StoreError::format(&path, 0, err))?;
     if header.sequence != sequence {
-        let what = format!("it is segment {} under another name", header.sequence);
+        let what = format!(
+            "the file contains segment {}, which doesn't match its name",
+            header.sequence
+        );
         return Err(StoreError::corrupt(&path, 0, what));
     }
     let segment = Segment::new(&options.dir, sequence, cipher);
@@ -191,8 +194,8 @@ pub(super) fn open_segment(
     })
 }
 
-/// Handles a file after the head without a complete header, in which nothing was acknowledged. If
-/// it is blank and has the full length it can be the next segment, otherwise it is removed.
+/// Handles a file after the head that has no complete header and thus no acknowledged entries. A
+/// blank, full-length file is reused as the next segment. Any other file is removed.
 fn reuse_or_remove(
     options: &StoreOptions,
     sequence: u64,
@@ -212,13 +215,12 @@ fn reuse_or_remove(
     Ok(None)
 }
 
-/// A segment's bytes without the zeros at its end, so that unused space takes no memory.
+/// Reads a segment without its trailing zeros so that unused space doesn't take up memory.
 fn read_used(segment: &Segment) -> Result<Vec<u8>, StoreError> {
-    /// Bytes per read.
     const PIECE: usize = 1 << 20;
     let io = |err| StoreError::io(&segment.path, "read", err);
     let file = segment.file().ok_or(StoreError::Stopped)?;
-    // Offsets have 32 bits.
+    // Offsets are 32 bits wide.
     let len = file.len().map_err(io)?.min(u64::from(u32::MAX));
     let mut used = Vec::new();
     let mut piece = vec![0; PIECE.min(usize::try_from(len).unwrap_or(PIECE))];
@@ -241,7 +243,7 @@ fn read_used(segment: &Segment) -> Result<Vec<u8>, StoreError> {
     Ok(used)
 }
 
-/// The bytes up to the last block that has a non-zero byte.
+/// Returns `bytes` without its trailing all-zero blocks.
 fn without_zero_blocks(bytes: &[u8]) -> &[u8] {
     const BLOCK: usize = 4096;
     let blocks = bytes
@@ -251,24 +253,27 @@ fn without_zero_blocks(bytes: &[u8]) -> &[u8] {
     &bytes[..bytes.len().min(blocks * BLOCK)]
 }
 
-/// The end of this segment, as recorded in the next one.
+/// Returns the end of this segment as recorded in the next segment's header.
 pub(super) fn link_to(this: &Opened, next: &Opened) -> Result<ChainLink, StoreError> {
     next.header
         .previous
         .filter(|link| link.segment_id == *this.segment.id())
         .ok_or_else(|| {
-            let what = format!("it does not follow segment {}", this.header.sequence);
+            let what = format!(
+                "the segment does not follow segment {}",
+                this.header.sequence
+            );
             StoreError::corrupt(&next.segment.path, 0, what)
         })
 }
 
-/// The end condition for reading a segment.
+/// Specifies where to stop reading a segment.
 pub(super) enum Stop<'a> {
-    /// Exactly this end, which the next segment has recorded.
+    /// Stop exactly at the end recorded in the next segment.
     After(ChainLink),
-    /// The last valid record, which must not be before the head. Only a torn tail may follow.
+    /// Stop at the last valid record, which can't precede the head. Only a torn tail may follow.
     Torn(Option<&'a DiskHead>),
-    /// The last valid record; anything may follow.
+    /// Stop at the last valid record, regardless of what follows.
     Anywhere,
 }
 
@@ -277,8 +282,7 @@ pub(super) enum Stop<'a> {
 pub(super) struct Replay {
     /// All entries, including those that a later record deletes.
     entries: Vec<Place>,
-    /// For each truncation, the number of entries read before it, and the first index that it
-    /// deletes.
+    /// For each truncation, the number of entries read before it and the first index it deletes.
     truncations: Vec<(usize, u64)>,
     pub(super) committed: Option<LogId<u64>>,
     pub(super) recovery: Recovery,
@@ -314,7 +318,7 @@ impl Replay {
                 Some(header) => self.record(opened, offset as u32, header, previous),
                 None => match &stop {
                     Stop::After(_) => {
-                        let what = format!("record {} does not open", reader.number);
+                        let what = format!("record {} cannot be decrypted", reader.number);
                         return Err(StoreError::corrupt(path, offset as u64, what));
                     }
                     Stop::Torn(_) | Stop::Anywhere => break,
@@ -324,13 +328,13 @@ impl Replay {
                 && reader.number == head.records
                 && reader.tag[..] != head.tag
             {
-                let what = "the log is not the one that the vote file saw";
+                let what = "the log does not match the position recorded in the vote file";
                 return Err(StoreError::corrupt(path, offset as u64, what));
             }
         }
         match &stop {
             Stop::After(link) if link.tag != reader.tag => {
-                let what = "its end is not the one that the next segment saw";
+                let what = "the end of the segment does not match the next segment's header";
                 return Err(StoreError::corrupt(path, reader.offset as u64, what));
             }
             Stop::After(_) | Stop::Anywhere => {}
@@ -346,8 +350,7 @@ impl Replay {
         Ok((link, reader.offset as u64))
     }
 
-    /// Checks the bytes after the last valid record: there is nothing, a torn tail, or evidence of
-    /// damage.
+    /// Checks that the last valid record is followed by nothing or a torn tail, not by corruption.
     fn check_tail(
         &mut self,
         reader: &Records<'_>,
@@ -357,14 +360,14 @@ impl Replay {
         let at = reader.offset as u64;
         if head.is_some_and(|head| reader.number < head.records) {
             let what = format!(
-                "record {} does not open, and the vote file saw it",
+                "record {} cannot be decrypted, but the vote file shows that it was written",
                 reader.number
             );
             return Err(StoreError::corrupt(path, at, what));
         }
         if let Some(later) = reader.written_after_sync() {
             let what = format!(
-                "record {} does not open, and the one at offset {later} was written after it",
+                "record {} cannot be decrypted, but a later record exists at offset {later}",
                 reader.number
             );
             return Err(StoreError::corrupt(path, at, what));
@@ -398,10 +401,10 @@ impl Replay {
         }
     }
 
-    /// The valid entries: not deleted by a later truncation, not purged, and without a gap.
+    /// Builds an index of the entries that were neither truncated nor purged, and checks for gaps.
     ///
-    /// Deleted ones are dropped before the check for gaps, as the entries before them may have been
-    /// purged with their segment.
+    /// Truncated entries are dropped before the gap check because the entries before them may have
+    /// been purged along with their segment.
     pub(super) fn index(&mut self, purged: Option<LogId<u64>>) -> Result<Index, StoreError> {
         let mut truncated_from = u64::MAX;
         let mut live = Vec::with_capacity(self.entries.len());
@@ -420,7 +423,7 @@ impl Replay {
                 continue;
             }
             if index.next_index().is_some_and(|next| next != found) {
-                let what = format!("entry {found} leaves a hole");
+                let what = format!("there is a gap in the log before entry {found}");
                 let (path, offset) = (&place.segment.path, place.offset.into());
                 return Err(StoreError::corrupt(path, offset, what));
             }
@@ -440,7 +443,7 @@ struct Records<'a> {
 }
 
 impl Records<'_> {
-    /// The next record, if it is complete, has the right number and is authentic.
+    /// Returns the next record if it is complete, correctly numbered, and authentic.
     fn next(&mut self, scratch: &mut Zeroizing<Vec<u8>>) -> Option<RecordHeader> {
         let rest = self.bytes.get(self.offset..)?;
         let header = RecordHeader::decode(rest, self.cipher.segment_id())?;
@@ -458,7 +461,7 @@ impl Records<'_> {
             return None;
         }
         if scratch.capacity() < body_len {
-            // A buffer that grows by itself would leave an unwiped copy behind.
+            // Letting the buffer grow would leave an unwiped copy in memory.
             *scratch = Zeroizing::new(Vec::with_capacity(body_len.next_power_of_two()));
         }
         scratch.clear();
@@ -470,8 +473,8 @@ impl Records<'_> {
         Some(header)
     }
 
-    /// The offset of a later record that was written after this point had been synced. If there is
-    /// one, the record here was once complete, and is now damaged.
+    /// Returns the offset of a later record that was written after this position was synced. If
+    /// such a record exists, the current record was once complete and has since been corrupted.
     fn written_after_sync(&self) -> Option<usize> {
         let mut at = self.offset;
         while at + RECORD_HEADER_LEN <= self.bytes.len() {

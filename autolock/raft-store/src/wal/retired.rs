@@ -1,8 +1,8 @@
-//! Files that the log no longer needs, and that are kept for a while for backups.
+//! Files that the log no longer needs but keeps temporarily for backups.
 //!
-//! A copy of the directory that is made file by file takes minutes, and files may be purged before
-//! they are copied. So purged segments and some former snapshots are kept until such a copy has
-//! probably finished. On a full disk they are removed at once.
+//! Copying the directory file by file can take minutes, and files may be purged before they are
+//! copied. Purged segments and some old snapshots are therefore kept until such a copy has probably
+//! finished. They are removed immediately if the disk fills up.
 
 use parking_lot::Mutex;
 use std::collections::VecDeque;
@@ -13,17 +13,16 @@ use std::time::{Duration, Instant};
 
 use crate::Disk;
 
-/// Most bytes of purged segments.
+/// Maximum total size of the purged segments that are kept.
 const MAX_SEGMENT_BYTES: u64 = 1 << 30;
-/// Purged segments, and former snapshots, each take at most the free space divided by this.
+/// Purged segments and old snapshots may each use at most the free space divided by this value.
 const FREE_SPACE_DIVISOR: u64 = 8;
 
-/// The retired files of a directory.
 #[derive(Debug)]
 pub(crate) struct Retired {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
-    /// For how long files are kept: a copy that takes no longer finds all of them.
+    /// How long files are kept. A copy that finishes within this time finds all of them.
     copy_time: Duration,
     files: Mutex<Files>,
 }
@@ -52,7 +51,7 @@ impl Retired {
         })
     }
 
-    /// Keeps a purged segment for a while.
+    /// Keeps a purged segment temporarily.
     pub(crate) fn segment(&self, path: PathBuf, bytes: u64, now: Instant) -> io::Result<()> {
         let file = RetiredFile {
             path,
@@ -63,8 +62,8 @@ impl Retired {
         self.prune(now)
     }
 
-    /// Keeps a replaced snapshot for a while. One snapshot per `copy_time` is kept, for twice that
-    /// time, so that every copy finds one that exists from its beginning to its end.
+    /// Keeps a replaced snapshot temporarily. One snapshot is kept per `copy_time`, for twice that
+    /// long, so that some snapshot always exists for the full duration of a copy.
     pub(crate) fn snapshot(&self, path: PathBuf, bytes: u64, now: Instant) -> io::Result<()> {
         let mut files = self.files.lock();
         let is_recent =
@@ -82,7 +81,7 @@ impl Retired {
         self.prune(now)
     }
 
-    /// Removes files that no copy needs any more, or that take too much space.
+    /// Removes files that have expired or that use too much space.
     pub(crate) fn prune(&self, now: Instant) -> io::Result<()> {
         // If the free space is unknown, nothing is kept.
         let free = self.disk.free_bytes(&self.dir).ok().flatten().unwrap_or(0);
@@ -113,14 +112,14 @@ impl Retired {
         expired.iter().try_for_each(|path| self.remove(path))
     }
 
-    /// Removes all retired files, as when the disk is full or their key is about to be deleted.
+    /// Removes all retired files, such as when the disk is full or their key is being deleted.
     pub(crate) fn clear(&self) -> io::Result<()> {
         let files = std::mem::take(&mut *self.files.lock());
         let mut all = files.segments.into_iter().chain(files.snapshots);
         all.try_for_each(|file| self.remove(&file.path))
     }
 
-    /// Removes a file; it is no error if it does not exist.
+    /// Removes a file if it exists.
     fn remove(&self, path: &Path) -> io::Result<()> {
         match self.disk.remove(path) {
             Err(err) if err.kind() == io::ErrorKind::NotFound => Ok(()),
@@ -181,7 +180,7 @@ mod tests {
         assert_eq!(names(dir.path()), ["a", "b"]);
         retired.prune(begin + COPY_TIME).unwrap();
         assert_eq!(names(dir.path()), ["b"]);
-        // They are removed if they take too much space.
+        // Retired segments are removed if they take up too much space.
         retired
             .segment(dir.path().join("b"), u64::MAX / 2, later)
             .unwrap();

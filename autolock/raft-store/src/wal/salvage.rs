@@ -1,9 +1,9 @@
 //! Opens the intact part of a damaged or inconsistent log.
 //!
-//! If the directory was copied file by file during writes, each file is from another moment: the
-//! newest segments may be missing, a segment may be older than the one after it, and the vote file
-//! may be newer than all of them. Such a copy still has the state up to some entry: the newest
-//! snapshot, and the entries that follow it without a gap.
+//! If the directory was copied file by file while in use, each file reflects a different point in
+//! time. The latest segments may be missing, a segment may be staler than the one after it, and the
+//! vote file may be newer than all of them. Such a copy still contains the state up to some entry:
+//! the latest snapshot plus the entries that follow it without a gap.
 
 use openraft::LogId;
 
@@ -15,11 +15,11 @@ use crate::options::StoreOptions;
 use crate::records::DiskState;
 use crate::{OpenMode, StoreError};
 
-/// Suffix of files that are not part of the opened log. After the next key rotation they cannot be
-/// decrypted any more.
+/// Suffix for files that aren't part of the opened log. They can no longer be decrypted after the
+/// next key rotation.
 pub(crate) const UNUSED_SUFFIX: &str = ".unused";
 
-/// Consecutive segments, as far as they are intact, and their entries.
+/// A run of consecutive intact segments and their entries.
 struct Run {
     segments: Vec<Opened>,
     index: Index,
@@ -27,9 +27,9 @@ struct Run {
     end: (waxseal_autolock::ChainLink, u64),
 }
 
-/// Reads the entries that follow `base`, the last entry of the newest snapshot, and changes `state`
-/// so that the log ends after them. `None` if that end is before entry `at_least`, or if there is
-/// no entry; no file is changed then.
+/// Reads the entries that follow `base` (the last entry in the latest snapshot) and updates `state`
+/// so that the log ends after them. Returns `None` without changing any files if the log would be
+/// empty or would end before entry `at_least`.
 pub(crate) fn read_intact_part(
     options: &StoreOptions,
     keys: &Keys,
@@ -43,8 +43,8 @@ pub(crate) fn read_intact_part(
         .filter_map(|name| Some((parse_segment_name(name)?, name)))
         .collect();
     present.sort_unstable();
-    // 1. Segments with a valid header. Others were only just allocated, or are left from a purge
-    //    and sealed under a former key.
+    // 1. Open the segments that have a valid header. The others were just allocated, or are left
+    //    over from a purge and use an old key.
     let mut opened = Vec::new();
     for (sequence, name) in &present {
         match open_segment(options, keys, *sequence, name) {
@@ -53,7 +53,7 @@ pub(crate) fn read_intact_part(
             Err(err) => return Err(err),
         }
     }
-    // 2. Of the runs that continue from the snapshot, the one that ends last.
+    // 2. Pick the run that continues from the snapshot and reaches the highest entry.
     let mut best: Option<Run> = None;
     while !opened.is_empty() {
         let later = opened.split_off(run_len(&opened));
@@ -67,7 +67,7 @@ pub(crate) fn read_intact_part(
     if last.is_none_or(|last| last.index < at_least) {
         return Ok(None);
     }
-    // 3. Other segments are renamed, so that they do not conflict with new ones.
+    // 3. Rename the other segments so that they don't conflict with new ones.
     let is_used = |sequence: u64| {
         let mut used = best.iter().flat_map(|run| &run.segments);
         used.any(|opened| opened.header.sequence == sequence)
@@ -111,7 +111,7 @@ pub(crate) fn read_intact_part(
     }))
 }
 
-/// The number of leading segments that are consecutive. All but the last of them are intact.
+/// Returns the number of consecutive leading segments. All but the last must be intact.
 fn run_len(opened: &[Opened]) -> usize {
     let follows = |pair: &[Opened]| {
         let [this, next] = pair else { return false };
@@ -123,7 +123,7 @@ fn run_len(opened: &[Opened]) -> usize {
     1 + opened.windows(2).take_while(|pair| follows(pair)).count()
 }
 
-/// Reads the entries of a run; `None` if it does not continue from `base`.
+/// Reads the entries in a run. Returns `None` if the run doesn't continue from `base`.
 fn read_run(segments: Vec<Opened>, base: Option<LogId<u64>>) -> Result<Option<Run>, StoreError> {
     let mut found = Replay::default();
     let mut end = None;
@@ -138,7 +138,7 @@ fn read_run(segments: Vec<Opened>, base: Option<LogId<u64>>) -> Result<Option<Ru
     let Ok(index) = found.index(base) else {
         return Ok(None);
     };
-    // Without a snapshot it must begin with the first entry.
+    // Without a snapshot, the run must start at the first entry.
     let first = index.range(0..u64::MAX).next();
     if base.is_none() && first.is_none_or(|first| first.header.index != 0) {
         return Ok(None);

@@ -1,4 +1,4 @@
-//! The files of segments.
+//! Log segment files.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -12,7 +12,7 @@ use crate::{Disk, DiskFile};
 const PREFIX: &str = "log-";
 const SUFFIX: &str = ".seg";
 
-/// A segment: its file, and the cipher of its records.
+/// A segment's file and the cipher for its records.
 pub(crate) struct Segment {
     pub(crate) sequence: u64,
     pub(crate) path: PathBuf,
@@ -23,7 +23,7 @@ pub(crate) struct Segment {
 }
 
 impl Segment {
-    /// A segment whose file is not attached yet.
+    /// Creates a segment with no file attached yet.
     pub(crate) fn new(dir: &Path, sequence: u64, cipher: SegmentCipher) -> Self {
         let path = dir.join(segment_name(sequence));
         Self {
@@ -45,7 +45,7 @@ impl Segment {
 
     /// Attaches the file. Call it only once.
     pub(crate) fn attach(&self, file: Arc<dyn DiskFile>) {
-        // There is a single writer, so a second file would be a bug; the first one stays.
+        // There is only one writer, so a second file would be a bug. Keep the first.
         let _ = self.file.set(file);
     }
 
@@ -54,7 +54,6 @@ impl Segment {
         let _ = self.named.set(NamedFile::at(disk, &self.path));
     }
 
-    /// Whether the file is still at its path.
     pub(crate) fn is_in_place(&self, disk: &dyn Disk) -> bool {
         self.named.get().is_none_or(|named| named.is_in_place(disk))
     }
@@ -66,12 +65,11 @@ impl fmt::Debug for Segment {
     }
 }
 
-/// The name of a segment's file.
 pub(crate) fn segment_name(sequence: u64) -> String {
     format!("{PREFIX}{sequence:016x}{SUFFIX}")
 }
 
-/// The sequence number in a file name; `None` for other files.
+/// Parses the sequence number from a segment file name. Returns `None` for other files.
 pub(crate) fn parse_segment_name(name: &str) -> Option<u64> {
     let hex = name.strip_prefix(PREFIX)?.strip_suffix(SUFFIX)?;
     let sequence = u64::from_str_radix(hex, 16).ok()?;

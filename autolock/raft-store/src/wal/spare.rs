@@ -1,4 +1,4 @@
-//! The next segment's file, allocated before it is needed.
+//! Preallocates the next segment's file.
 
 use parking_lot::{Condvar, Mutex};
 use std::path::PathBuf;
@@ -9,21 +9,21 @@ use super::retired::Retired;
 use super::segment_file::segment_name;
 use crate::{Disk, DiskFile, OpenMode, StoreError};
 
-/// Size of a segment on a full disk: enough for Raft's own small records until there is space for a
-/// full one.
+/// Segment size to use on a full disk. This is enough for Raft's small internal records until there
+/// is space for a full-size segment.
 const SMALL_SEGMENT_BYTES: u32 = 512 * 1024;
 const MIN_SEGMENT_BYTES: u32 = 1024;
 
 /// State of the next segment's file.
 #[derive(Debug)]
 enum Slot {
-    /// Not requested.
+    /// No file has been requested.
     Empty,
-    /// It is being allocated.
+    /// The file is being allocated.
     Preparing,
-    /// It is allocated, and its name is durable.
+    /// The file is allocated, and its directory entry is durable.
     Ready(u64, Arc<dyn DiskFile>),
-    /// It could not be allocated.
+    /// The allocation failed.
     Failed(u64, StoreError),
 }
 
@@ -36,7 +36,7 @@ pub(crate) struct Spare {
     retired: Arc<Retired>,
     slot: Mutex<Slot>,
     changed: Condvar,
-    /// `None` if the caller's thread does the work.
+    /// `None` if files are allocated on the caller's thread.
     requests: Mutex<Option<mpsc::Sender<u64>>>,
     worker: Mutex<Option<JoinHandle<()>>>,
 }
@@ -77,7 +77,7 @@ impl Spare {
         Ok(spare)
     }
 
-    /// Requests the file of segment `sequence`, unless it is ready or being allocated.
+    /// Requests the file for segment `sequence`, unless it is ready or already being allocated.
     pub(crate) fn request(&self, sequence: u64) {
         let mut slot = self.slot.lock();
         match &*slot {
@@ -95,7 +95,7 @@ impl Spare {
         }
     }
 
-    /// Requests a file again that could not be allocated.
+    /// Retries a failed allocation.
     pub(crate) fn retry(&self) {
         let failed = match &*self.slot.lock() {
             Slot::Failed(sequence, _) => *sequence,
@@ -104,7 +104,7 @@ impl Spare {
         self.request(failed);
     }
 
-    /// Why the next file could not be allocated, unless the disk is full.
+    /// Returns the error from a failed allocation, unless the cause was a full disk.
     pub(crate) fn failure(&self) -> Option<String> {
         match &*self.slot.lock() {
             Slot::Failed(_, err) if !err.is_full() => {
@@ -115,17 +115,14 @@ impl Spare {
         }
     }
 
-    /// Whether a file is ready.
     pub(crate) fn is_ready(&self) -> bool {
         matches!(&*self.slot.lock(), Slot::Ready(..))
     }
 
-    /// Whether the file of segment `sequence` is ready.
     pub(crate) fn is_ready_for(&self, sequence: u64) -> bool {
         matches!(&*self.slot.lock(), Slot::Ready(ready, _) if *ready == sequence)
     }
 
-    /// Whether a file is being allocated.
     pub(crate) fn is_preparing(&self) -> bool {
         matches!(&*self.slot.lock(), Slot::Preparing)
     }
@@ -135,7 +132,7 @@ impl Spare {
         *self.slot.lock() = Slot::Ready(sequence, file);
     }
 
-    /// The file of segment `sequence`. Blocks while it is being allocated.
+    /// Takes the file for segment `sequence`, blocking until it is allocated.
     pub(crate) fn take(&self, sequence: u64) -> Result<Arc<dyn DiskFile>, StoreError> {
         self.request(sequence);
         let mut slot = self.slot.lock();
@@ -156,17 +153,17 @@ impl Spare {
         }
     }
 
-    /// Stops the thread. Later requests are done on the caller's thread.
+    /// Stops the worker thread. Later requests run on the caller's thread.
     pub(crate) fn stop(&self) {
         *self.requests.lock() = None;
         if let Some(worker) = self.worker.lock().take() {
-            // Nothing depends on whether the worker panicked.
+            // It doesn't matter whether the worker panicked.
             let _ = worker.join();
         }
     }
 
-    /// A file for segment `sequence` on a disk without space for a full one: the largest that fits,
-    /// with its size.
+    /// Allocates the largest file that fits for segment `sequence` when there is no space for a
+    /// full-size segment. Returns the file and its size.
     pub(crate) fn take_small(&self, sequence: u64) -> Result<(Arc<dyn DiskFile>, u32), StoreError> {
         let mut bytes = SMALL_SEGMENT_BYTES.min(self.segment_bytes / 2);
         loop {
@@ -180,7 +177,7 @@ impl Spare {
 
     fn fill(&self, sequence: u64) {
         let allocated = match self.allocate(sequence, self.segment_bytes) {
-            // Files that are kept for copies are removed if the disk is full.
+            // The disk is full, so remove the files kept for backups and retry.
             Err(err) if err.is_full() && self.retired.clear().is_ok() => {
                 self.allocate(sequence, self.segment_bytes)
             }
@@ -197,15 +194,15 @@ impl Spare {
     fn allocate(&self, sequence: u64, bytes: u32) -> Result<Arc<dyn DiskFile>, StoreError> {
         let path = self.dir.join(segment_name(sequence));
         let fail = |err| StoreError::io(&path, "allocate", err);
-        // An earlier attempt may have left a file. No live segment has this number.
+        // An earlier attempt may have left a file behind. No live segment has this number.
         let _ = self.disk.remove(&path);
         let file = self.disk.open(&path, OpenMode::CreateNew).map_err(fail)?;
         file.allocate(bytes.into())
             .and_then(|()| file.sync_data())
             .and_then(|()| self.disk.sync_dir(&self.dir))
             .map_err(|err| {
-                // This frees the space. If it fails, the next start finds the file by its missing
-                // header.
+                // Free the space. If this fails, the next startup recognizes the file by its
+                // missing header.
                 let _ = self.disk.remove(&path);
                 fail(err)
             })?;

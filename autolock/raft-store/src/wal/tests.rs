@@ -12,11 +12,11 @@ use super::core::{Core, NewRecord};
 use super::open::open_core;
 use crate::{Disk, DiskFile, LogLimits, OpenMode, OsDisk, StoreOptions};
 
-/// The real disk, on which syncs of segments are slow and counted.
+/// Wraps the real disk to slow down and count segment syncs.
 #[derive(Debug, Default)]
 struct SlowDisk {
     syncs: Arc<AtomicU64>,
-    /// Syncs wait while it is locked.
+    /// Syncs block while this is locked.
     gate: Arc<Mutex<()>>,
 }
 
@@ -86,7 +86,7 @@ impl DiskFile for SlowFile {
     }
 }
 
-/// A record of some bytes. `lies` is added to the length that it announces.
+/// A record of arbitrary bytes. `lies` is added to the length that it reports.
 struct Bytes {
     index: u64,
     bytes: Vec<u8>,
@@ -176,7 +176,7 @@ fn waiting_appends_share_a_sync() {
     assert_eq!(bodies(&core, 0..1_000, None).len(), 100);
 }
 
-/// Records of the same write are no evidence that the one before them was synced.
+/// A record doesn't prove that an earlier record from the same write was synced.
 #[test]
 fn records_of_one_write_have_the_same_synced_offset() {
     let dir = tempfile::tempdir().unwrap();
@@ -200,7 +200,7 @@ fn records_of_one_write_have_the_same_synced_offset() {
         let sender = sender.clone();
         let done = Box::new(move |_| sender.send(index).unwrap());
         core.append(&[Bytes::new(index, 8)], Some(done)).unwrap();
-        // The first is written alone, the others wait for it.
+        // The first record is written alone, and the others queue up behind it.
         while syncs.load(Ordering::Relaxed) == before {
             std::thread::yield_now();
         }
@@ -210,7 +210,7 @@ fn records_of_one_write_have_the_same_synced_offset() {
     drop(core);
     let path = dir.path().join("log-0000000000000001.seg");
     let mut bytes = std::fs::read(&path).unwrap();
-    // The second of those that waited for the first.
+    // The offset of the second record that was queued behind the first write.
     let second = 192 + 2 * 72;
     bytes[second + 50] ^= 1;
     std::fs::write(&path, bytes).unwrap();
@@ -320,7 +320,7 @@ fn a_directory_without_files_of_a_store_is_blank() {
     let raft = dir.path().join("raft");
     let is_blank = || crate::is_blank(&OsDisk, &raft).unwrap();
     assert!(is_blank(), "it is missing");
-    // Other files and temporary ones are ignored.
+    // Unrelated and temporary files are ignored.
     std::fs::create_dir_all(raft.join("lost+found")).unwrap();
     std::fs::write(raft.join("vote.tmp"), b"x").unwrap();
     assert!(is_blank());

@@ -1,9 +1,9 @@
-//! The vote file: vote, last purged entry and the log's head, sealed, in two copies.
+//! The vote file, which stores two sealed copies of the vote, last purged entry, and log head.
 //!
-//! Two slots of [`SLOT_BYTES`] are overwritten one after the other, each synced before the next.
-//! So one is always intact, a vote can be saved on a full disk, and no rename is needed. If both
-//! slots can be read, the one with the higher generation is used. A slot that cannot be read was
-//! being written or is damaged; the other then has everything that was acknowledged.
+//! The file has two slots of [`SLOT_BYTES`] each. They are overwritten in turn, and the first is
+//! synced before the second is written. As a result, one slot is always intact, a vote can be saved
+//! on a full disk, and no rename is needed. If both slots are readable, the higher generation wins.
+//! If one is torn or corrupt, the other contains everything that was acknowledged.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -17,24 +17,22 @@ use crate::keys::{Keys, random};
 use crate::records::{DiskState, STATE_FORMAT};
 use crate::{Disk, DiskFile, OpenMode, StoreError, write_atomically};
 
-/// The file's name.
 pub(crate) const VOTE_FILE: &str = "vote";
 
-/// Bytes of a slot: a page, so that no page has parts of both. A value needs about 200.
+/// Slot size. Each slot gets its own page, although the value needs only about 200 bytes.
 const SLOT_BYTES: usize = 4096;
 
 const SLOTS: usize = 2;
 
-/// A vote file with its contents.
+/// An opened vote file and its contents.
 #[derive(Debug)]
 pub(crate) struct FoundVote {
     pub(crate) file: VoteFile,
     pub(crate) state: DiskState,
-    /// Whether it is a copy of the original file.
+    /// Whether the file is a copy rather than the original.
     pub(crate) copied: bool,
 }
 
-/// The open vote file.
 #[derive(Debug)]
 pub(crate) struct VoteFile {
     path: PathBuf,
@@ -42,12 +40,11 @@ pub(crate) struct VoteFile {
     owner: Owner,
     keys: Arc<Keys>,
     generation: u64,
-    /// The slot with older or unreadable contents, which is overwritten first.
+    /// The older or unreadable slot, which is overwritten first.
     stale_slot: usize,
 }
 
 impl VoteFile {
-    /// Creates the file.
     pub(crate) fn create(
         disk: &dyn Disk,
         dir: &Path,
@@ -62,7 +59,7 @@ impl VoteFile {
         let file = disk
             .open(&path, OpenMode::ReadWrite)
             .map_err(|err| StoreError::io(&path, "open", err))?;
-        // The next write saves it, before anything is acknowledged.
+        // The next write saves this value, before anything is acknowledged.
         state.born = born(disk, &path)?;
         Ok(Self {
             path,
@@ -74,7 +71,7 @@ impl VoteFile {
         })
     }
 
-    /// Opens the file; `None` if there is none.
+    /// Opens the vote file. Returns `None` if it doesn't exist.
     pub(crate) fn open(
         disk: &dyn Disk,
         dir: &Path,
@@ -96,9 +93,9 @@ impl VoteFile {
             .chunks(SLOT_BYTES)
             .map(|slot| open_state(slot, &ring, owner));
         let mut next = || {
-            slots
-                .next()
-                .unwrap_or(Err(FormatError::Damaged { what: "the vote" }))
+            slots.next().unwrap_or(Err(FormatError::Damaged {
+                what: "the vote file",
+            }))
         };
         let (stale_slot, mut state) = newer(next(), next())
             .map_err(|(slot, err)| StoreError::format(&path, (slot * SLOT_BYTES) as u64, err))?;
@@ -131,7 +128,7 @@ impl VoteFile {
         }))
     }
 
-    /// Writes both copies, which are durable when this returns.
+    /// Writes both slots. They are durable when this returns.
     pub(crate) fn save(&mut self, state: &mut DiskState) -> Result<(), StoreError> {
         self.generation += 1;
         state.format = STATE_FORMAT;
@@ -148,11 +145,11 @@ impl VoteFile {
     }
 }
 
-/// Creation time of a file; 0 if unknown.
+/// Returns a file's creation time, or 0 if unknown.
 fn born(disk: &dyn Disk, path: &Path) -> Result<u64, StoreError> {
     let identity = disk
         .identity(path)
-        .map_err(|err| StoreError::io(path, "look at", err))?;
+        .map_err(|err| StoreError::io(path, "read the metadata of", err))?;
     Ok(identity.and_then(|identity| identity.born).unwrap_or(0))
 }
 
@@ -164,7 +161,11 @@ fn seal(
 ) -> Result<Vec<u8>, StoreError> {
     let mut bytes = seal_slot(ring.current(), owner, &random()?, &state.encode_to_vec());
     if bytes.len() > SLOT_BYTES {
-        return Err(StoreError::corrupt(path, 0, "its value outgrew the slot"));
+        return Err(StoreError::corrupt(
+            path,
+            0,
+            "the value is too large for its slot",
+        ));
     }
     bytes.resize(SLOT_BYTES, 0);
     Ok(bytes)
@@ -172,16 +173,18 @@ fn seal(
 
 fn open_state(slot: &[u8], ring: &DekRing, owner: &Owner) -> Result<DiskState, FormatError> {
     let bytes = open_slot(slot, ring, owner)?;
-    DiskState::decode(&bytes[..]).map_err(|_| FormatError::Damaged { what: "the vote" })
+    DiskState::decode(&bytes[..]).map_err(|_| FormatError::Damaged {
+        what: "the vote file",
+    })
 }
 
-/// The newer state, and the index of the other slot.
+/// Returns the index of the stale slot and the state from the newer slot.
 fn newer(
     first: Result<DiskState, FormatError>,
     second: Result<DiskState, FormatError>,
 ) -> Result<(usize, DiskState), (usize, FormatError)> {
     match (first, second) {
-        // A newer program or another node wrote the file, so neither slot may be used.
+        // A newer version or a different node wrote the file, so neither slot may be used.
         (Err(err @ (FormatError::TooNew { .. } | FormatError::Foreign { .. })), _) => Err((0, err)),
         (_, Err(err @ (FormatError::TooNew { .. } | FormatError::Foreign { .. }))) => Err((1, err)),
         (Ok(first), Ok(second)) if first.generation >= second.generation => Ok((1, first)),
@@ -250,7 +253,7 @@ mod tests {
         assert!(!is_copied(&disk));
         let copy = disk.copy();
         assert!(is_copied(&copy));
-        // It stays doubted until the manager knows which entries it lacks.
+        // The state stays in doubt until the manager learns which entries it is missing.
         let (mut file, mut found) = open(&copy);
         file.save(&mut found).unwrap();
         let found = VoteFile::open(&copy, Path::new("/d"), &owner(), &keys());
@@ -258,7 +261,7 @@ mod tests {
         assert!(!found.copied && found.state.doubted);
     }
 
-    /// The damaged slot is written first, as the power may fail during the write.
+    /// The damaged slot is written first, because the power may fail during the write.
     #[test]
     fn the_intact_slot_is_overwritten_last() {
         let path = Path::new("/d").join(VOTE_FILE);

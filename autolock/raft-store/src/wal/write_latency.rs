@@ -1,17 +1,17 @@
-//! The duration of recent writes to the disk.
+//! Tracks the latency of recent disk writes.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-/// Number of recent writes that are measured.
+/// Number of recent writes to track.
 const SAMPLES: usize = 15;
-/// Least number of writes for a median.
+/// Minimum number of samples needed for a median.
 const MIN_SAMPLES: usize = 5;
 
 /// Durations of the latest writes, including their syncs.
 #[derive(Debug, Default)]
 pub(crate) struct WriteLatency {
-    /// In microseconds; 0: no write yet.
+    /// Durations in microseconds. 0 marks an unused slot.
     latest: [AtomicU64; SAMPLES],
     next: AtomicU64,
 }

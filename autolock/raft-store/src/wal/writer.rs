@@ -1,11 +1,11 @@
-//! The writer thread: it combines all waiting records into one write and one sync, and then reports
+//! The writer thread, which batches all pending records into one write and one sync, then reports
 //! the result for each.
 //!
-//! The order in which changes become durable:
-//! 1. all records of a segment before the header of the next;
-//! 2. that header before the vote file names it as the log's head;
-//! 3. the vote file before the first record of the segment is acknowledged;
-//! 4. the last purged entry in the vote file before a segment is removed.
+//! Changes become durable in this order:
+//! 1. All records in a segment, before the next segment's header.
+//! 2. That header, before the vote file records the segment as the log's head.
+//! 3. The vote file, before the segment's first record is acknowledged.
+//! 4. The last purged entry in the vote file, before any segment is removed.
 
 use parking_lot::Mutex;
 use std::collections::VecDeque;
@@ -26,17 +26,17 @@ use super::write_latency::WriteLatency;
 use crate::records::{DiskHead, DiskLogId, DiskState, DiskVote};
 use crate::{Disk, DiskFile, Durations, StoreError};
 
-/// Called once an operation is durable, or with the reason why it failed.
+/// Callback invoked when an operation is durable or has failed.
 pub(crate) type Done = Box<dyn FnOnce(Result<(), Arc<StoreError>>) + Send>;
 
-/// Most bytes that are combined into one write.
+/// Maximum number of bytes to batch into one write.
 const MAX_WRITE_BYTES: usize = 8 << 20;
 
-/// An operation for the writer, which does them in order.
+/// An operation for the writer. Operations run in order.
 pub(crate) enum Op {
-    /// Write consecutive sealed records of one segment.
+    /// Write consecutive sealed records to a segment.
     Write(Write),
-    /// Begin a new segment, which all following writes go to.
+    /// Start a new segment for all subsequent writes.
     Begin {
         segment: Arc<Segment>,
         header: Box<[u8; SEGMENT_HEADER_LEN]>,
@@ -50,45 +50,45 @@ pub(crate) enum Op {
         remove: Vec<Arc<Segment>>,
         done: Done,
     },
-    /// The first entries of the latest leaders, to be saved with the next write of the vote file.
+    /// Set the leader history, which is saved with the next write to the vote file.
     Leaders(Vec<DiskLogId>),
-    /// Record that the log has every entry that this manager has acknowledged.
+    /// Record that the log contains every entry that this manager has acknowledged.
     Trust { done: Done },
-    /// Wait for all operations before, and with `note` save the log's head in the vote file.
+    /// Wait for all earlier operations. If `note` is set, save the log's head in the vote file.
     Flush { note: bool, done: Done },
-    /// Record a clean end. No operation follows.
+    /// Record a clean shutdown. This is always the last operation.
     Close { done: Done },
 }
 
-/// Consecutive sealed records of one segment.
+/// Consecutive sealed records for one segment.
 pub(crate) struct Write {
     pub(crate) segment: Arc<Segment>,
     pub(crate) offset: u32,
     pub(crate) bytes: Vec<u8>,
     /// The offsets of the records in `bytes`.
     pub(crate) records: Vec<u32>,
-    /// The end of the chain after them.
+    /// The end of the chain after these records.
     pub(crate) end: ChainLink,
     pub(crate) done: Option<Done>,
 }
 
-/// The writer's state that other threads can read.
+/// Writer state that is shared with other threads.
 #[derive(Debug, Default)]
 pub(crate) struct Progress {
-    /// The point up to which the log is synced: sequence in the upper half, offset in the lower.
+    /// The synced position: sequence number in the upper 32 bits, offset in the lower 32 bits.
     synced: AtomicU64,
     /// The error that stopped the log, if any.
     pub(crate) failure: OnceLock<Arc<StoreError>>,
-    /// Notified of that error.
+    /// Notified when `failure` is set.
     pub(crate) failed: tokio::sync::Notify,
     pub(crate) latency: WriteLatency,
-    /// Duration of each write with its sync.
+    /// Duration of each write, including its sync.
     pub(crate) syncs: Arc<Durations>,
     /// Bytes of records written since the log was opened.
     pub(crate) written_bytes: AtomicU64,
     /// Entries below this index are committed.
     committed: AtomicU64,
-    /// A file of the log that was removed or replaced.
+    /// A log file that was removed or replaced.
     lost: Mutex<Option<PathBuf>>,
     is_lost: AtomicBool,
 }
@@ -137,7 +137,7 @@ pub(crate) struct Writer {
     pub(crate) spare: Arc<Spare>,
     pub(crate) progress: Arc<Progress>,
     pub(crate) retired: Arc<Retired>,
-    /// Commit indices with their times, oldest first, for as long as a copy may take.
+    /// Timestamped commit indexes from the last `copy_time`, oldest first.
     pub(crate) committed: VecDeque<(Instant, u64)>,
     pub(crate) copy_time: Duration,
 }
@@ -155,8 +155,8 @@ impl Writer {
         self.spare.stop();
     }
 
-    /// Combines `first` with the writes to the same segment that follow it in the queue. Returns
-    /// the next operation if it was already taken from the queue.
+    /// Batches `first` with the queued writes to the same segment that follow it. Returns the next
+    /// operation if it has already been dequeued.
     fn write_batch(&mut self, first: Write, queue: &mpsc::Receiver<Op>) -> Option<Op> {
         let mut bytes = first.bytes.len();
         let mut batch = vec![first];
@@ -183,12 +183,12 @@ impl Writer {
 
     fn perform(&mut self, op: Op) {
         match op {
-            // The caller handles writes.
+            // `run` normally handles writes.
             Op::Write(write) => {
                 self.write_batch(write, &mpsc::channel().1);
             }
             Op::Begin { segment, header } => {
-                // The writes to the segment report the failure.
+                // Later writes to the segment report the failure.
                 let _ = self.guarded(|writer| writer.begin(&segment, &header));
             }
             Op::Vote { vote, done } => done(self.guarded(|writer| {
@@ -210,7 +210,7 @@ impl Writer {
             }
             Op::Flush { note, done } => done(self.guarded(|writer| match note {
                 true => {
-                    // A file that cannot be removed does no harm.
+                    // Failing to remove a file is harmless.
                     let _ = writer.retired.prune(Instant::now());
                     writer.save_state()
                 }
@@ -225,8 +225,8 @@ impl Writer {
         self.save_state()
     }
 
-    /// Writes the vote file. Its `settled` index is older than any copy that is being made, so a
-    /// copy can only lack entries that were written in the meantime.
+    /// Writes the vote file. The `settled` index predates any copy in progress, so a copy can only
+    /// be missing entries that were written while it was being made.
     fn save_state(&mut self) -> Result<(), StoreError> {
         let now = Instant::now();
         let below = self.progress.committed.load(Ordering::Relaxed);
@@ -240,7 +240,7 @@ impl Writer {
         self.vote_file.save(&mut self.state)
     }
 
-    /// Does nothing after a failure, as the contents on disk are unknown after a failed sync.
+    /// Runs `work` unless the log has failed. After a failed sync, the disk contents are unknown.
     fn guarded(
         &mut self,
         work: impl FnOnce(&mut Self) -> Result<(), StoreError>,
@@ -251,7 +251,7 @@ impl Writer {
         work(self).map_err(|err| {
             tracing::error!(
                 error = &err as &dyn std::error::Error,
-                "the raft log stopped"
+                "the Raft log stopped"
             );
             let failure = self.progress.failure.get_or_init(|| Arc::new(err)).clone();
             self.progress.failed.notify_waiters();
@@ -301,7 +301,7 @@ impl Writer {
         Ok(())
     }
 
-    /// Writes a segment's header to its file. All records before are synced: see [`Self::write`].
+    /// Writes a segment's header. All earlier records are already synced; see [`Self::write`].
     pub(crate) fn begin(
         &mut self,
         segment: &Arc<Segment>,
@@ -311,7 +311,7 @@ impl Writer {
         self.begin_in(file, segment, header)
     }
 
-    /// Like [`Self::begin`], with a file that is already allocated.
+    /// Like [`Self::begin`], but uses a file that is already allocated.
     pub(crate) fn begin_in(
         &mut self,
         file: Arc<dyn DiskFile>,
@@ -362,7 +362,7 @@ impl Writer {
     }
 }
 
-/// Sets in each record's header that the segment is synced up to `offset`.
+/// Records in each record's header that the segment is synced up to `offset`.
 fn mark_synced_to(write: &mut Write, offset: u32) {
     for start in &write.records {
         let header = write

@@ -1,4 +1,4 @@
-//! openraft's own test suite for stores, on a real directory with sealed files.
+//! Runs openraft's storage test suite on a real directory with encrypted files.
 
 use openraft::testing::{StoreBuilder, Suite};
 use openraft::{AnyError, StorageError, StorageIOError};
@@ -32,7 +32,7 @@ fn openraft_suite_with_usual_segments() {
     .unwrap();
 }
 
-/// Without a cache every read goes to the disk.
+/// Without a cache, every read goes to the disk.
 #[test]
 fn openraft_suite_without_cache() {
     let limits = |limits| LogLimits {

@@ -1,4 +1,4 @@
-//! Copies of a directory that are made file by file during writes, and truncated logs.
+//! Tests truncated logs, and directories that are copied file by file while being written.
 
 use std::fs;
 use std::path::Path;
@@ -12,7 +12,7 @@ use crate::support::{Log, StateMachine, TypeConfig, append, log_id, note, option
 
 const MINUTES: Duration = Duration::from_secs(300);
 
-/// A manager's log that is written and purged.
+/// A manager's log that is being written and purged.
 struct Busy {
     log: Log,
     machine: StateMachine,
@@ -58,7 +58,7 @@ impl Busy {
     }
 }
 
-/// The last entry of a store. Checks that all entries before it are there.
+/// Returns the index of a store's last entry, and checks that no earlier entry is missing.
 fn last_of(opened: &mut Opened<TypeConfig>) -> u64 {
     let machine = StateMachine::new(opened.snapshots.clone());
     machine.restore().unwrap();
@@ -94,7 +94,7 @@ fn a_copy_made_during_writes_opens_whatever_the_order_of_its_files() {
         }
         let begun_with = busy.next - 1;
         for (step, name) in names.iter().enumerate() {
-            // A file that was removed in the meantime is skipped, as backup tools do.
+            // Skip a file that was removed in the meantime, as backup tools do.
             let _ = fs::copy(dir.path().join(name), copy.path().join(name));
             if !(step as u64 + turn).is_multiple_of(4) {
                 busy.write(step % 3 == 0);
@@ -104,7 +104,7 @@ fn a_copy_made_during_writes_opens_whatever_the_order_of_its_files() {
         assert!(opened.recovery.doubted, "{turn}");
         let last = last_of(&mut opened);
         assert!(last >= begun_with, "{turn}: {last} of {begun_with}");
-        // From now on it works like any other log.
+        // From here on, the copy works like any other log.
         run(append(&mut opened.log, [last + 1], 500)).unwrap();
         run(opened.log.trust()).unwrap();
         drop(opened);
@@ -115,7 +115,8 @@ fn a_copy_made_during_writes_opens_whatever_the_order_of_its_files() {
     }
 }
 
-/// A copy only lacks entries that were written while it was made. If more are missing, it was cut.
+/// A copy can only be missing entries that were written during the copy. If more are missing, the
+/// log was truncated.
 #[test]
 fn a_copy_that_lacks_more_than_the_last_minutes_is_refused() {
     for copy_time in [MINUTES, Duration::from_millis(50)] {
@@ -143,7 +144,7 @@ fn a_copy_that_lacks_more_than_the_last_minutes_is_refused() {
     }
 }
 
-/// The files of a stopped manager are complete in each copy, unless they were truncated.
+/// Any copy of a stopped manager's files is complete, unless the files were truncated.
 #[test]
 fn a_truncated_log_is_opened_only_if_the_operator_requests_it() {
     for is_copy in [false, true] {
@@ -180,14 +181,14 @@ fn a_truncated_log_is_opened_only_if_the_operator_requests_it() {
             "it must not vote as if it were complete"
         );
         drop(opened);
-        // Unused files are still there under another name.
+        // The unused files are kept under a different name.
         let names = fs::read_dir(dir).unwrap();
         let names = names.map(|entry| entry.unwrap().file_name().into_string().unwrap());
         assert!(names.into_iter().any(|name| name.ends_with(".unused")));
         let mut opened = open_in(dir).unwrap();
         assert_eq!(last_of(&mut opened), last);
         assert!(opened.recovery.doubted);
-        // An intact log is opened normally, with or without the request.
+        // An intact log opens normally, whether or not recovery is requested.
         drop(opened);
         let opened = open::<TypeConfig>(recover()).unwrap();
         assert_eq!(opened.recovery.cut_after, None);
@@ -202,7 +203,7 @@ fn files_removed_during_use_are_detected() {
     busy.write(true);
     busy.log.check_place().unwrap();
     busy.log.look_for_files().unwrap();
-    // After a file is moved away and back, nothing is lost.
+    // Nothing is lost if the files are moved away and back.
     let away = root.path().join("away");
     fs::rename(&dir, &away).unwrap();
     assert!(matches!(
@@ -212,7 +213,7 @@ fn files_removed_during_use_are_detected() {
     fs::rename(&away, &dir).unwrap();
     busy.log.look_for_files().unwrap();
     assert_eq!(busy.log.lost_file(), None);
-    // Another file with the same name is detected too.
+    // A different file with the same name is detected too.
     let vote = dir.join("vote");
     let bytes = fs::read(&vote).unwrap();
     fs::rename(&vote, dir.join("former")).unwrap();

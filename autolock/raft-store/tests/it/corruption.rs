@@ -1,4 +1,5 @@
-//! Changed files: the change is detected, the error names the file, and no part of it is used.
+//! Tests modified files: the change is detected, the error names the file, and none of its data is
+//! used.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -15,7 +16,7 @@ use crate::support::{TypeConfig, append, dek, files, log_id, open_in, options, o
 
 const MARKER: &[u8] = b"marker of a secret that nobody may find";
 
-/// A closed store with several segments; the vote file has the end of the log.
+/// Creates a closed store with several segments. The vote file records the end of the log.
 fn store() -> TempDir {
     let dir = tempfile::tempdir().unwrap();
     fill(dir.path(), &owner(), true);
@@ -56,7 +57,7 @@ fn fails(dir: &Path) -> StoreError {
     open_in(dir).map(|_| ()).unwrap_err()
 }
 
-/// The file and offset of a corruption.
+/// Returns the file name and offset from a corruption error.
 #[track_caller]
 fn corrupt_at(err: StoreError) -> (String, u64) {
     assert!(err.to_string().contains("--recover-log"), "says what to do");
@@ -71,12 +72,12 @@ fn corrupt_at(err: StoreError) -> (String, u64) {
 
 fn segments(dir: &Path) -> BTreeMap<String, Vec<u8>> {
     let mut files = files(dir).unwrap();
-    // The preallocated one is left out.
+    // Skip the preallocated segment.
     files.retain(|name, bytes| name.starts_with("log-") && bytes.iter().any(|byte| *byte != 0));
     files
 }
 
-/// The offsets of the records in a segment.
+/// Returns the offsets of the records in a segment.
 fn records(bytes: &[u8]) -> Vec<usize> {
     let ring = DekRing::new(dek(1), []);
     let (header, _) = SegmentHeader::open(bytes, &ring, &owner()).unwrap();
@@ -101,7 +102,7 @@ fn a_changed_bit_is_detected_anywhere() {
     for (name, bytes) in &segments {
         let records = records(bytes);
         let end = *records.last().unwrap();
-        // Every byte of the segment's and the first record's header, then one in 97.
+        // Try every byte of the segment header and the first record header, then every 97th byte.
         let dense = SEGMENT_HEADER_LEN + RECORD_HEADER_LEN;
         for at in (0..dense)
             .chain((dense..end).step_by(97))
@@ -143,7 +144,7 @@ fn a_truncated_or_missing_segment_is_detected() {
             std::fs::write(&path, &bytes[..len]).unwrap();
             assert_eq!(&corrupt_at(fails(dir.path())).0, name, "cut at {len}");
         }
-        // Zeros in place of records, as after a lost write.
+        // Replace records with zeros, as a lost write would.
         let mut blank = bytes.clone();
         blank[end - 1_000..].fill(0);
         std::fs::write(&path, &blank).unwrap();
@@ -183,7 +184,7 @@ fn moved_records_are_detected() {
     let (name, bytes) = segments(dir.path()).pop_first().unwrap();
     let starts = records(&bytes);
     let record = |number: usize| bytes[starts[number]..starts[number + 1]].to_vec();
-    // Number 0 is smaller than the others, whose length is one.
+    // Record 0 is smaller than the others, which all have the same length.
     let lengths: Vec<_> = starts.windows(2).map(|pair| pair[1] - pair[0]).collect();
     let same: Vec<_> = (0..lengths.len()).filter(|n| lengths[*n] > 1_000).collect();
     let (x, y) = (same[1], same[2]);
@@ -247,7 +248,7 @@ fn files_of_another_manager_are_foreign() {
     open_in(dir.path()).unwrap();
 }
 
-/// Another log of the same manager under the same key, as in an old backup.
+/// Uses a different log from the same manager under the same key, as in an old backup.
 #[test]
 fn files_from_another_time_are_detected() {
     let (dir, other) = (store(), store());
@@ -322,7 +323,7 @@ fn a_damaged_snapshot_is_detected() {
         .find(|(name, _)| name.ends_with(".snap"))
         .unwrap();
     let path = dir.path().join(&name);
-    // Header, chunk headers and description are verified when it is opened.
+    // The header, chunk headers, and description are verified when the snapshot is opened.
     for at in [
         0,
         9,
@@ -420,7 +421,7 @@ fn a_newer_format_is_refused_with_its_version() {
     }
 }
 
-/// CRC-32 as in zip, bit by bit.
+/// Computes the CRC-32 used by zip, one bit at a time.
 fn crc32(bytes: &[u8]) -> u32 {
     !bytes.iter().fold(!0, |crc, byte| {
         (0..8).fold(crc ^ u32::from(*byte), |crc, _| {

@@ -1,4 +1,4 @@
-//! A disk that is full or fails: writes are refused or stop, and reads still work.
+//! Tests a full or failing disk: writes are rejected or stop, but reads still work.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -33,7 +33,7 @@ fn a_full_disk_refuses_commands_before_they_are_proposed() {
         };
         assert_eq!(refused, LogFull::NoSpace);
         assert!(last * 564 > SEGMENT, "both segments are used: {last}");
-        // Raft's own records still fit, and a vote needs no space.
+        // Raft's own records still fit, and a vote doesn't need any space.
         for _ in 0..5 {
             last += 1;
             append(&mut log, [last], 0).await.unwrap();
@@ -43,10 +43,10 @@ fn a_full_disk_refuses_commands_before_they_are_proposed() {
         last -= 1;
         // Reads still work.
         assert_eq!(read(&mut log, ..).await.len() as u64, last);
-        // A snapshot that would not fit is refused beforehand.
+        // A snapshot that wouldn't fit is rejected up front.
         assert!(snapshots.reserve(10 * SEGMENT).unwrap_err().is_full());
         assert!(matches!(log.can_accept(500), Err(LogFull::NoSpace)));
-        // A purge frees space, and writes resume by themselves.
+        // A purge frees up space, and writes resume automatically.
         snapshots.reserve(100).unwrap_err();
         disk.set_capacity(Some(disk.used() + 300 * 1024));
         snapshots.reserve(100).unwrap();
@@ -102,7 +102,7 @@ fn a_log_opens_on_a_full_disk_and_writes_resume_with_space() {
     }
     let mut log = open();
     disk.set_capacity(None);
-    // The refusal that finds the free space is the last one.
+    // The first call may still fail, but it detects the free space.
     let _ = log.can_accept(8_000);
     log.can_accept(8_000).unwrap();
     run(append(&mut log, [last + 1], 8_000)).unwrap();
@@ -110,7 +110,7 @@ fn a_log_opens_on_a_full_disk_and_writes_resume_with_space() {
     assert_eq!(run(read(&mut open(), ..)).len() as u64, last + 1);
 }
 
-/// The former key stays in use. Nothing has changed, so the rotation can be done later.
+/// The previous key stays in use. Nothing changes, so the rotation can be retried later.
 #[test]
 fn a_key_is_not_rotated_on_a_full_disk() {
     let disk = Arc::new(DangerSimDisk::new(1));
@@ -134,7 +134,7 @@ fn a_key_is_not_rotated_on_a_full_disk() {
             append(&mut log, [last], 0).await.unwrap();
             log.save_vote(&Vote::new(last, 7)).await.unwrap();
         }
-        // Sealing the snapshot again is refused as well, and changes nothing.
+        // Resealing the snapshot is also rejected, and changes nothing.
         let draft = snapshots.begin().unwrap();
         draft.write(b"state").unwrap();
         let meta = Meta::default();
@@ -173,7 +173,7 @@ fn a_too_large_command_is_refused() {
         "{}",
         text(&err)
     );
-    // Nothing was written, so the log has not stopped.
+    // Nothing was written, so the log keeps accepting writes.
     run(append(&mut log, [2], 10)).unwrap();
 }
 
@@ -259,7 +259,7 @@ fn opening_a_new_store_on_a_full_disk_reports_it() {
         err.to_string().contains("log-0000000000000001.seg"),
         "{err}"
     );
-    // Files of the failed attempt do not matter.
+    // Files left over from the failed attempt do no harm.
     disk.set_capacity(None);
     open_on(&disk, 1, &[]).unwrap();
 }

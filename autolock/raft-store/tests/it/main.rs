@@ -1,4 +1,4 @@
-//! The store as openraft and a manager use it, on real and on simulated disks.
+//! Tests the store as openraft and a manager use it, on real and simulated disks.
 
 #![expect(
     clippy::unwrap_used,

@@ -1,5 +1,5 @@
-//! 2,000 power failures. After each, all acknowledged operations have taken effect, and the
-//! interrupted one completely or not at all.
+//! Simulates 2,000 power failures. After each one, every acknowledged operation must have taken
+//! effect, and the interrupted operation must have taken effect completely or not at all.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -13,10 +13,10 @@ use crate::support::{Log, append, dek, log_id, note, open_on, read, run};
 
 const FAILURES: u64 = 2_000;
 
-/// Failures of one disk before the test continues with an empty one.
+/// Number of failures on one disk before the test switches to an empty disk.
 const FAILURES_OF_A_DISK: u64 = 25;
 
-/// A small random generator, separate from the disk's.
+/// A small random number generator that is independent of the disk's.
 struct Random(u64);
 
 impl Random {
@@ -217,8 +217,8 @@ fn snapshot(snapshots: &SnapshotStore, index: u64, state: &[u8]) -> Result<(), S
         .map(|_| ())
 }
 
-/// Compares a reopened store with the acknowledged operations. The interrupted operation may have
-/// taken effect or not, and an append up to any entry.
+/// Compares a reopened store with the acknowledged operations. The interrupted operation may or may
+/// not have taken effect, and an interrupted append may have stopped after any entry.
 fn check(model: &mut Model, seen: StoreContents) {
     let mut allowed = vec![model.clone()];
     match model.pending.take() {
@@ -261,8 +261,8 @@ fn check(model: &mut Model, seen: StoreContents) {
     };
 }
 
-/// Usually the power fails. Sometimes only the process is killed, and the next one must not rely on
-/// data that a power failure could still lose.
+/// Usually cuts the power. Sometimes it only kills the process, and then the next process must not
+/// rely on data that a power failure could still lose.
 fn fail(disk: &DangerSimDisk, random: &mut Random) {
     match random.below(4) {
         0 => disk.kill(),
@@ -270,13 +270,13 @@ fn fail(disk: &DangerSimDisk, random: &mut Random) {
     }
 }
 
-/// Runs one disk through its failures. Returns how many of them lost a pending operation.
+/// Runs a series of failures on one disk. Returns how many of them lost a pending operation.
 fn run_disk(seed: u64) -> u64 {
     let disk = Arc::new(DangerSimDisk::new(seed));
     let mut random = Random(seed);
     let mut model = Model::default();
     let mut lost = 0;
-    // Key 0 is the first. Former keys stay available, as in the key file.
+    // Start with key 0. Previous keys stay available, as they do in the key file.
     let mut dek = 0;
     for _ in 0..FAILURES_OF_A_DISK {
         disk.cut_power_after(random.below(100));
@@ -302,12 +302,12 @@ fn run_disk(seed: u64) -> u64 {
                 }
             }
         });
-        // The store and its threads have ended here.
+        // By this point, the store is dropped and its threads have exited.
         fail(&disk, &mut random);
         let had_pending = model.pending.is_some();
         let before = StoreContents::from(&model);
         let retired: Vec<u8> = (0..dek).collect();
-        // Some starts are interrupted too.
+        // Interrupt some of the restarts too.
         while random.below(3) == 0 {
             disk.cut_power_after(random.below(50));
             let _ = open_on(&disk, dek, &retired);
@@ -370,8 +370,8 @@ impl Drop for PrintSeed {
     }
 }
 
-/// A process is killed during its first start, and the power fails during the next, at every pair
-/// of moments.
+/// Kills a process during its first start and cuts the power during the next start, for every
+/// combination of the two moments.
 #[test]
 fn two_failures_in_a_row_at_any_moment() {
     for killed_after in 0..45 {
@@ -403,7 +403,7 @@ fn two_failures_in_a_row_at_any_moment() {
     }
 }
 
-/// A killed process loses nothing that it had written.
+/// Killing a process doesn't lose anything that it has written.
 #[test]
 fn a_killed_process_loses_nothing_acknowledged() {
     for seed in 0..40 {

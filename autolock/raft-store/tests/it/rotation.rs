@@ -1,4 +1,4 @@
-//! Rotation of the DEK, and snapshots: new data is sealed under the new key, and old data stays
+//! Tests DEK rotation and snapshots. New data is sealed under the new key, and old data stays
 //! readable until it is removed.
 
 use openraft::storage::RaftLogStorage;
@@ -32,7 +32,7 @@ fn after_a_rotation_no_file_needs_the_old_key() {
         assert_eq!(opened.log.retired_in_use(), [dek(1).id()]);
         opened.log.forget_retired();
         assert_eq!(read(&mut opened.log, 1..5).await.len(), 4);
-        // A snapshot, and a purge up to its last entry.
+        // Take a snapshot and purge the log up to its last entry.
         snapshot(&opened, 35);
         assert_eq!(
             opened.log.retired_in_use(),
@@ -67,18 +67,18 @@ fn a_rotation_can_be_repeated() {
         assert_eq!(opened.log.retired_in_use(), [dek(1).id()]);
     });
     drop(opened);
-    // A restart in between has both keys from the key file.
+    // A restart during the rotation gets both keys from the key file.
     let opened = open::<TypeConfig>(options(dir.path(), 2, &[1])).unwrap();
     assert_eq!(opened.log.retired_in_use(), [dek(1).id()]);
     drop(opened);
-    // A key file without the old key.
+    // Opening fails if the key file lacks the old key.
     let err = open::<TypeConfig>(options(dir.path(), 2, &[]))
         .map(|_| ())
         .unwrap_err();
     assert!(matches!(err, StoreError::UnknownKey { .. }), "{err}");
 }
 
-/// Without an entry since the last snapshot, openraft does not take another one.
+/// openraft doesn't take a new snapshot if there are no entries since the last one.
 #[test]
 fn a_snapshot_can_be_sealed_again_under_the_new_key() {
     let dir = tempfile::tempdir().unwrap();
@@ -122,7 +122,7 @@ fn unfinished_drafts_are_removed() {
     snapshot(&opened, 3);
     snapshot(&opened, 4);
     assert_eq!(count(), 1, "the one before is gone");
-    // A finished draft, and one of another store, cannot be installed.
+    // Neither a finished draft nor another store's draft can be installed.
     let draft = opened.snapshots.begin().unwrap();
     let meta = Meta::default();
     opened
@@ -141,7 +141,7 @@ fn unfinished_drafts_are_removed() {
         .snapshots
         .install(&meta, SnapshotData::Draft(foreign))
         .unwrap_err();
-    // A killed process left a draft.
+    // Simulate a draft left behind by a killed process.
     std::fs::write(
         dir.path().join("snapshot-00000000000000ff.snap.tmp"),
         b"half",
@@ -177,7 +177,7 @@ fn the_configured_number_of_older_snapshots_is_kept() {
     assert_eq!(names(), [3, 4, 5].map(name));
     opened.snapshots.keep_older(1).unwrap();
     assert_eq!(names(), [4, 5].map(name));
-    // After a start all older ones are kept until the number is set, except unreadable ones.
+    // After a restart, all readable older snapshots are kept until the limit is set.
     drop(opened);
     std::fs::write(dir.path().join(name(2)), b"damaged").unwrap();
     let opened = open::<TypeConfig>(options(dir.path(), 1, &[])).unwrap();
@@ -185,7 +185,7 @@ fn the_configured_number_of_older_snapshots_is_kept() {
     opened.snapshots.keep_older(1).unwrap();
     snapshot(&opened, 6);
     assert_eq!(names(), [5, 6].map(name));
-    // They are removed with their key.
+    // Older snapshots are removed along with their key.
     run(opened.log.rotate_dek(dek(2))).unwrap();
     snapshot(&opened, 7);
     assert_eq!(names(), [6, 7].map(name));

@@ -1,4 +1,4 @@
-//! One openraft node on the store: writes, snapshot, purge, restart.
+//! Runs a single openraft node on the store through writes, a snapshot, a purge, and a restart.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -15,7 +15,7 @@ use waxseal_raft_store::{Member, Opened, SnapshotPolicy, open};
 
 use crate::support::{Log, Note, StateMachine, TypeConfig, options};
 
-/// A network without other nodes.
+/// A network with no other nodes.
 struct NoNetwork;
 
 impl RaftNetworkFactory<TypeConfig> for NoNetwork {

@@ -20,7 +20,7 @@ use waxseal_raft_store::{
     SnapshotStore, StoreError, StoreOptions, open,
 };
 
-/// A command of bytes that a real manager would keep secret.
+/// A command whose bytes a real manager would keep secret.
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct Note(pub(crate) Vec<u8>);
 
@@ -76,7 +76,7 @@ pub(crate) fn dek(byte: u8) -> Dek {
     }
 }
 
-/// Small segments, and no background thread for them.
+/// Returns limits with small segments and no background preallocation.
 pub(crate) fn small_limits() -> LogLimits {
     LogLimits {
         segment_bytes: 16 * 1024,
@@ -123,7 +123,7 @@ pub(crate) fn note(term: u64, index: u64, bytes: Vec<u8>) -> Entry<TypeConfig> {
     }
 }
 
-/// Appends notes of some length at the indices and waits until they are durable.
+/// Appends notes of `len` bytes at the given indices and waits until they are durable.
 pub(crate) async fn append(
     log: &mut Log,
     indices: impl IntoIterator<Item = u64>,
@@ -181,7 +181,7 @@ impl StateMachine {
         }
     }
 
-    /// Loads the state from the newest snapshot, as a manager does at start.
+    /// Loads the state from the latest snapshot, as a manager does at startup.
     pub(crate) fn restore(&self) -> Result<(), StoreError> {
         match self.snapshots.latest() {
             Some(latest) => self.replace(&latest.meta().clone(), SnapshotData::Stored(latest)),
@@ -301,7 +301,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 }
 
-/// The text of an openraft storage error, with all its causes.
+/// Formats an openraft storage error with all of its causes.
 pub(crate) fn text(err: &dyn std::error::Error) -> String {
     let mut text = err.to_string();
     let mut source = err.source();
@@ -313,7 +313,7 @@ pub(crate) fn text(err: &dyn std::error::Error) -> String {
     text
 }
 
-/// The files of a directory with their contents.
+/// Returns the names and contents of the files in a directory.
 pub(crate) fn files(dir: &Path) -> io::Result<BTreeMap<String, Vec<u8>>> {
     std::fs::read_dir(dir)?
         .map(|entry| {

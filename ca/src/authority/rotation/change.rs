@@ -1,7 +1,7 @@
-//! Decides whether a requested change of the CA starts, continues or ends a root rotation, or only
+//! Decides whether a requested CA change starts, continues, or aborts a root rotation, or just
 //! replaces the signing key.
 //!
-//! The order of checks and the error texts are swarmkit's.
+//! The error messages and the order of the checks match swarmkit.
 
 use time::OffsetDateTime;
 
@@ -21,39 +21,40 @@ use crate::x509::csr::Csr;
 use crate::x509::root::{MIN_ROOT_LIFE, TrustBundle, TrustError};
 use crate::x509::serial::Serial;
 
-/// The cluster's CA before a change, as the cluster object has it.
+/// The cluster's CA before a change, as stored in the cluster object.
 #[derive(Clone, Copy)]
 pub struct CurrentCa<'a> {
     /// The trusted root.
     pub cert_pem: &'a [u8],
-    /// Its key, or that of the intermediate in `issuer_chain_pem`; empty with an external CA.
+    /// The key for the root or for the intermediate in `issuer_chain_pem`. Empty for an external
+    /// CA.
     pub key_pem: &'a [u8],
-    /// An operator's intermediate that signs, followed by any others below the root; empty if the
-    /// root itself signs.
+    /// The operator's signing intermediate, followed by any other intermediates. Empty if the root
+    /// signs directly.
     pub issuer_chain_pem: &'a [u8],
-    /// The new root, during a rotation.
+    /// The new root, if a rotation is in progress.
     pub target_pem: Option<&'a [u8]>,
-    /// The counter of the last forced rotation.
+    /// The counter value from the last forced rotation.
     pub forced: u64,
 }
 
 /// The CA that an operator requests.
 pub struct RequestedCa {
     cert_pem: String,
-    /// An error in it is reported only if the certificate is good.
+    /// An error in the key is reported only if the certificate is valid.
     key_pem: Result<zeroize::Zeroizing<String>, ImportError>,
     forced: u64,
 }
 
 impl RequestedCa {
-    /// Reads an operator's files, in any form that [`crate::import`] takes.
+    /// Parses an operator's files in any format that [`crate::import`] accepts.
     ///
-    /// `cert` is a root to rotate to, or an intermediate below the present root followed by the
-    /// rest of its chain; empty: no particular one. `key` is its key; empty: an external CA has it.
-    /// `forced` is a counter; a value that differs from the last one requests a new root.
+    /// `cert` is either a root to rotate to, or an intermediate under the current root followed by
+    /// the rest of its chain. It may be empty. `key` is the matching key, or empty if an external
+    /// CA holds the key. `forced` is a counter, and changing its value requests a new root.
     ///
     /// # Errors
-    /// [`ChangeRefusal`] if a file holds no certificate or key.
+    /// Returns a [`ChangeRefusal`] if a file contains no certificate or key.
     pub fn read(cert: &[u8], key: &[u8], forced: u64) -> Result<RequestedCa, ChangeRefusal> {
         let (cert_pem, key_pem) = match (cert.is_empty(), key.is_empty()) {
             (true, false) => return Err(ChangeRefusal::KeyAlone),
@@ -82,48 +83,49 @@ impl RequestedCa {
         })
     }
 
-    /// The normalized certificates, one PEM block for each; empty if none was given.
+    /// Returns the normalized certificates, one PEM block each, or an empty string if none was
+    /// given.
     pub fn cert_pem(&self) -> &str {
         &self.cert_pem
     }
 
-    /// Whether a key was given.
+    /// Returns whether a key was given.
     pub fn has_key(&self) -> bool {
         !matches!(&self.key_pem, Ok(key) if key.is_empty())
     }
 
-    /// The counter.
+    /// Returns the forced rotation counter.
     pub fn forced(&self) -> u64 {
         self.forced
     }
 }
 
-/// The change to the root.
+/// The change to make to the root.
 pub enum Change {
     /// Nothing changes.
     Nothing,
-    /// The present root stays, and this key signs below it. A running rotation is aborted.
+    /// Keep the current root and sign with this key. Aborts any rotation in progress.
     KeepRoot {
-        /// PKCS#8 in PEM; empty with an external CA.
+        /// The key in PKCS#8 PEM format. Empty for an external CA.
         key_pem: zeroize::Zeroizing<String>,
-        /// The intermediate that the key belongs to, followed by any others below the root, in PEM;
-        /// empty for the root's own key.
+        /// The key's intermediate followed by any other intermediates, in PEM format. Empty if the
+        /// key belongs to the root.
         issuer_chain_pem: String,
     },
-    /// The running rotation continues with this key.
+    /// Continue the rotation in progress with this key.
     Continue {
-        /// PKCS#8 in PEM; empty with an external CA.
+        /// The key in PKCS#8 PEM format. Empty for an external CA.
         key_pem: zeroize::Zeroizing<String>,
     },
-    /// A rotation begins and replaces a running one.
+    /// Start a rotation, replacing any rotation in progress.
     Rotate(Box<NewRoot>),
-    /// The same, once the present root's external CA has cross-signed the new root.
+    /// Start a rotation once the current root's external CA has cross-signed the new root.
     RotateOnceSigned(Box<UnsignedRoot>),
 }
 
 impl Change {
-    /// Whether managers of every version support the CA; those before feature level 6 know fewer
-    /// kinds of roots.
+    /// Returns whether managers of all versions support the CA. Managers below feature level 6
+    /// support fewer kinds of roots.
     pub fn old_managers_support(&self, present: &CurrentCa<'_>) -> bool {
         let (cert, key) = match self {
             Change::Nothing => return true,
@@ -143,13 +145,13 @@ impl Change {
     }
 }
 
-/// The root that a rotation leads to.
+/// The target root of a rotation.
 pub struct NewRoot {
-    /// One PEM block.
+    /// The certificate as a single PEM block.
     pub cert_pem: String,
-    /// PKCS#8 in PEM; empty with an external CA.
+    /// The key in PKCS#8 PEM format. Empty for an external CA.
     pub key_pem: zeroize::Zeroizing<String>,
-    /// The new root, signed by the present one; one PEM block.
+    /// The new root cross-signed by the current root, as a single PEM block.
     pub cross_signed_pem: String,
 }
 
@@ -159,12 +161,12 @@ pub struct UnsignedRoot {
     key_pem: zeroize::Zeroizing<String>,
     /// The body of the request to the external CA.
     pub request: String,
-    /// Subject and key that the cross-signed certificate must have.
+    /// The subject and key that the cross-signed certificate must have.
     pub info: IssuerInfo,
 }
 
 impl UnsignedRoot {
-    /// Completes the root with its cross-signed certificate, which the caller has checked.
+    /// Adds the cross-signed certificate, which the caller must have already checked.
     pub fn signed(self, cross_signed_pem: String) -> NewRoot {
         NewRoot {
             cert_pem: self.cert_pem,
@@ -174,56 +176,55 @@ impl UnsignedRoot {
     }
 }
 
-/// Why the change is refused.
+/// The reason that a change was rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ChangeRefusal {
-    /// There is a key, but no certificate.
+    /// A key was given without a certificate.
     #[error("if a signing CA key is provided, the signing CA cert must also be provided")]
     KeyAlone,
-    /// External CAs have the keys of the present and the new root, so that this manager cannot get
-    /// the new one cross-signed.
+    /// External CAs hold the keys for both the current and new roots, so this manager can't get the
+    /// new root cross-signed.
     #[error(
-        "rotating from one external CA to a different external CA is not supported; rotate to a \
-         root of the cluster's own with `docker swarm ca --rotate` first, and from that to the \
-         other external CA"
+        "rotating from one external CA to a different external CA is not supported; first rotate \
+         to an internal root with `docker swarm ca --rotate`, then rotate to the other external CA"
     )]
     BothExternal,
-    /// An intermediate signs, and the root's key is offline.
+    /// The cluster signs with an intermediate, and the root's key is offline.
     #[error(
-        "an operator's intermediate signs and the root's key is not here, so that nothing can \
-         cross-sign another root; give the next intermediate below the same root with `waxseal ca \
-         rotate --cert CHAIN --key KEY`, or make a new cluster for the new root"
+        "cannot cross-sign a new root because the cluster signs with an intermediate and does not \
+         have the root's key; provide a new intermediate under the same root with `waxseal ca \
+         rotate --cert CHAIN --key KEY`, or create a new cluster for the new root"
     )]
     RootIsOffline,
-    /// The intermediate belongs to another root.
+    /// The intermediate belongs to a different root.
     #[error(
-        "the intermediate leads to another root than the one that the cluster trusts; give one \
-         below that, or make a new cluster for the other root"
+        "the intermediate does not chain to the root that the cluster trusts; provide an \
+         intermediate under that root, or create a new cluster for the other root"
     )]
     OtherRoot,
-    /// The present root may only sign node certificates.
+    /// The current root may sign only node certificates.
     #[error(
-        "the present root allows no CA below it (its path length is 0), so it cannot cross-sign \
-         another one; make a new cluster for the new root"
+        "the current root cannot cross-sign a new root because its path length is 0, which \
+         forbids subordinate CAs; create a new cluster for the new root"
     )]
     PathLength,
-    /// Not a certificate, with a key.
+    /// The certificate can't be parsed, and a key was given.
     #[error(
-        "invalid root certificates: {{\"code\":1003,\"message\":\"Failed to parse certificate\"}}; \
-         {0}"
+        "invalid root certificates: {{\"code\":1003,\"message\":\"Failed to parse \
+         certificate\"}}; {0}"
     )]
     InvalidRoot(ImportError),
-    /// Not a certificate, without a key.
+    /// The certificate can't be parsed, and no key was given.
     #[error("could not parse the desired CA certificate; {0}")]
     Unreadable(ImportError),
     /// There are several certificates.
     #[error("the desired CA certificate cannot contain multiple certificates")]
     Several,
-    /// Not a root that members accept.
+    /// The certificate isn't a root that nodes would accept.
     #[error("error while validating Root CA Certificate: {0}")]
     NotARoot(TrustError),
-    /// It ends within a year.
+    /// The certificate expires within a year.
     #[error("CA certificate expires too soon")]
     ExpiresTooSoon,
     /// The key is encrypted.
@@ -231,28 +232,28 @@ pub enum ChangeRefusal {
         "malformed private key: {{\"code\":2100,\"message\":\"Private key is encrypted.\"}}; {0}"
     )]
     EncryptedKey(ImportError),
-    /// The key cannot sign here.
+    /// The key can't be used for signing.
     #[error("malformed private key: {0}")]
     Key(ImportError),
-    /// The key belongs to another certificate.
+    /// The key belongs to a different certificate.
     #[error("certificate key mismatch")]
     KeyMismatch,
-    /// A new certificate for the old key.
+    /// The new certificate reuses the old key.
     #[error("Cannot update to a cert with an identical key")]
     SameKey,
-    /// It cannot sign certificates of nodes.
+    /// The CA can't sign node certificates.
     #[error("{0}")]
     Unsuitable(RootAuthorityError),
-    /// Nodes would refuse certificates that it signs.
+    /// Nodes would reject the certificates that the root signs.
     #[error(
-        "nodes would refuse the certificates that this root signs: {0}; make a root without \
-         constraints on names"
+        "nodes would reject the certificates that this root signs: {0}; create a root without \
+         name constraints"
     )]
     Constrained(ChainError),
-    /// No certificate request could be made for its key.
-    #[error("the new root's key cannot be put into a request: {0}")]
+    /// A certificate request couldn't be created for the new root's key.
+    #[error("failed to create a certificate request for the new root's key: {0}")]
     Request(IssueError),
-    /// The present root could not sign it.
+    /// The current root couldn't cross-sign the new root.
     #[error("unable to generate a cross-signed certificate for root rotation: {0}")]
     CrossSign(CrossSignError),
 }
@@ -267,11 +268,11 @@ impl ChangeRefusal {
     }
 }
 
-/// Decides what a change leads to. Generates a new root if one is needed, and cross-signs it with
-/// the present one. The caller checks that the external CAs are reachable.
+/// Decides how to carry out a requested change. If needed, generates a new root and cross-signs it
+/// with the current root. The caller must check that any external CAs are reachable.
 ///
 /// # Errors
-/// [`ChangeRefusal`].
+/// Returns a [`ChangeRefusal`] if the change isn't possible.
 pub fn decide_change(
     present: &CurrentCa<'_>,
     wanted: &RequestedCa,
@@ -284,23 +285,23 @@ pub fn decide_change(
         let root = RootAuthority::generate(now).map_err(ChangeRefusal::Unsuitable)?;
         return rotate(present, &TargetRoot::WithKey(Box::new(root)), now);
     }
-    // 1. An intermediate below the present root: only the issuer changes, not the trust.
+    // 1. An intermediate under the current root changes only the issuer, not the trust bundle.
     if let Some(change) = change_to_intermediate(present, wanted, now)? {
         return Ok(change);
     }
-    // 2. Certificate and key are usable.
+    // 2. Check that the certificate and key are usable.
     let root = TargetRoot::read(wanted, now)?;
     if root.trust().not_after() < now + MIN_ROOT_LIFE {
         return Err(ChangeRefusal::ExpiresTooSoon);
     }
-    // 3. The present root: a running rotation is aborted.
+    // 3. Requesting the current root aborts any rotation in progress.
     if root.is_in(present.cert_pem) {
         return Ok(Change::KeepRoot {
             key_pem: root.key_pem(),
             issuer_chain_pem: String::new(),
         });
     }
-    // 4. The target of the running rotation.
+    // 4. Requesting the target of the rotation in progress continues that rotation.
     if present.target_pem.is_some_and(|target| root.is_in(target)) {
         let key_pem = root.key_pem();
         return Ok(Change::Continue { key_pem });
@@ -308,8 +309,8 @@ pub fn decide_change(
     rotate(present, &root, now)
 }
 
-/// The change to an operator's intermediate; `None` unless there is a key with the certificates of
-/// a chain that ends at a root.
+/// Returns the change that switches to an operator's intermediate. Returns `None` unless the
+/// request has both a key and a chain that ends at a root.
 fn change_to_intermediate(
     present: &CurrentCa<'_>,
     wanted: &RequestedCa,
@@ -328,7 +329,7 @@ fn change_to_intermediate(
     let authority = match authority {
         Ok(authority) => authority,
         Err(RootAuthorityError::KeyMismatch) => return Err(ChangeRefusal::KeyMismatch),
-        // Not a chain: the checks for a root follow, which report it as swarmkit does.
+        // This isn't a chain. Fall through to the root checks, which report swarmkit's errors.
         Err(_) => return Ok(None),
     };
     if first_certificate(present.cert_pem).as_deref() != authority.trust().only_root() {
@@ -343,11 +344,11 @@ fn change_to_intermediate(
     }))
 }
 
-/// The root that an operator requests, or one that was generated.
+/// The root to rotate to, either provided by the operator or generated.
 enum TargetRoot {
-    /// The key is here.
+    /// The key is available locally.
     WithKey(Box<RootAuthority>),
-    /// An external CA has the key.
+    /// An external CA holds the key.
     CertificateOnly(Box<TrustBundle>),
 }
 
@@ -388,7 +389,7 @@ impl TargetRoot {
         }
     }
 
-    /// The exact PEM text that the cluster stores. Join tokens contain its digest.
+    /// Returns the exact PEM text that the cluster stores. Join tokens contain its digest.
     fn cert_pem(&self) -> String {
         match self {
             TargetRoot::WithKey(authority) => authority.cert_pem().to_owned(),
@@ -396,7 +397,7 @@ impl TargetRoot {
         }
     }
 
-    /// Whether it is the first certificate of `pem`.
+    /// Returns whether this root is the first certificate in `pem`.
     fn is_in(&self, pem: &[u8]) -> bool {
         first_certificate(pem).is_some_and(|der| Some(der.as_slice()) == self.trust().only_root())
     }
@@ -439,8 +440,8 @@ fn rotate(
     })))
 }
 
-/// Signs a trial node certificate and verifies it as nodes would: a rotation to a root with name
-/// constraints would never end.
+/// Signs a trial node certificate and verifies it as a node would. This catches roots with name
+/// constraints, for which a rotation would never finish.
 fn check_trial_leaf(
     root: &RootAuthority,
     cross_signed_pem: &str,
@@ -650,7 +651,7 @@ mod tests {
         assert!(matches!(replaced, Ok(Change::Rotate(_))));
     }
 
-    /// The decision where an external CA has the present root's key.
+    /// Returns the decision when an external CA holds the current root's key.
     fn decide_with_external_ca(
         root: &RootAuthority,
         cert: &str,

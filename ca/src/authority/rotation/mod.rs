@@ -1,9 +1,9 @@
-//! Root rotation: which members renew next, what delays the rotation, and when it is finished.
+//! Root rotation: which members renew next, what is blocking the rotation, and when it finishes.
 //!
-//! [`plan()`] is pure and idempotent: it takes a view of the members and the time, and returns the
-//! actions due now. The leader runs it after every change; if it fails between two actions, the
-//! next leader carries out the rest. As in swarmkit, the issuer switches first, before any plan,
-//! and trust and join tokens switch last, with [`Action::Finish`].
+//! [`plan()`] is pure and idempotent. It takes a view of the members and the current time, and
+//! returns the actions that are due. The leader runs it after every change, and if the leader fails
+//! between two actions, the next leader carries out the rest. As in swarmkit, the issuer switches
+//! before any planning, and the trust bundle and join tokens switch last, with [`Action::Finish`].
 
 mod change;
 mod pace;
@@ -24,24 +24,24 @@ pub use change::{
 pub use pace::{MAX_WINDOW, Pace};
 pub use plan::plan;
 
-/// Time after which a member that does not react to a request to renew is skipped, so that others
-/// can renew in its place.
+/// How long a member can ignore a renewal request before it is skipped so that another member can
+/// renew in its place.
 pub(crate) const STALL_TIMEOUT: Duration = Duration::seconds(10);
-/// Time that a member has to renew. After it, a failed or lost renewal is requested again, and a
-/// rotation past its deadline ends without the member.
+/// How long a member has to renew. After this time, a failed or lost renewal is requested again,
+/// and a rotation that is past its deadline finishes without the member.
 pub(crate) const RENEWAL_TIMEOUT: Duration = Duration::seconds(30);
-/// Largest clock difference that is not reported. Certificates are backdated by an hour.
+/// The largest clock skew that isn't reported. Certificates are backdated by an hour.
 const MAX_CLOCK_SKEW: Duration = Duration::minutes(50);
 
-/// The treatment of members that have not renewed at the deadline.
+/// How to handle members that haven't renewed by the deadline.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub enum Laggards {
-    /// The rotation waits for them, as in swarmkit.
+    /// Keep waiting for them, as swarmkit does.
     #[default]
     Wait,
-    /// It ends without them; when they return, they must prove possession of their old key.
+    /// Finish without them. To rejoin, they must prove possession of their old key.
     Quarantine,
-    /// Workers are removed. Managers are quarantined, as only a demotion can remove them.
+    /// Remove workers. Managers are quarantined instead because only a demotion can remove them.
     Evict,
 }
 
@@ -50,20 +50,20 @@ pub enum Laggards {
 pub struct Options {
     /// When the issuer switched.
     pub started_at: OffsetDateTime,
-    /// When `laggards` applies to members that have not renewed; `None`: never.
+    /// When to apply `laggards` to members that haven't renewed. `None` means never.
     pub deadline: Option<OffsetDateTime>,
-    /// The treatment of those members.
+    /// How to handle those members.
     pub laggards: Laggards,
 }
 
 /// Whether a member is connected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Contact {
-    /// It has a session.
+    /// The member has a session.
     Here,
-    /// It has none, since this time if known.
+    /// The member has had no session since the given time, if known.
     Away(Option<OffsetDateTime>),
-    /// It is on record and has never connected.
+    /// The member is registered but has never connected.
     Never,
 }
 
@@ -72,146 +72,144 @@ pub enum Contact {
 pub enum Kind {
     /// Waxseal.
     Waxseal,
-    /// A Docker Engine.
+    /// A stock Docker Engine.
     Engine,
     /// Not reported yet.
     Unknown,
 }
 
-/// State of a member's newest certificate on record.
+/// The state of a member's latest recorded certificate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CertificateState {
-    /// None.
+    /// The member has no certificate.
     Nothing,
-    /// The member requested it; it is not signed yet.
+    /// The member requested a certificate, which hasn't been signed yet.
     Requested,
     /// The member was asked to renew.
     RenewalRequested,
-    /// Signed.
+    /// The certificate has been signed.
     Issued,
-    /// Could not be signed.
+    /// Signing failed.
     Failed,
 }
 
-/// The record of a member.
+/// A member's record.
 #[derive(Debug, Clone)]
 pub struct Member<'a> {
-    /// Its id.
+    /// The node ID.
     pub node_id: &'a str,
-    /// Its role.
+    /// The node's role.
     pub role: Role,
-    /// Whether it votes in the Raft group.
+    /// Whether the member is a Raft voter.
     pub votes: bool,
-    /// The program that it runs.
+    /// The program that the member runs.
     pub kind: Kind,
-    /// Whether it is connected.
+    /// Whether the member is connected.
     pub contact: Contact,
-    /// Subject and key (DER) of the issuer of the certificate that it reports.
+    /// The DER subject and key of the issuer of the certificate that the member reports using.
     pub holds: Option<(&'a [u8], &'a [u8])>,
-    /// State of the newest certificate.
+    /// The state of the latest certificate.
     pub on_record: CertificateState,
-    /// Whether the new root issued its newest signed certificate; `None` if the record does not
-    /// say.
+    /// Whether the new root issued the member's latest signed certificate. `None` if unknown.
     pub issued_by_target: Option<bool>,
-    /// When it was last asked to renew, or got a certificate.
+    /// When the member was last asked to renew or last received a certificate.
     pub asked_at: Option<OffsetDateTime>,
-    /// When it was last quarantined: a rotation ended, or is about to end, without it.
+    /// When the member was last quarantined, meaning that a rotation stopped waiting for it.
     pub quarantined_at: Option<OffsetDateTime>,
-    /// How far its clock is ahead, where known.
+    /// How far ahead the member's clock is, if known.
     pub clock_ahead: Option<Duration>,
 }
 
-/// The input of a plan.
+/// The input to a plan.
 #[derive(Debug, Clone)]
 pub struct View<'a> {
-    /// The root that every leaf must be issued by.
+    /// The root that must issue every leaf.
     pub target: &'a IssuerInfo,
-    /// CurrentCa while the root rotates.
+    /// The rotation's options, if a rotation is in progress.
     pub rotation: Option<Options>,
-    /// All nodes on record.
+    /// All registered nodes.
     pub members: Vec<Member<'a>>,
-    /// Most members that renew at the same time.
+    /// Maximum number of members that renew concurrently.
     pub window: usize,
-    /// The leader's clock.
+    /// The current time on the leader.
     pub now: OffsetDateTime,
 }
 
-/// An action that is due now. Each is independent of the others.
+/// An action that is due now. Actions are independent of each other.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Action {
     /// Ask these members to renew their certificates.
     RequestRenewal(Vec<String>),
-    /// Record that the rotation ends without these.
+    /// Record that the rotation will finish without these members.
     Quarantine(Vec<String>),
     /// Remove these workers.
     Evict(Vec<String>),
-    /// Switch trust and join tokens.
+    /// Switch the trust bundle and the join tokens.
     Finish,
 }
 
-/// How far a member's renewal is.
+/// The progress of a member's renewal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Progress {
-    /// It holds a certificate of the new root.
+    /// The member has a certificate from the new root.
     Done,
-    /// It waits for its turn.
+    /// The member is waiting for its turn.
     Queued,
-    /// It was asked and has not reacted yet.
+    /// The member was asked to renew and hasn't responded yet.
     Asked,
-    /// Its request is being signed, or it has not yet reported the new certificate.
+    /// The request is being signed, or the member hasn't reported its new certificate yet.
     Renewing,
-    /// It is connected, but has not reacted for too long.
+    /// The member is connected but hasn't responded for too long.
     Silent,
-    /// Its request could not be signed, and it will be asked again.
+    /// Signing failed, and the member will be asked again.
     Failed,
-    /// It has no session.
+    /// The member is offline.
     Away,
-    /// It has never connected.
+    /// The member has never connected.
     NeverSeen,
-    /// The rotation ends without it.
+    /// The rotation finishes without this member.
     Quarantined,
 }
 
-/// Why a rotation is not finished.
+/// The reason that a rotation hasn't finished.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Wait {
     /// Some members have not renewed yet.
     Members {
-        /// How many.
+        /// Number of remaining members.
         count: usize,
     },
-    /// All members that have not renewed are disconnected, and it does not end without them yet.
+    /// All remaining members are offline, and the rotation is still waiting for them.
     Absent {
-        /// How many.
+        /// Number of remaining members.
         count: usize,
     },
-    /// The managers that have renewed are not a majority, so they could not work without the
-    /// others.
+    /// The managers that have renewed don't form a quorum, so they can't continue on their own.
     Quorum {
-        /// How many have.
+        /// Number of managers that have renewed.
         done: usize,
-        /// How many are needed.
+        /// Number of managers needed for a quorum.
         needed: usize,
     },
 }
 
-/// Actions due now, and the progress.
+/// The actions that are due now, and the rotation's progress.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Plan {
-    /// In order.
+    /// The actions, in order.
     pub actions: Vec<Action>,
-    /// Progress of each member, in the order of the view.
+    /// Each member's progress, in the same order as the view.
     pub progress: Vec<Progress>,
-    /// Whether the managers that have renewed are a majority, which can work without the others.
+    /// Whether the managers that have renewed form a quorum on their own.
     pub has_quorum: bool,
-    /// Why the rotation is not finished; `None` if there is no rotation.
+    /// The reason that the rotation hasn't finished. `None` if there is no rotation.
     pub wait: Option<Wait>,
-    /// When to plan again if nothing changes until then.
+    /// When to plan again if nothing changes before then.
     pub wake_at: Option<OffsetDateTime>,
 }
 
 impl Member<'_> {
-    /// Whether its clock is so far off that new certificates may seem invalid to it.
+    /// Returns whether the member's clock is so far off that it may reject new certificates.
     pub fn clock_is_off(&self) -> bool {
         self.clock_ahead
             .is_some_and(|ahead| ahead.abs() > MAX_CLOCK_SKEW)

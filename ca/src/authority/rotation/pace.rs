@@ -1,20 +1,19 @@
-//! Limits how many nodes renew their certificates at the same time, by how fast the leader is.
+//! Limits concurrent certificate renewals based on how quickly the leader handles them.
 
 use std::time::{Duration, Instant};
 
-/// Window at the start of a rotation. A renewal takes about 1 s, half of which the member waits on
-/// purpose, and a leader with two cores handles some 400 in that time.
+/// Window size at the start of a rotation. A renewal takes about 1 s, half of which is a deliberate
+/// delay on the member, and a two-core leader handles about 400 in that time.
 const INITIAL_WINDOW: usize = 512;
-/// Smallest window, however slow renewals are.
+/// Minimum window size, no matter how slow renewals are.
 const MIN_WINDOW: usize = 16;
-/// Largest window: for each member the leader holds a connection, a request and a session in
-/// memory.
+/// Maximum window size. The leader keeps a connection, request, and session in memory per member.
 pub const MAX_WINDOW: usize = 4096;
-/// The window shrinks if a renewal takes longer than this …
+/// The window shrinks if renewals take longer than this.
 const SLOW_RENEWAL: Duration = Duration::from_secs(4);
-/// … and grows if it takes less than this.
+/// The window grows if renewals take less time than this.
 const FAST_RENEWAL: Duration = Duration::from_secs(2);
-/// Interval between two adjustments of the window.
+/// Interval between window adjustments.
 const ADJUST_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A window that adapts to how long renewals take.
@@ -23,9 +22,9 @@ pub struct Pace {
     window: usize,
     adjusted_at: Option<Instant>,
     completed: usize,
-    /// When a renewal last completed, or the first began.
+    /// When a renewal last completed, or when the first renewal started.
     last_completion: Option<Instant>,
-    /// Whether one completed in the last interval.
+    /// Whether any renewal completed in the last interval.
     is_completing: bool,
 }
 
@@ -42,14 +41,14 @@ impl Default for Pace {
 }
 
 impl Pace {
-    /// Most members that renew at the same time.
+    /// Returns the maximum number of members that may renew concurrently.
     pub fn window(&self) -> usize {
         self.window
     }
 
-    /// Adjusts the window: `busy` members are renewing, `completed` have renewed so far.
+    /// Adjusts the window, given that `busy` members are renewing and `completed` have finished.
     ///
-    /// By Little's law, a renewal takes `busy` divided by the rate of completions.
+    /// By Little's law, the time per renewal is `busy` divided by the completion rate.
     pub fn note(&mut self, busy: usize, completed: usize, now: Instant) {
         let last_completion = *self.last_completion.get_or_insert(now);
         let Some(adjusted_at) = self.adjusted_at else {
@@ -68,8 +67,8 @@ impl Pace {
         if newly_completed > 0 || busy == 0 {
             self.last_completion = Some(now);
         }
-        // A window that is not full says nothing about the leader's capacity, and neither does the
-        // interval in which the first renewals complete.
+        // The leader's capacity can't be measured from a mostly empty window or from the interval
+        // in which the first renewals complete.
         if busy * 2 < self.window || (newly_completed > 0 && !was_completing) {
             return;
         }
@@ -92,7 +91,7 @@ impl Pace {
 mod tests {
     use super::*;
 
-    /// The window after 10 s with a leader that completes `rate` per second.
+    /// Returns the window size after 10 s with a leader that completes `rate` renewals per second.
     fn settled(rate: usize) -> usize {
         let mut pace = Pace::default();
         let start = Instant::now();
@@ -118,7 +117,8 @@ mod tests {
     fn the_window_stays_until_renewals_can_have_completed() {
         let mut pace = Pace::default();
         let start = Instant::now();
-        // Members wait on purpose at first, and renewals begin to complete within an interval.
+        // Members deliberately wait at first, and the first renewals complete partway through an
+        // interval.
         for (step, completed) in [(0, 0), (1, 0), (2, 0), (3, 20)] {
             pace.note(INITIAL_WINDOW, completed, start + ADJUST_INTERVAL * step);
             assert_eq!(pace.window(), INITIAL_WINDOW, "step {step}");

@@ -10,10 +10,10 @@ use crate::node::role::Role;
 
 /// Plans the next actions.
 ///
-/// During a rotation, members that do not report a certificate of the new root are asked to renew,
-/// managers first. The rotation is finished once all have renewed, or those that have not are
-/// quarantined or removed, as the options say. Without a rotation, members whose recorded
-/// certificate is of another root, as after an abort, are asked to renew.
+/// During a rotation, members that don't report a certificate from the new root are asked to renew,
+/// managers first. The rotation finishes once every member has renewed or, depending on the
+/// options, has been quarantined or removed. Outside of a rotation, members whose recorded
+/// certificate comes from a different root, such as after an aborted rotation, are asked to renew.
 pub fn plan(view: &View<'_>) -> Plan {
     let progress: Vec<Progress> = view
         .members
@@ -62,14 +62,14 @@ fn progress_of(view: &View<'_>, member: &Member<'_>) -> Progress {
         }
         CertificateState::RenewalRequested => Progress::Asked,
         CertificateState::Failed => Progress::Failed,
-        // Signed by the new root, but not reported yet: the member opens a new session first.
+        // The new root signed it, but the member must open a new session before it can report that.
         CertificateState::Issued if member.issued_by_target == Some(true) => Progress::Renewing,
         CertificateState::Issued | CertificateState::Nothing => Progress::Queued,
     }
 }
 
 fn is_done(view: &View<'_>, member: &Member<'_>) -> bool {
-    // The member is about to install its last signed certificate, whatever it reports now.
+    // The member is about to install its latest certificate, regardless of what it reports now.
     if member.issued_by_target == Some(false) {
         return false;
     }
@@ -81,7 +81,7 @@ fn is_done(view: &View<'_>, member: &Member<'_>) -> bool {
     }
 }
 
-/// Whether this rotation ends without the member.
+/// Returns whether this rotation will finish without the member.
 fn is_quarantined(view: &View<'_>, member: &Member<'_>) -> bool {
     let Some(options) = &view.rotation else {
         return member.quarantined_at.is_some();
@@ -89,7 +89,7 @@ fn is_quarantined(view: &View<'_>, member: &Member<'_>) -> bool {
     let in_this_rotation = member
         .quarantined_at
         .is_some_and(|at| at >= options.started_at);
-    // The rotation waits again for a member that has returned in the meantime.
+    // If the member has reconnected in the meantime, the rotation waits for it again.
     in_this_rotation && options.laggards != Laggards::Wait && had_time_to_renew(view, member)
 }
 
@@ -99,7 +99,7 @@ fn is_past_deadline(view: &View<'_>, options: &Options) -> bool {
         .is_some_and(|deadline| view.now >= deadline)
 }
 
-/// Members to ask to renew now, as many as the window allows.
+/// Returns the members to ask to renew now, up to the window size.
 fn members_to_ask(view: &View<'_>, progress: &[Progress]) -> Vec<String> {
     let busy = |progress: &&Progress| matches!(progress, Progress::Asked | Progress::Renewing);
     let room = view
@@ -119,8 +119,8 @@ fn members_to_ask(view: &View<'_>, progress: &[Progress]) -> Vec<String> {
 }
 
 fn is_due(view: &View<'_>, member: &Member<'_>, progress: Progress) -> bool {
-    // A member that was asked stays so until it renews, and one without a certificate has nothing
-    // to renew.
+    // A renewal request stays in effect until the member renews, and a member without a certificate
+    // has nothing to renew.
     let can_be_asked = member.contact == Contact::Here
         && matches!(
             member.on_record,
@@ -145,7 +145,7 @@ fn renewal_timed_out(view: &View<'_>, member: &Member<'_>) -> bool {
         .is_some_and(|at| view.now - at >= RENEWAL_TIMEOUT)
 }
 
-/// The number of managers that have renewed, and the number that is a majority.
+/// Returns the number of managers that have renewed and the number needed for a quorum.
 fn quorum(view: &View<'_>, progress: &[Progress]) -> (usize, usize) {
     let voters = view.members.iter().filter(|member| member.votes).count();
     let has_renewed = |(member, progress): &(&Member<'_>, &Progress)| {
@@ -157,7 +157,7 @@ fn quorum(view: &View<'_>, progress: &[Progress]) -> (usize, usize) {
     (done, needed)
 }
 
-/// The action that completes the rotation, or the reason to wait.
+/// Returns the action that completes the rotation, or the reason to wait.
 fn completion(
     view: &View<'_>,
     options: &Options,
@@ -170,17 +170,17 @@ fn completion(
         .filter(|(_, progress)| !matches!(progress, Progress::Done | Progress::Quarantined))
         .map(|(member, _)| member)
         .collect();
-    // 1. Without a majority of managers that have renewed, the cluster could not work.
+    // 1. The cluster can't function unless a quorum of managers has renewed.
     let (done, needed) = quorum(view, progress);
     let no_quorum = (done < needed).then_some(Wait::Quorum { done, needed });
-    // 2. No member is left to renew.
+    // 2. Finish if no members are left to renew.
     if open.is_empty() {
         return match no_quorum {
             Some(wait) => (None, Some(wait)),
             None => (Some(Action::Finish), None),
         };
     }
-    // 3. The deadline has passed, and the members that are left had time to renew.
+    // 3. After the deadline, drop the remaining members that have had time to renew.
     let waiting = || {
         let away = |member: &&&Member<'_>| member.contact != Contact::Here;
         let count = open.len();
@@ -200,23 +200,23 @@ fn completion(
     (drop_laggards(options.laggards, &late), Some(waiting()))
 }
 
-/// Whether a member that has not renewed at the deadline was asked and had time to do so. A
-/// connected member is never dropped because others were slow.
+/// Returns whether a member that missed the deadline was asked to renew and had time to do so. A
+/// connected member is never dropped just because other members were slow.
 fn had_time_to_renew(view: &View<'_>, member: &Member<'_>) -> bool {
     match member.contact {
         Contact::Away(_) | Contact::Never => true,
         Contact::Here => match member.on_record {
             CertificateState::Nothing => true,
-            // The member did its part: its request waits for a signature.
+            // The member has done its part, and its request is waiting to be signed.
             CertificateState::Requested => false,
-            // It was not asked yet; `asked_at` is that of its old certificate.
+            // The member hasn't been asked yet, so `asked_at` refers to its old certificate.
             CertificateState::Issued if member.issued_by_target != Some(true) => false,
             _ => renewal_timed_out(view, member),
         },
     }
 }
 
-/// Workers are removed first, if the operator wants that; the next plan quarantines the rest.
+/// Evicts late workers first if the operator chose that. The next plan quarantines the rest.
 fn drop_laggards(laggards: Laggards, late: &[&Member<'_>]) -> Option<Action> {
     let ids = |members: &mut dyn Iterator<Item = &&Member<'_>>| -> Vec<String> {
         members.map(|member| member.node_id.to_owned()).collect()
@@ -232,7 +232,7 @@ fn drop_laggards(laggards: Laggards, late: &[&Member<'_>]) -> Option<Action> {
     (!quarantined.is_empty()).then_some(Action::Quarantine(quarantined))
 }
 
-/// The next time at which the plan changes without an event: a timeout or the deadline.
+/// Returns the next timeout or deadline at which the plan changes without any other event.
 fn wake_at(view: &View<'_>, progress: &[Progress]) -> Option<OffsetDateTime> {
     let deadline = view.rotation.as_ref().and_then(|options| {
         let applies = options.laggards != Laggards::Wait;

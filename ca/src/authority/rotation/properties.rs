@@ -1,7 +1,8 @@
-//! Random events against a model of a cluster, with invariants checked after each.
+//! Runs random events against a model of a cluster, and checks the invariants after each event.
 //!
-//! Roots are numbers. A chain is the root that signed the leaf, with the cross-signed roots that
-//! follow it. The leader of the model carries out the plan, and may fail between any two actions.
+//! Roots are represented by numbers. A chain consists of the root that signed the leaf and the
+//! cross-signed roots that follow it. The model's leader executes the plan, and may fail between
+//! any two actions.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +12,7 @@ use time::macros::datetime;
 use super::*;
 
 const START: OffsetDateTime = datetime!(2026-11-20 13:00 UTC);
-/// Cross-signed certificates of past rotations that follow a leaf.
+/// Number of cross-signed certificates from past rotations that follow a leaf.
 const PAST_CROSSES: usize = 2;
 
 #[derive(Clone, Debug)]
@@ -22,15 +23,15 @@ enum Event {
     Return(usize),
     Rotate(Laggards, Option<u16>),
     Abort,
-    /// The leader checks whether certificates of aborted roots can be refused.
+    /// The leader checks whether certificates from aborted roots can be rejected.
     RefuseAborted,
-    /// The leader plans, and carries out this many actions before another leader takes over.
+    /// The leader plans, and executes this many actions before another leader takes over.
     Lead(usize),
-    /// A member does its next step.
+    /// A member takes its next step.
     Act(usize),
-    /// The leader signs a member's request, and stores the certificate.
+    /// The leader signs a member's request and stores the certificate.
     Sign(usize),
-    /// The leader stores a certificate that it signed earlier, perhaps under another root.
+    /// The leader stores a certificate that it signed earlier, possibly under a different root.
     StoreLate(usize),
     Wait(i16),
 }
@@ -91,16 +92,16 @@ impl Chain {
 struct Node {
     manager: bool,
     alive: bool,
-    /// The chain and trust on its disk.
+    /// The chain and the trusted root on the node's disk.
     chain: Chain,
     trust: Root,
-    /// The issuer that it reported last.
+    /// The issuer that the node last reported.
     reported: Option<Root>,
     on_record: CertificateState,
     stored: Option<Chain>,
     asked_at: Option<OffsetDateTime>,
     quarantined_at: Option<OffsetDateTime>,
-    /// Signed by the leader, but not stored.
+    /// A chain that the leader has signed but not stored.
     unstored: Option<Chain>,
 }
 
@@ -111,7 +112,7 @@ struct World {
     rotation: Option<(Root, Options)>,
     newest: Root,
     past: Vec<(Root, Root)>,
-    /// Targets of aborted rotations, and whether their certificates are refused by now.
+    /// Targets of aborted rotations, and whether their certificates are now rejected.
     aborted: BTreeMap<Root, bool>,
     nodes: BTreeMap<String, Node>,
     joined: usize,
@@ -178,7 +179,7 @@ impl World {
         ids.cycle().nth(nth).cloned().unwrap_or_default()
     }
 
-    /// Whether a majority of managers is alive. Without one nothing happens.
+    /// Returns true if a majority of managers is alive. Nothing happens without one.
     fn has_leader(&self) -> bool {
         let managers = || self.nodes.values().filter(|node| node.manager);
         managers().filter(|node| node.alive).count() > managers().count() / 2
@@ -252,7 +253,7 @@ impl World {
         }
     }
 
-    /// Whether members that trust this root accept a leaf with this chain.
+    /// Returns true if members that trust this root accept a leaf with this chain.
     fn is_accepted(&self, chain: &Chain, trust: Root) -> bool {
         let is_refused = self.aborted.get(&chain.issuer) == Some(&true);
         chain.is_accepted_by(trust) && !is_refused
@@ -265,7 +266,7 @@ impl World {
         }
     }
 
-    /// Certificates of aborted roots are accepted until all members have renewed.
+    /// Rejects certificates from aborted roots, but only once all members have renewed.
     fn refuse_aborted(&mut self) {
         let progress = self.plan().progress;
         if progress.iter().all(|is| *is == Progress::Done) {
@@ -290,7 +291,7 @@ impl World {
         }
         self.past.push((new, self.root));
         self.root = new;
-        // Only the old root had signed them.
+        // The aborted roots were cross-signed only by the old root.
         self.refuse_all_aborted();
     }
 
@@ -305,14 +306,14 @@ impl World {
         self.rotation = Some((self.newest, options));
     }
 
-    /// Requests a renewal if asked to, or installs an issued certificate, reports it, and takes the
-    /// trust that the session sends.
+    /// Requests a renewal if one is due, or installs an issued certificate, reports it, and adopts
+    /// the trust bundle that the session sends.
     fn act(&mut self, id: &str) {
         let (root, led) = (self.root, self.has_leader());
         let Some(node) = self.nodes.get_mut(id) else {
             return;
         };
-        // A member whose chain does not lead to the root gets no session.
+        // A member whose chain doesn't lead to the root can't open a session.
         if !node.alive || !led || !node.chain.is_accepted_by(root) {
             return;
         }
@@ -358,7 +359,7 @@ impl World {
             Event::Fail(nth) | Event::Return(nth) => {
                 let (id, root) = (self.id(nth), self.root);
                 if let Some(node) = self.nodes.get_mut(&id) {
-                    // A node that a rotation ended without returns by proof of its old key instead.
+                    // A node that a rotation left behind has to rejoin with its old key instead.
                     node.alive =
                         matches!(event, Event::Return(_)) && node.chain.is_accepted_by(root);
                 }
@@ -390,8 +391,8 @@ impl World {
         }
     }
 
-    /// Checks the invariants: managers accept the chain of every healthy member, and members accept
-    /// theirs. A root whose rotation was aborted does not sign.
+    /// Checks the invariants: managers accept the chain of every healthy member, members accept the
+    /// managers' chains, and a root whose rotation was aborted never signs.
     fn check(&self) {
         assert!(
             !self.aborted.contains_key(&self.signing_root()),
@@ -415,14 +416,14 @@ impl World {
             }
         }
         for (id, node) in &self.nodes {
-            // A member that was always alive is left behind only by quarantine.
+            // A member that was always alive can be left behind only by quarantine.
             let left_behind = !node.chain.is_accepted_by(self.root);
             let excused = node.quarantined_at.is_some() || !node.alive;
             assert!(!left_behind || excused, "{id} is left behind: {node:?}");
         }
     }
 
-    /// All live members and the leader act until nothing is left to do.
+    /// Lets the leader and all live members act until nothing is left to do.
     fn settle(&mut self) {
         for _ in 0..200 {
             self.lead(usize::MAX);
@@ -458,7 +459,8 @@ proptest! {
             world.happen(event);
             world.check();
         }
-        // Once all members that can return are back, the rotation ends under every option …
+        // Once every member that can reconnect is back online, the rotation finishes under every
+        // option.
         let mut whole = world;
         let left_out = whole.nodes.values().filter(|node| !node.chain.is_accepted_by(whole.root));
         let blocked = left_out.count() > 0;
@@ -471,13 +473,13 @@ proptest! {
         if whole.has_leader() && (!blocked || ends_anyway) {
             prop_assert!(whole.rotation.is_none(), "{:?} {whole:#?}", whole.plan());
         }
-        // … and all of them hold a certificate of the present root.
+        // All of those members then hold a certificate from the current root.
         if whole.rotation.is_none() && whole.has_leader() {
             for (id, node) in &whole.nodes {
                 let out = !node.alive || node.quarantined_at.is_some();
                 prop_assert!(out || node.chain.issuer == whole.root, "{id} {node:?}");
             }
-            // Then certificates of aborted roots are refused.
+            // After that, certificates from aborted roots are rejected.
             let all_renewed = whole.nodes.values().all(|node| node.chain.issuer == whole.root);
             let accepted = whole.aborted.values().any(|refused| !refused);
             prop_assert!(!(all_renewed && accepted), "{:?}", whole.aborted);

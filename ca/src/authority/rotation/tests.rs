@@ -91,7 +91,7 @@ fn a_rotation_is_finished_once_every_member_has_renewed() {
                 ..member("w")
             },
         ],
-        // The same name is not enough: roots differ in their keys.
+        // A matching name isn't enough, because roots are distinguished by their keys.
         vec![
             renewed(manager("m")),
             Member {
@@ -196,7 +196,7 @@ fn disconnected_members_block_a_rotation_only_under_wait() {
     let plan = planned(&members, 9, options(Laggards::Quarantine, late()));
     assert_eq!(plan.actions, [Action::Quarantine(ids(&["w2", "m2", "w3"]))]);
 
-    // A manager cannot just be removed.
+    // A manager can't simply be removed.
     let plan = planned(&members, 9, options(Laggards::Evict, late()));
     assert_eq!(plan.actions, [Action::Evict(ids(&["w2", "w3"]))]);
     let left: Vec<_> = members
@@ -219,12 +219,12 @@ fn a_rotation_ends_only_without_members_quarantined_during_it() {
     let mut members = members;
     members[1].quarantined_at = Some(NOW);
     assert_eq!(planned(&members, 9, end).actions, [Action::Finish]);
-    // If it returns in the meantime, it is asked after all.
+    // If the member reconnects in the meantime, it is asked to renew after all.
     members[1].contact = Contact::Here;
     let plan = planned(&members, 9, end);
     assert_eq!(plan.actions, [Action::RequestRenewal(ids(&["w"]))]);
     members[1].contact = Contact::Away(None);
-    // Under `Wait` the rotation does not end without it.
+    // With `Wait`, the rotation doesn't finish without the member.
     let plan = planned(&members, 9, options(Laggards::Wait, None));
     assert_eq!(plan.actions, []);
 }
@@ -234,7 +234,7 @@ fn a_connected_member_gets_time_to_renew_even_after_the_deadline() {
     let end = options(Laggards::Quarantine, Some(NOW));
     let plan = planned(&[renewed(manager("m")), member("w")], 9, end);
     assert_eq!(plan.actions, [Action::RequestRenewal(ids(&["w"]))]);
-    // So does one that was not asked yet and got its certificate long ago.
+    // So does a member with an old certificate that hasn't been asked to renew yet.
     let mut queued = member("w");
     queued.asked_at = Some(NOW - Duration::HOUR);
     let plan = planned(&[renewed(manager("m")), queued.clone()], 9, end);
@@ -249,7 +249,7 @@ fn a_connected_member_gets_time_to_renew_even_after_the_deadline() {
     silent.asked_at = Some(NOW - RENEWAL_TIMEOUT);
     let plan = planned(&[renewed(manager("m")), silent.clone()], 9, end);
     assert_eq!(plan.actions, [Action::Quarantine(ids(&["w"]))]);
-    // A member whose request the leader has not signed is not late.
+    // A member isn't late while its request is waiting for the leader to sign it.
     silent.on_record = CertificateState::Requested;
     let plan = planned(&[renewed(manager("m")), silent], 9, end);
     assert_eq!(plan.actions, []);

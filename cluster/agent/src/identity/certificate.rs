@@ -1,4 +1,4 @@
-//! Requests certificates from a manager, for a join and for each renewal.
+//! Requests certificates from a manager when joining and renewing.
 
 use std::{sync::Arc, time::Duration};
 
@@ -18,48 +18,48 @@ use waxseal_wire::{
 
 use crate::{backoff::poll_delay, random::random};
 
-/// Time limit for one call to the certificate authority.
+/// Timeout for a single call to the certificate authority.
 pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// After so long without a certificate the log says what the node waits for.
+/// How long to wait for a certificate before logging the delay.
 const SLOW_SIGNING: Duration = Duration::from_secs(5);
 
-/// The text with which Waxseal's managers refuse a node whose recorded role differs from its
-/// certificate's.
+/// Text in the error that Waxseal managers return when a node's recorded role differs from the role
+/// in its certificate.
 const ROLE_CHANGED: &str = "renew the certificate";
 
-/// Returns true if a call was refused because the caller's certificate has a former role.
+/// Returns true if a call was rejected because the caller's certificate has an outdated role.
 pub(crate) fn is_role_change(status: &Status) -> bool {
     status.code() == Code::PermissionDenied && status.message().contains(ROLE_CHANGED)
 }
 
-/// A certificate was not issued.
+/// An error from requesting a certificate.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum CertificateError {
-    /// The manager refused the request; repeating it is useless.
+    /// The manager rejected the request, and retrying won't help.
     #[error("{}", engine_text(.0))]
     Refused(Status),
     /// The manager is temporarily unavailable.
     #[error("{}", engine_text(.0))]
     Unavailable(Status),
-    /// The manager could not sign.
+    /// The manager failed to sign the certificate.
     #[error("the manager could not sign the certificate: {reason}; see the manager's log")]
     NotSigned {
-        /// The manager's reason.
+        /// The reason that the manager reported.
         reason: String,
     },
-    /// This node has sent another request in the meantime, and the answer is for that one.
-    #[error("the manager answered another certificate request of this node; try again")]
+    /// This node has since sent another request, and the response belongs to that request.
+    #[error("the manager responded to a different certificate request from this node; try again")]
     Superseded,
-    /// The manager's answer lacks a required part.
-    #[error("the manager's answer has no {missing}; update the manager")]
+    /// The manager's response is missing a required field.
+    #[error("the manager's response has no {missing}; upgrade the manager")]
     Incomplete {
-        /// The missing part.
+        /// The missing field.
         missing: &'static str,
     },
-    /// The key could not be created.
-    #[error("cannot make a key: {0}")]
+    /// Key generation failed.
+    #[error("failed to generate a key: {0}")]
     Key(#[from] KeyError),
     /// This node cannot use the issued certificate.
     #[error("the certificate that the manager issued cannot be used: {0}")]
@@ -67,12 +67,12 @@ pub enum CertificateError {
 }
 
 impl CertificateError {
-    /// Returns true if the same request may succeed later, or with another manager.
+    /// Returns true if the same request may succeed later or on another manager.
     pub(crate) fn is_temporary(&self) -> bool {
         match self {
             CertificateError::Unavailable(_) | CertificateError::Superseded => true,
-            // A renewal is accepted with any role. So this refusal concerns the relaying manager,
-            // for example one that was just demoted.
+            // Renewals are accepted for any role, so this rejection must apply to the relaying
+            // manager, which may have just been demoted.
             CertificateError::Refused(status) => is_role_change(status),
             _ => false,
         }
@@ -100,7 +100,7 @@ pub(crate) struct PreparedRequest {
 }
 
 impl PreparedRequest {
-    /// Creates a new key, since each certificate has its own.
+    /// Generates a new key and request. Keys are never reused across certificates.
     pub(crate) fn new() -> Result<PreparedRequest, CertificateError> {
         let key = NodeKey::generate()?;
         let csr_pem = key.csr_pem()?;
@@ -111,11 +111,11 @@ impl PreparedRequest {
         &self.csr_pem
     }
 
-    /// Requests the certificate and waits until it is issued. For a repeated request Waxseal's
-    /// managers return the same node id and certificate.
+    /// Requests the certificate and waits until it is issued. If the request is repeated, Waxseal
+    /// managers return the same node ID and certificate.
     ///
     /// # Errors
-    /// See [`CertificateError`]; the chain itself is checked by [`IssuedChain::check`].
+    /// See [`CertificateError`]. The chain is checked separately by [`IssuedChain::check`].
     pub(crate) async fn issue(
         &self,
         channel: &ManagerChannel,
@@ -138,7 +138,7 @@ impl PreparedRequest {
         Ok(IssuedChain { chain_pem })
     }
 
-    /// Polls until the certificate is issued. A manager may keep each call open.
+    /// Polls until the certificate is issued. The manager may hold each call open.
     async fn wait(
         &self,
         channel: &ManagerChannel,
@@ -156,7 +156,7 @@ impl PreparedRequest {
                 call_with_timeout(request, |request| node_ca.node_certificate_status(request));
             let answer = match answer.await {
                 Ok(answer) => answer,
-                // The call has timed out, or the manager has too many open ones.
+                // The call timed out, or the manager has too many open calls.
                 Err(status) if must_poll_again(&status) => continue,
                 Err(status) => return Err(CertificateError::from_status(status)),
             };
@@ -178,18 +178,18 @@ impl PreparedRequest {
                 _ if !is_logged && begin.elapsed() >= SLOW_SIGNING => {
                     is_logged = true;
                     info!(
-                        "the cluster's CA has not signed this node's certificate yet; `waxseal ca \
-                         status` on a manager says if it has trouble"
+                        "the cluster's CA has not signed this node's certificate yet; run \
+                         `waxseal ca status` on a manager to check for problems"
                     );
                 }
-                state => debug!(?state, "the certificate is not issued yet"),
+                state => debug!(?state, "the certificate has not been issued yet"),
             }
         }
         Err(CertificateError::Superseded)
     }
 }
 
-/// Returns true if the certificate may still be issued, and the call must be repeated.
+/// Returns true if the certificate may still be issued, so the call should be retried.
 fn must_poll_again(status: &Status) -> bool {
     matches!(
         status.code(),
@@ -197,27 +197,26 @@ fn must_poll_again(status: &Status) -> bool {
     )
 }
 
-/// An issued certificate chain, not yet checked.
+/// An issued certificate chain that hasn't been checked yet.
 pub(crate) struct IssuedChain {
     chain_pem: Vec<u8>,
 }
 
 impl IssuedChain {
-    /// Wraps a received chain in PEM.
     pub(crate) fn new(chain_pem: Vec<u8>) -> IssuedChain {
         IssuedChain { chain_pem }
     }
 
-    /// Returns true if these roots verify the chain.
+    /// Returns true if the chain verifies against these roots.
     pub(crate) fn leads_to(&self, trust: &TrustBundle, now: OffsetDateTime) -> bool {
         chain_from_pem(&self.chain_pem)
             .is_ok_and(|chain| verify_chain(&chain, trust, now, Purpose::Client).is_ok())
     }
 
-    /// Checks the chain against the trust bundle and the key of the request.
+    /// Checks the chain against the trust bundle and the request's key.
     ///
     /// # Errors
-    /// `Unusable` with the violated rule.
+    /// Returns `Unusable` with the check that failed.
     pub(crate) fn check(
         self,
         request: PreparedRequest,
@@ -229,7 +228,7 @@ impl IssuedChain {
     }
 }
 
-/// Makes a call with the time limit [`CALL_TIMEOUT`], which is also sent to the manager.
+/// Makes a call with a timeout of [`CALL_TIMEOUT`], which is also sent to the manager.
 pub(crate) async fn call_with_timeout<M, T, F>(
     message: M,
     send: impl FnOnce(Request<M>) -> F,
@@ -241,7 +240,7 @@ where
     request.set_timeout(CALL_TIMEOUT);
     match timer::timeout(CALL_TIMEOUT, send(request)).await {
         Ok(answer) => Ok(answer?.into_inner()),
-        Err(_) => Err(Status::deadline_exceeded("no answer within 5 s")),
+        Err(_) => Err(Status::deadline_exceeded("no response within 5 s")),
     }
 }
 

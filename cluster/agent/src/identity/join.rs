@@ -1,8 +1,8 @@
-//! Joining a cluster: from a token and some addresses to a certified identity.
+//! Joins a cluster, turning a token and manager addresses into a node certificate.
 //!
-//! Works with Waxseal's managers and stock ones. The root that is fetched first is trusted only
-//! because of the digest in the token, and the token is sent only to a manager that this root
-//! verifies.
+//! This works with both Waxseal and stock managers. The root is fetched first and is trusted only
+//! because it matches the digest in the token. The token is then sent only to a manager that
+//! verifies against this root.
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
@@ -27,41 +27,41 @@ use crate::{
     session::managers::ManagerAddress,
 };
 
-/// Limit on the rounds over all addresses, for root and certificate together.
+/// Maximum number of rounds through all addresses, for the root and certificate combined.
 const MAX_ROUNDS: u32 = 5;
 /// Interval between rounds.
 const ROUND_INTERVAL: Duration = Duration::from_secs(2);
-/// Time after which no further round starts, so that the user gets an error with its reason while
-/// the daemon's caller still waits (20 s; a connection attempt may take 5 s).
+/// No new round starts after this time, so that the user gets a specific error before the daemon's
+/// caller times out at 20 s. A connection attempt can take 5 s.
 const LAST_ROUND_START: Duration = Duration::from_secs(12);
 
-/// The parameters of a join.
+/// The parameters for a join.
 pub struct JoinRequest {
     /// The token printed by `docker swarm join-token`.
     pub token: Zeroizing<String>,
-    /// `host:port` of managers, at least one.
+    /// Manager addresses as `host:port`. Must not be empty.
     pub remotes: Vec<String>,
     /// The node's initial availability.
     pub availability: Availability,
-    /// This binary's version, sent to Waxseal's managers.
+    /// This binary's version, which is sent to Waxseal managers.
     pub version: String,
 }
 
-/// The result of a join. Nothing of it is stored yet.
+/// The result of a join. None of it has been stored yet.
 pub struct Joined {
     /// The cluster's roots, exactly as fetched.
     pub trust: Arc<TrustBundle>,
-    /// Certificate chain, key and identity.
+    /// The certificate chain, key, and identity.
     pub credentials: Arc<NodeCredentials>,
-    /// The managers to use until one sends its list; the one that answered is first.
+    /// The managers to use until a manager sends its list. The manager that responded is first.
     pub managers: Vec<ManagerAddress>,
-    /// The address of the manager that answered.
+    /// The address of the manager that responded.
     pub manager_address: SocketAddr,
-    /// True if the manager is a stock one.
+    /// Whether the manager is a stock Docker Engine.
     pub stock_manager: bool,
 }
 
-/// A join failed. The first part of each text is the Docker Engine's.
+/// An error from joining. Each message starts with Docker Engine's wording.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum JoinError {
@@ -69,18 +69,18 @@ pub enum JoinError {
     #[error("{}", token_text(.0))]
     Token(#[from] TokenError),
     /// No address was given.
-    #[error("at least 1 RemoteAddr is required to join; give the address of a manager")]
+    #[error("at least 1 RemoteAddr is required to join; specify a manager's address")]
     NoRemotes,
     /// No manager could be reached.
     #[error("{}", dial_text(.0))]
     Unreachable(#[from] DialError),
-    /// A manager answered a call with an error.
-    #[error("{}; the manager's log says more", engine_text(.0))]
+    /// A manager returned an error.
+    #[error("{}; see the manager's log for details", engine_text(.0))]
     Call(tonic::Status),
     /// The clocks differ by more than certificates allow.
     #[error("{skew}")]
     Clock {
-        /// The direction and size of the difference, and a hint.
+        /// The direction and size of the skew, plus a hint.
         skew: String,
     },
     /// The fetched root cannot be used.
@@ -89,20 +89,20 @@ pub enum JoinError {
     /// No certificate was issued.
     #[error("{}", certificate_text(.0))]
     Certificate(#[from] CertificateError),
-    /// The token is a manager token of a stock cluster.
+    /// The token is a manager token for a stock swarm.
     #[error(
-        "the token is for managers, and of a Docker Engine's cluster this node can only be a \
-         worker; join with what `docker swarm join-token worker` prints on a manager, and remove \
-         the record that this try left there with `docker node demote {node_id}` and `docker node \
-         rm --force {node_id}`"
+        "this is a manager token, but this node can join a Docker Engine swarm only as a worker; \
+         join with the token from `docker swarm join-token worker`, and on a manager, remove the \
+         node that this attempt created with `docker node demote {node_id}` and `docker node rm \
+         --force {node_id}`"
     )]
     ManagerToken {
-        /// The id assigned by the manager.
+        /// The node ID that the manager assigned.
         node_id: String,
     },
 }
 
-/// A failed connection with the engine's text, which clients know.
+/// Formats a connection failure with Docker Engine's wording, which clients recognize.
 fn dial_text(error: &DialError) -> String {
     let DialError { address, cause } = error;
     let why = match cause {
@@ -121,7 +121,8 @@ fn token_text(error: &TokenError) -> String {
     match error {
         TokenError::BundleMismatch { expected, found } => format!(
             "remote CA does not match fingerprint. Expected: {}; found {}: check the manager's \
-             address, and get the present token with `docker swarm join-token worker` there",
+             address, and run `docker swarm join-token worker` on that manager to get the current \
+             token",
             expected.hex(),
             found.hex()
         ),
@@ -132,7 +133,7 @@ fn token_text(error: &TokenError) -> String {
 fn certificate_text(error: &CertificateError) -> String {
     match error {
         CertificateError::Refused(status) if status.code() == Code::InvalidArgument => format!(
-            "{}; get the present token with `docker swarm join-token worker` on a manager",
+            "{}; to get the current token, run `docker swarm join-token worker` on a manager",
             engine_text(status)
         ),
         other => other.to_string(),
@@ -151,10 +152,10 @@ impl JoinError {
     }
 }
 
-/// Joins a cluster. May take as long as a manager makes it wait; the caller sets a time limit.
+/// Joins a cluster. A manager can delay this indefinitely, so the caller must set a timeout.
 ///
 /// # Errors
-/// [`JoinError`]. Nothing remains on this node, and on the manager only what the error names.
+/// Returns a [`JoinError`]. Nothing is left behind, except for any node record that it mentions.
 pub fn join(
     request: JoinRequest,
     clock: Arc<dyn Clock>,
@@ -189,8 +190,8 @@ struct Fetched {
 #[derive(Default)]
 struct Progress {
     fetched: Option<Fetched>,
-    /// The same request in all attempts. Waxseal's managers recognize a repeated request, so that a
-    /// lost answer does not leave a second node record.
+    /// The request, reused across attempts. Waxseal managers recognize a repeated request, so a
+    /// lost response doesn't create a second node record.
     prepared: Option<PreparedRequest>,
 }
 
@@ -209,12 +210,12 @@ impl Joiner {
             if attempt >= MAX_ROUNDS || is_late || !error.is_temporary() {
                 return Err(error);
             }
-            warn!(%error, attempt, "joining failed, trying again");
+            warn!(%error, attempt, "failed to join, retrying");
             timer::sleep(ROUND_INTERVAL).await;
         }
     }
 
-    /// Tries each address once, in random order, and returns the last error.
+    /// Tries each address once, starting from a random one, and returns the last error if all fail.
     async fn round(&self, progress: &mut Progress) -> Result<Joined, JoinError> {
         let remotes = &self.request.remotes;
         let count = u64::try_from(remotes.len()).unwrap_or(u64::MAX);
@@ -246,7 +247,7 @@ impl Joiner {
             trust,
             stock_manager,
         } = &*progress.fetched.insert(fetched);
-        // 2. Send the token only to a manager that these roots verify.
+        // 2. Send the token only to a manager that verifies against these roots.
         let credentials = Credentials::Join {
             trust,
             clock: &self.clock,
@@ -267,7 +268,7 @@ impl Joiner {
                 return Err(error.into());
             }
         };
-        // 3. Check the certificate like any external input.
+        // 3. Validate the certificate like any other external input.
         let checked = chain.check(prepared, trust, self.clock.now());
         let credentials = checked.map_err(issued)?;
         let identity = credentials.identity();
@@ -301,11 +302,11 @@ impl Joiner {
         })
     }
 
-    /// Exchanges `Hello` with the manager and compares the clocks. Returns true if it is a stock
-    /// manager, which does not support this.
+    /// Exchanges `Hello` messages with the manager and compares clocks. Returns true for a stock
+    /// manager, which doesn't support `Hello`.
     ///
-    /// The answer comes over an unverified connection, so it can only make this join fail, with a
-    /// better error than that of a refused certificate.
+    /// The response arrives over an unverified connection, so it is used only to fail the join with
+    /// a clearer error than a rejected certificate would produce.
     async fn compare_clocks(&self, channel: &ManagerChannel) -> Result<bool, JoinError> {
         let request = HelloRequest {
             version: self.request.version.clone(),
@@ -338,7 +339,7 @@ impl Joiner {
     }
 }
 
-/// The cluster already uses the root, so if it is not yet valid this host's clock is behind.
+/// The cluster already uses this root, so "not yet valid" means that this host's clock is behind.
 fn root(error: TrustError) -> JoinError {
     let skew = match &error {
         TrustError::NotValidYet {
@@ -349,7 +350,7 @@ fn root(error: TrustError) -> JoinError {
     skew.map_or(JoinError::Root(error), |skew| JoinError::Clock { skew })
 }
 
-/// The certificate was just issued, so if it is not yet valid this host's clock is behind.
+/// The certificate was just issued, so a validity error means that the clocks are skewed.
 fn issued(error: CertificateError) -> JoinError {
     if let CertificateError::Unusable(CredentialsError::Chain(chain)) = &error {
         let skew = match chain {
@@ -368,7 +369,7 @@ fn issued(error: CertificateError) -> JoinError {
     JoinError::Certificate(error)
 }
 
-/// Reports a connection error caused by the clock as [`JoinError::Clock`].
+/// Maps a connection error caused by clock skew to [`JoinError::Clock`].
 fn unreachable(error: DialError) -> JoinError {
     match error.cause {
         Unreachable::Clock { skew } => JoinError::Clock { skew },

@@ -1,14 +1,14 @@
-//! Reclaims this node's identity when its certificate is no longer accepted, or updates an outdated
+//! Rejoins the cluster when this node's certificate is no longer accepted, or updates an outdated
 //! trust bundle.
 //!
-//! 1. Trust: if the trusted root does not verify the managers, the node asks any of them for the
-//!    chain from it to the current root, over an unverified connection. Each root in the chain is
-//!    signed by the previous one ([`follow_root_path`]).
-//! 2. If that root verifies the current certificate, nothing else is needed.
-//! 3. Otherwise the node proves to a manager, which it verifies by that root, that it holds the old
-//!    key ([`waxseal_ca::reclaim`]), and gets a certificate for a new one.
+//! 1. If the managers don't verify against the trusted root, the node fetches the path from that
+//!    root to the current root over an unverified connection. Each root in the path is signed by
+//!    the previous root (see [`follow_root_path`]).
+//! 2. If the node's certificate verifies against the current root, nothing else is needed.
+//! 3. Otherwise, the node verifies a manager against that root, proves that it holds its old key
+//!    (see [`waxseal_ca::reclaim`]), and gets a certificate for a new key.
 //!
-//! The node repeats the same request until it is answered; the manager recognizes it.
+//! The node repeats the same request until it gets a response, and the manager recognizes retries.
 
 use std::sync::Arc;
 
@@ -30,27 +30,30 @@ use crate::{
     session::managers::ManagerAddress,
 };
 
-/// This node could not reclaim its identity.
+/// An error from rejoining the cluster.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ReclaimError {
-    #[error("no manager is known; name one with `waxseal manager peer HOST:2377`")]
+    #[error("no manager addresses are known; add one with `waxseal manager peer HOST:2377`")]
     NoManager,
     #[error(transparent)]
     Unreachable(#[from] DialError),
     #[error(
-        "the managers do not accept a node whose certificate is no longer valid, like Docker \
-         Engines; run `docker swarm leave --force` here, then join again with a token"
+        "the managers do not support rejoining with an invalid certificate, which is also true of \
+         stock Docker Engines; run `docker swarm leave --force` on this node, then join again \
+         with a token"
     )]
     Unsupported,
-    #[error("no manager of this cluster answers there; check the address")]
+    #[error("the server at that address is not a manager in this cluster; check the address")]
     OtherServer,
     #[error(
-        "the manager is of another cluster, {found}; check that the managers' addresses are right"
+        "the manager belongs to a different cluster ({found}); check that the manager addresses \
+         are correct"
     )]
     OtherCluster { found: String },
     #[error(
-        "the manager's root is not signed by the one that this node trusts: {0}; check that it is \
-         this cluster's, or run `docker swarm leave --force` here and join again"
+        "the manager's root is not signed by the root that this node trusts: {0}; check that the \
+         manager belongs to this cluster, or run `docker swarm leave --force` on this node and \
+         join again"
     )]
     Path(#[from] RootPathError),
     /// An operator must approve the node.
@@ -62,17 +65,19 @@ pub(crate) enum ReclaimError {
     Certificate(#[from] CertificateError),
     #[error(transparent)]
     Key(#[from] KeyError),
-    #[error("the connection does not support the proof of the old key; update the manager")]
+    #[error(
+        "the connection does not support proving possession of the old key; upgrade the manager"
+    )]
     NoBinding,
 }
 
 impl ReclaimError {
-    /// Returns true if the node waits for approval.
+    /// Returns true if the node is waiting for approval.
     pub(crate) fn is_waiting(&self) -> bool {
         matches!(self, ReclaimError::Waiting(_))
     }
 
-    /// Returns true if another manager would give the same answer.
+    /// Returns true if any other manager would give the same response.
     pub(crate) fn is_final(&self) -> bool {
         match self {
             ReclaimError::Waiting(_) | ReclaimError::Certificate(_) | ReclaimError::Key(_) => true,
@@ -88,18 +93,18 @@ impl ReclaimError {
     }
 }
 
-/// The result of a reclaim.
+/// The result of a rejoin.
 pub(crate) enum Reclaimed {
     /// The current certificate is valid under the current root.
     Trust(Arc<TrustBundle>),
-    /// A new certificate.
+    /// The node received a new certificate.
     Identity {
         credentials: Arc<NodeCredentials>,
         trust: Arc<TrustBundle>,
     },
 }
 
-/// Tries each manager once. `prepared` is taken once it is answered.
+/// Tries each manager once. `prepared` is consumed when a certificate is issued for it.
 pub(crate) async fn reclaim_from_any(
     context: &AgentContext,
     prepared: &mut Option<PreparedRequest>,
@@ -114,11 +119,11 @@ pub(crate) async fn reclaim_from_any(
             Ok(returned) => return Ok(returned),
             Err(error) => error,
         };
-        debug!(%error, manager = %manager.address, "this manager did not accept the reclaim");
+        debug!(%error, manager = %manager.address, "this manager did not accept the rejoin request");
         if error.is_final() {
             return Err(error);
         }
-        // A manager's answer is more useful than the fact that another one cannot be reached.
+        // Prefer an error from a manager over an error about an unreachable manager.
         let tells_more = |known: &ReclaimError| matches!(known, ReclaimError::Unreachable(_));
         if best_error.as_ref().is_none_or(tells_more) {
             best_error = Some(error);
@@ -129,7 +134,7 @@ pub(crate) async fn reclaim_from_any(
     }
 }
 
-/// What a node verifies managers with. It needs no certificate of its own.
+/// The state needed to verify managers. The node doesn't need a certificate of its own.
 #[derive(Clone, Copy)]
 pub(crate) struct Verifier<'a> {
     pub(crate) tls: &'a LiveTls,
@@ -143,15 +148,15 @@ impl Verifier<'_> {
     }
 }
 
-/// No manager of the cluster answers at an address.
+/// An error from connecting to one of the cluster's managers.
 #[derive(Debug, thiserror::Error)]
 #[error(transparent)]
 pub struct ConnectError(ReclaimError);
 
-/// Connects to a manager of this cluster without a certificate, for a node whose key is sealed.
+/// Connects to a manager in this cluster without a certificate, for a node whose key is sealed.
 ///
 /// # Errors
-/// [`ConnectError`] says who answers instead, or why there is no answer.
+/// Returns a [`ConnectError`] that describes what responded instead, or why nothing did.
 pub fn connect_without_certificate<'a>(
     tls: &'a LiveTls,
     clock: &'a Arc<dyn Clock>,
@@ -167,8 +172,8 @@ pub fn connect_without_certificate<'a>(
     })
 }
 
-/// Connects to a manager that the current trust bundle verifies, or the current root to which a
-/// signed chain leads. This node's own certificate is not needed.
+/// Connects to a manager without using this node's certificate. The manager must verify against the
+/// trust bundle, or against a newer root reached through a signed path.
 async fn connect_verified(
     verifier: Verifier<'_>,
     manager: &ManagerAddress,
@@ -184,10 +189,10 @@ async fn connect_verified(
     }
 }
 
-/// Checks that a manager of this node's cluster answers at an address.
+/// Checks that a manager in this node's cluster responds at an address.
 ///
 /// # Errors
-/// [`ReclaimError`] says who answers instead, or why there is no answer.
+/// Returns a [`ReclaimError`] that describes what responded instead, or why nothing did.
 pub(crate) async fn check_manager(
     context: &AgentContext,
     manager: &ManagerAddress,
@@ -201,7 +206,7 @@ pub(crate) async fn check_manager(
     check_cluster(context.cluster_id().as_deref(), &channel)
 }
 
-/// Checks the manager's cluster id, since clusters can share a root that an operator provided.
+/// Checks the manager's cluster ID, since clusters can share an operator-provided root.
 fn check_cluster(own: Option<&str>, channel: &ManagerChannel) -> Result<(), ReclaimError> {
     match (channel.server(), own) {
         (Some(server), Some(own)) if server.cluster_id != own => {
@@ -217,9 +222,9 @@ async fn reclaim_from(
     manager: &ManagerAddress,
     prepared: &mut Option<PreparedRequest>,
 ) -> Result<Reclaimed, ReclaimError> {
-    // 1. Connect to a manager of this cluster.
+    // 1. Connect to a manager in this cluster.
     let (channel, trust) = connect_verified(Verifier::from_context(context), manager).await?;
-    // 2. A newer trust bundle may be all that was missing.
+    // 2. A newer trust bundle may be enough on its own.
     let is_newer = trust.digest() != context.tls.trust().digest();
     if is_newer && context.is_valid_under(&trust) {
         return Ok(Reclaimed::Trust(trust));
@@ -230,7 +235,7 @@ async fn reclaim_from(
         None => prepared.insert(PreparedRequest::new()?),
     };
     let chain = prove(context, &channel, request).await?;
-    // 4. The manager's certificate may be from the root before the one that signs now.
+    // 4. The manager's own certificate may predate the root that is signing now.
     let now = context.now();
     let trust = match chain.leads_to(&trust, now) {
         true => trust,
@@ -241,8 +246,7 @@ async fn reclaim_from(
     Ok(Reclaimed::Identity { credentials, trust })
 }
 
-/// Verifies the manager as members do, including the rules about issuers, but presents no
-/// certificate.
+/// Verifies the manager as a member would, including issuer rules, but sends no certificate.
 async fn dial(
     verifier: Verifier<'_>,
     manager: &ManagerAddress,
@@ -253,7 +257,7 @@ async fn dial(
     ManagerChannel::dial(&manager.address, Credentials::Member(&anonymous)).await
 }
 
-/// Returns the rules about issuers under a root. The list of accepted issuers applies only to the
+/// Returns the issuer rules to use with `trust`. The list of accepted issuers applies only to the
 /// root that it was sent for.
 pub(crate) fn rules_under(tls: &LiveTls, trust: &TrustBundle) -> IssuerRules {
     let rules = tls.issuer_rules();
@@ -264,18 +268,18 @@ pub(crate) fn rules_under(tls: &LiveTls, trust: &TrustBundle) -> IssuerRules {
     }
 }
 
-/// Fetches the current root, to which a signed chain leads from the trusted one.
+/// Fetches the current root by following a signed path from the trusted root.
 async fn fetch_trust(
     verifier: Verifier<'_>,
     manager: &ManagerAddress,
 ) -> Result<Arc<TrustBundle>, ReclaimError> {
     let channel = ManagerChannel::dial(&manager.address, Credentials::FetchRoot).await?;
     let trust = fetch_root_path(verifier, &channel).await?;
-    info!(digest = %trust.digest(), "the cluster has a new root, which the trusted one has signed");
+    info!(digest = %trust.digest(), "the cluster has a new root, signed by the root that this node trusts");
     Ok(trust)
 }
 
-/// Requests the chain to the current root and verifies it. The manager itself need not be trusted.
+/// Requests and verifies the path to the current root. The manager doesn't need to be trusted.
 async fn fetch_root_path(
     verifier: Verifier<'_>,
     channel: &ManagerChannel,
@@ -332,7 +336,7 @@ async fn prove(
 fn from_status(status: tonic::Status) -> ReclaimError {
     match status.code() {
         tonic::Code::Unimplemented => ReclaimError::Unsupported,
-        // The answer of earlier Waxseal releases to callers without a certificate.
+        // Older Waxseal releases return this error to callers without a certificate.
         tonic::Code::Unauthenticated if status.message().contains("needs a node certificate") => {
             ReclaimError::Unsupported
         }

@@ -1,5 +1,4 @@
-//! Renews this node's certificate, or reclaims its identity if the certificate is no longer
-//! accepted.
+//! Renews this node's certificate, or rejoins if the certificate is no longer accepted.
 
 use std::{future::pending, io, sync::Arc, time::Duration};
 
@@ -24,44 +23,43 @@ use crate::{
     store::SelfIssuedChain,
 };
 
-/// Delay of a requested renewal, so that it includes further changes by the manager.
+/// Delay before a requested renewal, so that it picks up any further changes by the manager.
 const REQUEST_DELAY: Duration = Duration::from_millis(500);
-/// Interval at which the wall clock is checked, since it may jump.
+/// How often to check the wall clock, which may jump.
 const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(2);
-/// Least delay after a failed renewal, and the time limit for a session to return.
+/// Minimum delay after a failed renewal. Also how long to wait for a session to be restored.
 const MIN_RETRY_DELAY: Duration = Duration::from_secs(5);
-/// Longest interval between attempts to reclaim the identity, so that an operator who has repaired
-/// the connection does not wait long.
+/// Maximum interval between rejoin attempts, so that an operator who has fixed the connection
+/// doesn't have to wait long.
 const MAX_RECLAIM_INTERVAL: Duration = Duration::from_secs(60);
-/// Interval at which a node that waits for approval asks again.
+/// How often a node retries while it is waiting for approval.
 const APPROVAL_POLL_INTERVAL: Duration = Duration::from_secs(10);
-/// Age at which a short-lived certificate may be renewed again, unless half of its remaining life
-/// is over earlier.
+/// Minimum time between renewals of a short-lived certificate, capped at half of its remaining
+/// lifetime.
 const MIN_RENEWAL_AGE: time::Duration = time::Duration::minutes(10);
-/// Number of failures after which a manager assumes that it can reach no other.
+/// Number of failures after which a manager assumes that it can't reach any other manager.
 const ISOLATED_AFTER_FAILURES: u32 = 3;
-/// Time limit for one renewal, polling included.
+/// Timeout for one renewal, including polling.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// A renewal failed.
 #[derive(Debug, thiserror::Error)]
 enum RenewError {
-    #[error("no manager is known; name one with `waxseal manager peer HOST:2377`")]
+    #[error("no manager addresses are known; add one with `waxseal manager peer HOST:2377`")]
     NoManager,
     #[error(transparent)]
     Unreachable(#[from] DialError),
     #[error(transparent)]
     Certificate(#[from] CertificateError),
-    #[error("no certificate came within 2 min; see the manager's log")]
+    #[error("no certificate was issued within 2 min; see the manager's log")]
     Timeout,
     #[error(
-        "the manager issued a certificate for node {node_id} of cluster {cluster_id}, which this \
-         node is not; check the manager's address"
+        "the manager issued a certificate for node {node_id} in cluster {cluster_id} instead of \
+         this node; check the manager's address"
     )]
     OtherNode { node_id: String, cluster_id: String },
-    #[error("cannot keep the new certificate: {0}; make room or repair the disk")]
+    #[error("cannot save the new certificate: {0}; free up disk space or repair the disk")]
     Store(#[source] io::Error),
-    #[error("the manager's roots do not vouch for this node's present certificate: {0}")]
+    #[error("this node's current certificate does not chain to the manager's roots: {0}")]
     Trust(#[from] ChainError),
     #[error("the manager's roots cannot be used: {0}")]
     Root(#[from] TrustError),
@@ -72,14 +70,15 @@ enum RenewError {
 }
 
 impl RenewError {
-    /// Returns true if a certificate was refused, so that a renewal with it cannot succeed.
+    /// Returns true if a certificate was rejected, in which case an ordinary renewal can't succeed.
     fn is_certificate_failure(&self) -> bool {
         matches!(self, RenewError::Unreachable(error) if error.is_certificate_failure())
     }
 
-    /// Returns true if no manager could have renewed the certificate, after this number of
-    /// failures: this manager itself leads and cannot issue a regular certificate, or no other
-    /// manager with a leader was reached. If one was, it decides about this node.
+    /// Returns true if, after this many failures, no manager is able to renew the certificate.
+    /// Either this manager is the leader and can't issue a regular certificate, or it couldn't
+    /// reach another manager that has a leader. If it did reach such a manager, that manager's
+    /// decision is final.
     fn is_isolated(&self, failures: u32) -> bool {
         match self {
             RenewError::Call(_) => true,
@@ -89,14 +88,14 @@ impl RenewError {
     }
 }
 
-/// Renews the certificate at a random time within 50–80 % of its life, or on request, and reclaims
-/// the identity if necessary. Never returns.
+/// Renews the certificate on request or at a random point between 50% and 80% of its lifetime, and
+/// rejoins if necessary. Never returns.
 pub(crate) async fn run_renewals(context: Arc<AgentContext>) {
     let mut renewed_at = None;
     loop {
         let mut wanted = wait_until_due(&context, renewed_at).await;
         let mut failures = 0u32;
-        // The same request is repeated until it is answered, so that a lost answer has no effect.
+        // Repeat the same request until there is a response, so that a lost response is harmless.
         let mut prepared = None;
         let outcome = loop {
             let error = match renew_in_time(&context, wanted, &mut prepared).await {
@@ -104,12 +103,11 @@ pub(crate) async fn run_renewals(context: Arc<AgentContext>) {
                 Err(error) => error,
             };
             failures = failures.saturating_add(1);
-            warn!(%error, failures, "renewing the certificate failed");
+            warn!(%error, failures, "failed to renew this node's certificate");
             context
                 .status
                 .send_modify(|status| status.renewal.error = Some(error.to_string()));
-            // If the certificates of all managers are outside their validity, no leader can be
-            // elected.
+            // No leader can be elected if every manager's certificate is expired or not yet valid.
             if error.is_isolated(failures)
                 && !context.tls.has_valid_certificate()
                 && let Err(error) = issue_temporary_certificate(&context)
@@ -124,12 +122,12 @@ pub(crate) async fn run_renewals(context: Arc<AgentContext>) {
             status.renewal.error = None;
             status.renewal.reclaim_reason = None;
         });
-        // Discards notifications from before the renewal.
+        // Discard notifications from before the renewal.
         let _ = context.reclaim_needed.notified().now_or_never();
         if outcome == Outcome::Changed {
             renewed_at = Some(context.now());
-            // A manager repeats its request in the new session if it still applies. Requests of
-            // this node itself are counted separately and kept.
+            // If a manager's request still applies, it is repeated in the new session. This node's
+            // own requests are tracked separately and aren't discarded.
             let _ = context.renew.notified().now_or_never();
         }
     }
@@ -140,8 +138,8 @@ pub(crate) async fn run_renewals(context: Arc<AgentContext>) {
 enum Wanted {
     /// Renew with the current certificate.
     Renewal,
-    /// Reclaim the identity: no manager accepts the current certificate, or this node trusts none
-    /// of theirs.
+    /// Rejoin, because no manager accepts this node's certificate or the node trusts none of
+    /// theirs.
     Reclaim,
 }
 
@@ -150,12 +148,12 @@ enum Wanted {
 enum Outcome {
     /// This node has a new certificate or trust bundle, so its session is restarted.
     Changed,
-    /// The managers accept the current certificate again; its session continues.
+    /// The managers accept the current certificate again, so the session continues.
     StillAccepted,
 }
 
-/// Waits after a failure, or until a manager accepts this node again. Returns true if managers have
-/// refused this node's certificate in the meantime.
+/// Backs off after a failure, stopping early if a manager accepts this node again. Returns true if
+/// the managers rejected this node's certificate in the meantime.
 async fn pause(context: &AgentContext, error: &RenewError, failures: u32) -> bool {
     let wait = match error {
         RenewError::Reclaim(error) if error.is_waiting() => {
@@ -187,8 +185,8 @@ async fn wait_until_due(context: &AgentContext, renewed_at: Option<OffsetDateTim
         return pending().await;
     };
     let mut due = renewal_time(identity.not_before, identity.not_after, random());
-    // A certificate is backdated, so half of a life of minutes is over when it is issued. It must
-    // not be renewed again at once.
+    // Because of backdating, a certificate that lasts only minutes is already past its halfway
+    // point when issued. Don't renew it again immediately.
     if let Some(renewed_at) = renewed_at {
         let left: time::Duration = identity.not_after - renewed_at;
         let rest: time::Duration = left / 2;
@@ -220,7 +218,7 @@ async fn wait_until_due(context: &AgentContext, renewed_at: Option<OffsetDateTim
     }
 }
 
-/// Returns true if the current session confirms that managers request a renewal.
+/// Returns true if the current session confirms that the managers want a renewal.
 fn is_confirmed(context: &AgentContext) -> bool {
     let Some(identity) = context.tls.identity() else {
         return true;
@@ -233,8 +231,9 @@ fn is_confirmed(context: &AgentContext) -> bool {
     )
 }
 
-/// Returns true if the session confirms a requested renewal, or if there is no session. A relaying
-/// manager that has become a worker passes refusals on to its callers that concern only itself.
+/// Returns true if the session confirms a requested renewal, or if there is no session.
+/// Confirmation is needed because a demoted relaying manager forwards rejections that apply only to
+/// itself.
 fn is_confirmed_by(status: &AgentStatus, role: Role, newest_csr: Option<&str>) -> bool {
     match &status.node {
         Some(node) if status.session.is_registered() => {
@@ -258,11 +257,11 @@ async fn renew_in_time(
     prepared: &mut Option<PreparedRequest>,
 ) -> Result<Outcome, RenewError> {
     let renewing = async {
-        // This certificate fulfils all requests made until now.
+        // This certificate satisfies all requests made so far.
         context.renewal_requests.clear();
-        // 1. The leader renews its own certificate, even an expired one. A valid certificate is
-        //    kept if a session returns soon, since managers refuse callers briefly while their role
-        //    changes.
+        // 1. The leader renews its own certificate, even if it has expired. Keep a valid
+        //    certificate if the session is restored soon, since managers briefly reject callers
+        //    during a role change.
         let may_resolve_itself = wanted == Wanted::Reclaim && !context.is_out_of_validity();
         if may_resolve_itself && context.local_ca.is_some() && session_returns_soon(context).await {
             return Ok(Outcome::StillAccepted);
@@ -270,17 +269,17 @@ async fn renew_in_time(
         if renew_by_local_ca(context).await? {
             return Ok(Outcome::Changed);
         }
-        // 2. Renew with the current certificate, or with the short-lived one that replaces it.
+        // 2. Renew using the current certificate or its temporary replacement.
         if context.tls.has_valid_certificate() && wanted == Wanted::Renewal {
             match renew(context).await {
                 Ok(()) => return Ok(Outcome::Changed),
-                // The session shows that its manager accepts the certificate, even if another one
-                // does not.
+                // An active session shows that its manager accepts the certificate, even if another
+                // manager doesn't.
                 Err(error) if error.is_certificate_failure() && !context.has_session() => {}
                 Err(error) => return Err(error),
             }
         }
-        // 3. Reclaim the identity with the key alone.
+        // 3. Rejoin using only the key.
         reclaim(context, prepared).await
     };
     match timer::timeout(ATTEMPT_TIMEOUT, renewing).await {
@@ -289,8 +288,8 @@ async fn renew_in_time(
     }
 }
 
-/// Issues a short-lived certificate to this manager with the root key in its own log. It is kept in
-/// memory only: the previous one stays on disk, and is valid again if only the clock was wrong.
+/// Issues a short-lived certificate to this manager using the root key from its own log. It is kept
+/// only in memory. The previous certificate stays on disk in case only the clock was wrong.
 fn issue_temporary_certificate(context: &AgentContext) -> Result<(), RenewError> {
     let Some(authority) = &context.local_ca else {
         return Ok(());
@@ -303,29 +302,29 @@ fn issue_temporary_certificate(context: &AgentContext) -> Result<(), RenewError>
     let credentials = chain.check(prepared, &context.tls.trust(), context.now())?;
     info!(
         not_after = %credentials.identity().not_after,
-        "this manager uses a temporary certificate until it can renew its own"
+        "this manager is using a temporary certificate until it can renew its own"
     );
     context.tls.set_fallback(credentials);
     context.renewals.send_modify(|count| *count += 1);
     Ok(())
 }
 
-/// Returns true if there is a session again soon.
+/// Returns true if a session is established within a short time.
 async fn session_returns_soon(context: &AgentContext) -> bool {
     timer::timeout(MIN_RETRY_DELAY, session(context))
         .await
         .is_ok()
 }
 
-/// Completes while there is a session.
+/// Waits until there is a session.
 async fn session(context: &AgentContext) {
     let mut status = context.status.subscribe();
     let registered = status.wait_for(|status| status.session.is_registered());
-    // Cannot fail, since `context` has the sender.
+    // This can't fail because `context` holds the sender.
     let _ = registered.await;
 }
 
-/// Renews the certificate by this node's own CA. Returns false if it is not the leader.
+/// Renews the certificate using this node's own CA. Returns false if this node isn't the leader.
 async fn renew_by_local_ca(context: &AgentContext) -> Result<bool, RenewError> {
     let Some(authority) = &context.local_ca else {
         return Ok(false);
@@ -351,14 +350,14 @@ async fn renew_by_local_ca(context: &AgentContext) -> Result<bool, RenewError> {
     Ok(true)
 }
 
-/// Reclaims the identity, or the trust bundle, from any manager.
+/// Rejoins or updates the trust bundle through any manager.
 async fn reclaim(
     context: &AgentContext,
     prepared: &mut Option<PreparedRequest>,
 ) -> Result<Outcome, RenewError> {
     let reason = match context.is_out_of_validity() {
-        true => "its certificate is not valid by this host's clock",
-        // The cause is resolved.
+        true => "its certificate is not valid according to this host's clock",
+        // The problem has been resolved.
         false if context.has_session() => return Ok(Outcome::StillAccepted),
         false => "the managers do not accept its certificate, or it does not trust theirs",
     };
@@ -386,16 +385,16 @@ async fn reclaim(
 }
 
 async fn renew(context: &AgentContext) -> Result<(), RenewError> {
-    // 1. Request a certificate for a new key, authenticated by the old certificate.
+    // 1. Request a certificate for a new key, authenticating with the old certificate.
     let prepared = PreparedRequest::new()?;
     context.note_csr(prepared.csr_pem());
     let (channel, chain) = request_from_any(context, &prepared).await?;
-    // 2. Verify it; the roots may have changed.
+    // 2. Verify the certificate. The roots may have changed.
     let (credentials, trust) = check(context, &channel, chain, prepared).await?;
     install_identity(context, credentials, trust).await
 }
 
-/// Checks that a new identity is this node's, stores it and uses it.
+/// Checks that a new identity belongs to this node, stores it, and starts using it.
 async fn install_identity(
     context: &AgentContext,
     credentials: Arc<NodeCredentials>,
@@ -408,7 +407,7 @@ async fn install_identity(
             cluster_id: peer_text(&new.cluster_id),
         });
     }
-    // Stored before it is used.
+    // Store the identity before using it.
     context
         .store
         .save_identity(&credentials, &trust)
@@ -421,8 +420,8 @@ async fn install_identity(
     Ok(())
 }
 
-/// Sends the request to each manager once, until one has the certificate issued. It is always the
-/// same request, so that a lost answer has no effect.
+/// Tries each manager once until the certificate is issued. The same request is sent each time, so
+/// a lost response is harmless.
 async fn request_from_any(
     context: &AgentContext,
     prepared: &PreparedRequest,
@@ -451,9 +450,9 @@ async fn request_from_any(
     }
 }
 
-/// Verifies a chain with the current trust bundle, or else with the manager's current roots. These
-/// are trusted only if they also verify this node's current certificate, since the connection was
-/// verified with the current trust bundle.
+/// Verifies a chain against the current trust bundle, falling back to the manager's current roots.
+/// Those roots are trusted only if they also verify this node's current certificate, since the
+/// connection was verified with the current trust bundle.
 async fn check(
     context: &AgentContext,
     channel: &ManagerChannel,
@@ -476,8 +475,8 @@ async fn check(
 
 /// Returns true if the node object from a manager requests a renewal.
 ///
-/// A record in state RENEW belongs to a pending request. This is this node's own, unless the
-/// request is unknown here, for example after a crash; then a new one is made.
+/// The RENEW state indicates a pending request. If this node doesn't recognize that request, such
+/// as after a crash, it must make a new one.
 pub(crate) fn wants_renewal(node: &Node, newest_csr: Option<&str>) -> bool {
     let Some(certificate) = &node.certificate else {
         return false;
@@ -537,7 +536,7 @@ mod tests {
             ..node(IssuanceState::Issued, "a")
         };
         assert!(shows(Some(promoted), true));
-        // The node object of an earlier session is ignored.
+        // A node object from an earlier session is ignored.
         assert!(shows(Some(node(IssuanceState::Issued, "a")), false));
         assert!(shows(None, true));
     }

@@ -1,4 +1,4 @@
-//! Withdraws a join that failed on this host, so that the managers delete the node's record.
+//! Withdraws a join that failed on this host so that the managers delete the node's record.
 
 use std::{sync::Arc, time::Duration};
 
@@ -13,17 +13,17 @@ use crate::{
     session::REMOVED,
 };
 
-/// Time limit for all managers together, since the user waits for the result of the join.
+/// Overall timeout across all managers, since the user is waiting for the join's result.
 const TIMEOUT: Duration = Duration::from_secs(6);
 
-/// Number of attempts with each manager, and the interval between them.
+/// Number of attempts per manager, and the interval between them.
 const ROUNDS: u32 = 4;
 const ROUND_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Withdraws a join unless [`Withdrawal::keep`] is called; dropping it withdraws too.
+/// A guard that withdraws a join when dropped, unless [`Withdrawal::keep`] is called.
 pub struct Withdrawal(Option<IssuedIdentity>);
 
-/// The issued identity, as far as the withdrawal needs it.
+/// The parts of the issued identity that are needed to withdraw.
 struct IssuedIdentity {
     trust: Arc<TrustBundle>,
     credentials: Arc<NodeCredentials>,
@@ -32,7 +32,7 @@ struct IssuedIdentity {
 }
 
 impl Withdrawal {
-    /// Prepares the withdrawal of this join.
+    /// Creates a guard for this join.
     pub fn of(joined: &Joined, clock: &Arc<dyn Clock>) -> Withdrawal {
         let remotes = joined.managers.iter();
         // Stock managers do not support withdrawals.
@@ -44,12 +44,12 @@ impl Withdrawal {
         }))
     }
 
-    /// Keeps the join.
+    /// Keeps the join instead of withdrawing it.
     pub fn keep(mut self) {
         self.0 = None;
     }
 
-    /// Asks the managers to delete this node's record; returns true if one did.
+    /// Asks the managers to delete this node's record. Returns true if it was deleted.
     pub async fn withdraw(mut self) -> bool {
         match self.0.take() {
             Some(issued) => issued.withdraw().await,
@@ -63,7 +63,7 @@ impl Drop for Withdrawal {
         if let Some(issued) = self.0.take()
             && let Ok(runtime) = tokio::runtime::Handle::try_current()
         {
-            // Runs in the background, within its time limit.
+            // Withdraw in the background, subject to the usual timeout.
             runtime.spawn(issued.withdraw());
         }
     }
@@ -73,9 +73,9 @@ impl IssuedIdentity {
     async fn withdraw(self) -> bool {
         let tls = LiveTls::new(self.trust, Some(self.credentials), self.clock);
         let withdrawing = async {
-            // A manager that is withdrawn loses first its role and then its record, and is
-            // disconnected each time before it gets an answer. On the next attempt the managers
-            // answer that the record is gone.
+            // A withdrawing manager loses its role and then its record, and each step disconnects
+            // it before it gets a response. On the next attempt, the managers report that the
+            // record is gone.
             for _ in 0..ROUNDS {
                 for remote in &self.remotes {
                     match withdraw_from(remote, &tls).await {

@@ -12,29 +12,31 @@ use waxseal_wire::{
 
 use crate::{context::AgentContext, status::AgentStatus};
 
-/// Interval between attempts to take an engine over.
+/// Interval between attempts to take over an engine.
 const ADOPT_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Takes over each engine of this host that an operator gives to this node. Never returns.
+/// Takes over this host's engine whenever an operator assigns it to this node. Never returns.
 pub(crate) async fn adopt_engines(context: &AgentContext, channel: &ManagerChannel) -> Infallible {
     let mut status = context.status.subscribe();
     loop {
         let engine = wait_for_engine(&mut status, |engine| !engine.is_empty()).await;
         let taken = match &context.containers.gate {
             Some(gate) => adopt(gate, context, channel, &engine).await,
-            None => Err("this daemon has no engine; run `waxseal engine attach`".into()),
+            None => {
+                Err("this daemon has no Docker Engine attached; run `waxseal engine attach`".into())
+            }
         };
         match taken {
             Ok(()) => drop(wait_for_engine(&mut status, |now| now != engine).await),
             Err(error) => {
-                warn!(%engine, %error, "the Docker Engine of this host is not taken over yet");
+                warn!(%engine, %error, "could not take over this host's Docker Engine yet");
                 time::sleep(ADOPT_RETRY_INTERVAL).await;
             }
         }
     }
 }
 
-/// Waits until the node of the engine that this node takes over is as asked, and returns its id.
+/// Waits until the node ID of the engine to take over satisfies `is_it`, and returns that ID.
 async fn wait_for_engine(
     status: &mut watch::Receiver<AgentStatus>,
     is_it: impl Fn(&str) -> bool,
@@ -51,7 +53,7 @@ async fn wait_for_engine(
     }
 }
 
-/// Has the managers send an engine here, and makes its tasks this node's.
+/// Asks the managers to redirect an engine to this gate, then moves its tasks to this node.
 async fn adopt(
     gate: &Gate,
     context: &AgentContext,

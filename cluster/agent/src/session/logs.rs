@@ -1,7 +1,7 @@
 //! Sends task logs to managers that have subscribed to them.
 //!
-//! Flow control is the only rate limit. A call ends with the closing message only if all output was
-//! sent; otherwise the manager reports an error to the reader.
+//! Flow control is the only rate limit. A call ends with a closing message only if all output was
+//! sent. Otherwise, the manager reports an error to the reader.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -36,24 +36,24 @@ use waxseal_wire::{
 
 use crate::context::AgentContext;
 
-/// Batches buffered between a subscription's tasks and its call.
+/// Number of batches buffered between a subscription's tasks and its call.
 const QUEUE_BATCHES: usize = 2;
-/// Concurrent calls that reject a subscription. The session needs the remaining streams.
+/// Maximum concurrent calls for rejecting subscriptions. The session needs the remaining streams.
 const MAX_REJECTIONS: usize = 16;
 /// Approximate size of a line's IDs and timestamp on the wire.
 const LINE_OVERHEAD_BYTES: usize = 128;
-/// Delay before followed output is requested again from the engine.
+/// Delay before resubscribing to the engine's output when following logs.
 const ENGINE_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Interval between checks for the log of a task that has none yet. It doubles each time.
+/// Initial interval between checks for a log that doesn't exist yet. It doubles after each check.
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(50);
 const MAX_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Serves the log subscriptions of a session.
+/// Serves a session's log subscriptions.
 ///
 /// # Errors
-/// The error that ended the stream, except `Unimplemented`, which managers without a log broker
-/// return.
+/// Returns the error that ended the stream, except for `Unimplemented`, which comes from managers
+/// that have no log broker.
 pub(crate) async fn serve(
     agent: &Arc<AgentContext>,
     channel: &ManagerChannel,
@@ -67,14 +67,14 @@ pub(crate) async fn serve(
         Ok(answer) => answer.into_inner(),
         Err(status) => return tolerate(status).await,
     };
-    // The calls end with the session, since dropping the set aborts them.
+    // Dropping the set aborts the calls, so they end with the session.
     let mut calls = JoinSet::new();
     let mut open = HashMap::<String, AbortHandle>::new();
     loop {
         let message = tokio::select! {
             message = messages.message() => match message {
                 Ok(Some(message)) => message,
-                Ok(None) => return Err(Status::unavailable("the manager ended the stream")),
+                Ok(None) => return Err(Status::unavailable("the manager closed the stream")),
                 Err(status) => return tolerate(status).await,
             },
             Some(_) = calls.join_next() => {
@@ -96,7 +96,7 @@ pub(crate) async fn serve(
         }
         let id = message.id.clone();
         if open.len() >= LOG_SUBSCRIPTIONS_PER_NODE {
-            warn!("too many log subscriptions; rejecting one");
+            warn!("too many log subscriptions; rejecting the new subscription");
             if calls.len() < LOG_SUBSCRIPTIONS_PER_NODE + MAX_REJECTIONS {
                 calls.spawn(reject(channel.clone(), id));
             }
@@ -111,7 +111,7 @@ pub(crate) async fn serve(
     }
 }
 
-/// Ends a subscription's call without the closing message, so that its reader doesn't wait forever.
+/// Ends a subscription's call without a closing message so that the reader doesn't wait forever.
 async fn reject(channel: ManagerChannel, subscription_id: String) {
     let empty = PublishLogsMessage {
         subscription_id,
@@ -119,7 +119,7 @@ async fn reject(channel: ManagerChannel, subscription_id: String) {
     };
     let mut log_broker = channel.log_broker();
     if let Err(status) = log_broker.publish_logs(tokio_stream::once(empty)).await {
-        debug!(%status, "rejecting a log subscription failed");
+        debug!(%status, "failed to reject a log subscription");
     }
 }
 
@@ -131,7 +131,7 @@ async fn tolerate(status: Status) -> Result<Infallible, Status> {
     Err(status)
 }
 
-/// A subscription to logs of this node's tasks.
+/// A subscription to the logs of this node's tasks.
 struct Subscription {
     agent: Arc<AgentContext>,
     /// The node's native tasks.
@@ -149,15 +149,15 @@ impl Subscription {
         let mut log_broker = channel.log_broker();
         let publishing = log_broker.publish_logs(ReceiverStream::new(receiver));
         if let (Err(status), _) = tokio::join!(publishing, self.send_logs(output)) {
-            debug!(%status, "publishing logs failed");
+            debug!(%status, "failed to publish logs");
         }
     }
 
-    /// Sends the logs of all matching tasks, and then the closing message if nothing is missing.
+    /// Sends the logs of all matching tasks, followed by a closing message if nothing is missing.
     async fn send_logs(mut self, output: Output) -> Result<(), Incomplete> {
         let options = self.message.options.clone().unwrap_or_default();
         let selector = self.message.selector.clone().unwrap_or_default();
-        // This tells the manager which subscription the call belongs to, even if it fails early.
+        // Identify the subscription to the manager up front, in case the call fails early.
         output.send(Vec::new(), false).await?;
         // After a restart, the subscription can arrive before the first assignments.
         if self.assigned.wait_for(Option::is_some).await.is_err() {
@@ -210,7 +210,7 @@ impl Subscription {
         }
     }
 
-    /// Returns one of the selected tasks that the engine runs, if there are any.
+    /// Returns any one of the selected tasks that runs on the engine.
     fn first_container(&self, selector: &LogSelector) -> Option<LogContext> {
         let agent = &self.agent;
         let assigned = agent.assigned.borrow();
@@ -225,7 +225,7 @@ impl Subscription {
 #[derive(Clone, Copy)]
 struct Incomplete;
 
-/// The queue of a subscription's call.
+/// The outgoing queue for a subscription's call.
 #[derive(Clone)]
 struct Output {
     subscription_id: String,
@@ -258,7 +258,7 @@ fn context_of(task: &Task, agent: &AgentContext) -> LogContext {
     }
 }
 
-/// Sends the existing output of containers, followed by `gap_note` if it breaks off.
+/// Sends the containers' existing output, followed by `gap_note` if the output is cut off.
 async fn read_containers(
     gate: Arc<Gate>,
     subscription: SubscriptionMessage,
@@ -277,7 +277,7 @@ async fn read_containers(
     Err(Incomplete)
 }
 
-/// Sends the output of containers until the call ends, and resumes it when the engine reconnects.
+/// Streams the containers' output until the call ends, resuming when the engine reconnects.
 async fn follow_containers(
     gate: Arc<Gate>,
     mut subscription: SubscriptionMessage,
@@ -304,7 +304,7 @@ struct TaskLogSender {
 }
 
 impl TaskLogSender {
-    /// Opens the task's log; when following, waits until it exists.
+    /// Opens the task's log. When following, waits until the log exists.
     async fn open(&self) -> io::Result<mpsc::Receiver<io::Result<LogRecord>>> {
         let mut options = self.options.clone();
         let mut pause = MIN_POLL_INTERVAL;
@@ -317,7 +317,7 @@ impl TaskLogSender {
                 Err(error) if error.kind() == io::ErrorKind::NotFound && options.follow => {
                     time::sleep(pause).await;
                     pause = (pause * 2).min(MAX_POLL_INTERVAL);
-                    // Every record of this log is new.
+                    // The log didn't exist before, so all of its records are new.
                     options.tail = None;
                 }
                 opened => return opened,
@@ -326,7 +326,7 @@ impl TaskLogSender {
     }
 
     async fn run(self) -> Result<(), Incomplete> {
-        // A gap has the time of the line before it, so that the task's lines stay in order.
+        // A gap note reuses the previous line's timestamp so that the task's lines stay in order.
         let mut time = timestamp(self.agent.now());
         let mut records = match self.open().await {
             Ok(records) => records,
@@ -367,8 +367,8 @@ impl TaskLogSender {
         outcome
     }
 
-    /// Adds a record, preceded by a line with the number of lost ones. A record without data only
-    /// adds that line.
+    /// Appends a record, preceded by a note if lines were dropped. An empty record adds only the
+    /// note.
     fn push(&self, lines: &mut Vec<LogMessage>, record: LogRecord) {
         let time = timestamp(record.time);
         if record.lost > 0 {
@@ -386,7 +386,7 @@ impl TaskLogSender {
     }
 }
 
-/// Returns the line that tells the reader why output is missing.
+/// Returns a log line that explains why output is missing.
 fn gap_note(context: &LogContext, time: Timestamp, reason: impl fmt::Display) -> LogMessage {
     let note = format!("waxseal: log lines may be missing here: {reason}\n");
     line(context, WireStream::Stderr, time, note.into())
@@ -409,7 +409,7 @@ fn log_options(options: &LogSubscriptionOptions) -> LogOptions {
     };
     LogOptions {
         since: options.since.as_ref().and_then(date_time),
-        // 0: all; -1: none; -(n + 1): the last n.
+        // 0 means all lines, -1 means none, and -(n + 1) means the last n.
         tail: (options.tail < 0)
             .then(|| usize::try_from(-(options.tail + 1)).unwrap_or(usize::MAX)),
         follow: options.follow,

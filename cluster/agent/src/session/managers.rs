@@ -1,29 +1,29 @@
-//! The managers that a node knows, and the choice of the one to connect to.
+//! Tracks the known managers and chooses which one to connect to.
 
 use std::collections::HashMap;
 
 use waxseal_wire::swarmkit::WeightedPeer;
 
-/// Limit on the managers that are kept of a list.
+/// Maximum number of managers to keep from a list.
 const MANAGER_LIMIT: usize = 64;
-/// Longest `host:port` that is kept, in bytes.
+/// Maximum length of a `host:port` address in bytes.
 const ADDRESS_LIMIT: usize = 512;
-/// The greatest weight, as swarmkit bounds it.
+/// Maximum weight, matching swarmkit's limit.
 const WEIGHT_LIMIT: i64 = 256;
 
-/// A manager and its weight for the random choice.
+/// A manager and its weight for random selection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ManagerAddress {
-    /// Its node id; empty while only its address is known.
+    /// The manager's node ID. Empty if only its address is known.
     pub node_id: String,
-    /// `host:port`.
+    /// The address as `host:port`.
     pub address: String,
-    /// 0 to 256.
+    /// The selection weight, from 0 to 256.
     pub weight: i64,
 }
 
 impl ManagerAddress {
-    /// A manager of which only the address is known.
+    /// Creates an entry for a manager whose node ID isn't known.
     pub fn from_address(address: impl Into<String>) -> ManagerAddress {
         ManagerAddress {
             node_id: String::new(),
@@ -32,7 +32,7 @@ impl ManagerAddress {
         }
     }
 
-    /// Gives the manager the greatest weight.
+    /// Gives the manager the maximum weight.
     pub(crate) fn preferred(self) -> ManagerAddress {
         ManagerAddress {
             weight: WEIGHT_LIMIT,
@@ -41,7 +41,7 @@ impl ManagerAddress {
     }
 }
 
-/// Returns the valid entries of a manager's list; empty if there are none.
+/// Returns the valid entries in a list of peers sent by a manager.
 pub(crate) fn managers_of(peers: &[WeightedPeer]) -> Vec<ManagerAddress> {
     peers
         .iter()
@@ -58,18 +58,18 @@ pub(crate) fn managers_of(peers: &[WeightedPeer]) -> Vec<ManagerAddress> {
         .collect()
 }
 
-/// Recent failures of managers, by address.
+/// Recent manager failures, keyed by address.
 ///
-/// Each consecutive failure halves the probability that a manager is chosen; a success resets it.
-/// No manager is ever excluded, so one that recovers is used again.
+/// Each consecutive failure halves a manager's chance of being chosen, and a success resets it.
+/// Managers are never excluded entirely, so a manager that recovers is used again.
 #[derive(Debug, Default)]
 pub(crate) struct RecentFailures {
     failures: HashMap<String, u32>,
 }
 
-/// Number of failures after which the probability does not decrease further.
+/// Number of failures after which the chance stops decreasing.
 const FAILURE_LIMIT: u32 = 6;
-/// Scale of the weights, so that a weight of one is still one after [`FAILURE_LIMIT`] halvings.
+/// Scale factor that keeps a weight of one nonzero after [`FAILURE_LIMIT`] halvings.
 const WEIGHT_SCALE: u64 = 1 << FAILURE_LIMIT;
 
 impl RecentFailures {
@@ -88,7 +88,7 @@ impl RecentFailures {
         self.failures.retain(|address, _| is_known(address));
     }
 
-    /// The effective weight of a manager, never 0.
+    /// Returns a manager's weight, reduced for its recent failures.
     fn weight(&self, manager: &ManagerAddress, all_are_zero: bool) -> u64 {
         let said = match all_are_zero {
             true => 1,
@@ -98,8 +98,8 @@ impl RecentFailures {
         (said * WEIGHT_SCALE) >> failures.unwrap_or(0)
     }
 
-    /// Chooses a manager at random by weight, or uniformly if all weights are 0. Managers in
-    /// `tried` are chosen only if there is no other.
+    /// Chooses a random manager by weight, or uniformly if all weights are 0. Managers in `tried`
+    /// are chosen only if there are no others.
     pub(crate) fn choose<'m>(
         &self,
         managers: &'m [ManagerAddress],
@@ -184,7 +184,7 @@ mod tests {
         RecentFailures::default().choose(managers, &tried, random)
     }
 
-    /// Counts how often each is chosen with evenly distributed random numbers.
+    /// Counts how often each manager is chosen, given evenly distributed random numbers.
     fn shares(
         recent_failures: &RecentFailures,
         managers: &[ManagerAddress],

@@ -1,8 +1,9 @@
-//! The session with a manager, over which the node describes itself, sends heartbeats and receives
+//! The session with a manager, over which the node describes itself, sends heartbeats, and receives
 //! its tasks.
 //!
-//! There is one session at a time, with one manager. If any part of it ends, the whole session
-//! ends; the next one starts with a complete set of assignments. Running tasks are not affected.
+//! There is one session at a time, with a single manager. If any part of it ends, the entire
+//! session ends, and the next session starts with a complete set of assignments. Running tasks
+//! aren't affected.
 
 mod adopt;
 mod logs;
@@ -37,60 +38,60 @@ use crate::{
     status::SessionStatus,
 };
 
-/// Time limit for the first message of a session.
+/// Timeout for the first message in a session.
 const FIRST_MESSAGE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Interval of heartbeats if the manager sends none.
+/// Heartbeat interval to use if the manager doesn't specify one.
 const DEFAULT_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
-/// Shortest interval of heartbeats; a shorter one would be a busy loop.
+/// Minimum heartbeat interval, which prevents a busy loop.
 const MIN_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(100);
-/// Interval at which the description is checked for changes.
+/// How often to check the node description for changes.
 const DESCRIPTION_CHECK_INTERVAL: Duration = Duration::from_secs(20);
 
 const IGNORED_KEYS: &str =
-    "network keys: this node has no Docker Engine, and so no overlay networks";
-const IGNORED_ROLE: &str = "promotion to manager by a Docker Engine: this node stays a worker; if the manager cannot demote \
-     it, remove it with `docker node rm --force` and join again";
+    "network keys: this node has no Docker Engine, so it has no overlay networks";
+const IGNORED_ROLE: &str = "promotion to manager by a Docker Engine: this node remains a worker; if the manager cannot \
+     demote it, remove it with `docker node rm --force` and join again";
 const IGNORED_ISSUERS: &str =
-    "invalid rules about certificate issuers: the earlier ones still apply; update the managers";
-const IGNORED_ROOT: &str =
-    "a root certificate that does not cover this node's own: see the managers' root rotation";
+    "invalid certificate issuer rules: the previous rules still apply; upgrade the managers";
+const IGNORED_ROOT: &str = "a root certificate that this node's certificate does not chain to: check the root rotation \
+     on the managers";
 
-/// Limit on the keys in one list of issuers, more than a manager keeps on record.
+/// Maximum number of keys in an issuer list. This is more than a manager ever stores.
 const MAX_ISSUERS: usize = 256;
 
-/// The text with which managers, stock ones too, refuse a removed node.
+/// Text in the error that both Waxseal and stock managers return to a removed node.
 pub(crate) const REMOVED: &str = "was removed from swarm";
 
-/// The reason why a session ended.
+/// The reason that a session ended.
 #[derive(Debug, thiserror::Error)]
 enum SessionEnd {
-    #[error("no manager is known; name one with `waxseal manager peer HOST:2377`")]
+    #[error("no manager addresses are known; add one with `waxseal manager peer HOST:2377`")]
     NoManager,
     #[error(transparent)]
     Unreachable(#[from] DialError),
-    #[error("the manager sent nothing for 5 s; see the manager's log")]
+    #[error("the manager did not respond within 5 s; see the manager's log")]
     Silent,
     #[error("{call}: {}{}", engine_text(.status), hint(.status))]
     Call { call: &'static str, status: Status },
-    #[error("the manager ended {0}; its log says why")]
+    #[error("the manager closed {0}; see its log for the cause")]
     Ended(&'static str),
     #[error(transparent)]
     Chain(#[from] SequenceError),
-    /// Not a failure: the session must be restarted with new data.
+    /// The session must restart with new data. This isn't a failure.
     #[error("{0}")]
     Renewed(&'static str),
 }
 
-/// A hint, unless the manager's message has one.
+/// Returns a generic hint unless the manager's message already includes one.
 fn hint(status: &Status) -> &'static str {
     match status.message().contains("; ") {
         true => "",
-        false => "; the manager's log says more",
+        false => "; see the manager's log for details",
     }
 }
 
 impl SessionEnd {
-    /// Returns true if managers no longer accept this node as a member.
+    /// Returns true if the managers no longer accept this node as a member.
     fn is_refusal(&self) -> bool {
         match self {
             SessionEnd::Unreachable(error) => {
@@ -109,13 +110,13 @@ impl SessionEnd {
         }
     }
 
-    /// Returns true if either side refused the other's certificate.
+    /// Returns true if either side rejected the other's certificate.
     fn is_certificate_failure(&self) -> bool {
         matches!(self, SessionEnd::Unreachable(error) if error.is_certificate_failure())
     }
 
-    /// Returns true if the managers have recorded another role for this node. They still accept its
-    /// current certificate for the renewal, which changes the role.
+    /// Returns true if the managers have recorded a different role for this node. They still accept
+    /// its current certificate for a renewal, which applies the new role.
     fn is_role_change(&self) -> bool {
         matches!(
             self,
@@ -123,17 +124,17 @@ impl SessionEnd {
         )
     }
 
-    /// Returns true if the manager's message has a hint.
+    /// Returns true if the manager's message includes a hint.
     fn has_advice(&self) -> bool {
         matches!(self, SessionEnd::Call { status, .. } if hint(status).is_empty())
     }
 
-    /// Returns true if another host has a session as this node.
+    /// Returns true if another host has a session with this node's identity.
     fn is_held_elsewhere(&self) -> bool {
         matches!(self, SessionEnd::Call { status, .. } if status.code() == Code::AlreadyExists)
     }
 
-    /// Returns true if a verified manager says that this node was removed.
+    /// Returns true if a verified manager reported that this node was removed.
     fn is_removal(&self) -> bool {
         matches!(
             self,
@@ -143,7 +144,7 @@ impl SessionEnd {
     }
 }
 
-/// Keeps a session with one of the managers. Never returns.
+/// Maintains a session with one of the managers. Never returns.
 pub(crate) async fn hold_sessions(
     context: Arc<AgentContext>,
     assigned: watch::Sender<Option<AssignedSet>>,
@@ -175,18 +176,18 @@ pub(crate) async fn hold_sessions(
 struct SessionLoop {
     context: Arc<AgentContext>,
     assigned: watch::Sender<Option<AssignedSet>>,
-    /// Id of the last session, so that a manager can resume it.
+    /// ID of the last session, so that a manager can resume it.
     session_id: String,
     backoff: SessionBackoff,
     failures: u32,
-    /// Set if it was logged since the last session that managers refuse this node.
+    /// Whether a rejection by the managers has been logged since the last session.
     logged_refusal: bool,
-    /// The managers that were tried without success since the last pause.
+    /// The managers that have failed since the last backoff.
     tried: Vec<String>,
 }
 
 impl SessionLoop {
-    /// Runs one session, from connecting to its end.
+    /// Connects to a manager and runs one session until it ends.
     async fn session(&mut self) -> Result<Infallible, SessionEnd> {
         let context = Arc::clone(&self.context);
         let mut renewals = context.renewals.subscribe();
@@ -240,14 +241,14 @@ impl SessionLoop {
         }
     }
 
-    /// Delay before the next attempt: short while there are managers that were not tried, then
-    /// longer with each round.
+    /// Returns the delay before the next attempt. It is short while there are untried managers and
+    /// grows with each round.
     fn pause(&mut self) -> Duration {
         let managers = self.context.status.borrow().managers.len();
         if !self.tried.is_empty() && self.tried.len() < managers {
             return SessionBackoff::default().next(random());
         }
-        // The last manager is tried last in the next round.
+        // Try the most recently failed manager last in the next round.
         let last = self.tried.pop();
         self.tried.clear();
         self.tried.extend(last.filter(|_| managers > 1));
@@ -290,19 +291,19 @@ impl SessionLoop {
         }
         let tasks_end = end.is_removal() && self.context.executor.stops_orphans();
         if tasks_end && self.end_all_tasks() {
-            warn!("this node was removed from its cluster; its tasks are stopped");
+            warn!("this node was removed from its cluster; stopping its tasks");
         }
         let session = if end.is_refusal() {
             let tasks = if tasks_end { "stopped" } else { "kept" };
             let advice = match end.has_advice() {
                 true => "",
                 false => {
-                    ": if it was removed, leave the cluster with `docker swarm leave` and join it \
+                    ": if the node was removed, run `docker swarm leave` and join the cluster \
                      again"
                 }
             };
             let error =
-                format!("the managers refuse this node ({end}); its tasks are {tasks}{advice}");
+                format!("the managers rejected this node ({end}); its tasks were {tasks}{advice}");
             SessionStatus::Refused { error }
         } else {
             SessionStatus::Failing {
@@ -310,13 +311,13 @@ impl SessionLoop {
                 error: end.to_string(),
             }
         };
-        // A closed connection has no reason; the next attempt shows it.
+        // A closed connection doesn't carry a reason, but the next attempt reveals it.
         let is_refused = end.is_refusal() || end.is_held_elsewhere();
         if failures == 1 || (is_refused && !self.logged_refusal) {
             self.logged_refusal = is_refused;
-            warn!(%end, "session ended, trying again");
+            warn!(%end, "session ended, retrying");
         } else {
-            debug!(%end, failures, "session failed, trying again");
+            debug!(%end, failures, "session failed, retrying");
         }
         self.context
             .status
@@ -328,7 +329,7 @@ impl SessionLoop {
         }
     }
 
-    /// Returns false if this node had no tasks.
+    /// Stops all tasks. Returns false if there were none.
     fn end_all_tasks(&self) -> bool {
         let had_containers = self.context.containers.end_all();
         let had_native = self.assigned.send_if_modified(|assigned| {
@@ -340,7 +341,7 @@ impl SessionLoop {
     }
 }
 
-/// Handles messages about this node, the managers and the root.
+/// Handles session messages about this node, the managers, and the root.
 async fn follow_messages(
     context: &AgentContext,
     channel: &ManagerChannel,
@@ -376,12 +377,12 @@ async fn follow_message(
         follow_node(context, node);
     }
     let managers = managers_of(&message.managers);
-    // With an empty list this node could not reconnect.
+    // Ignore an empty list, which would leave this node unable to reconnect.
     if !managers.is_empty() && context.status.borrow().managers != managers {
         context.recent_failures().retain(&managers);
-        // Used even if it cannot be stored.
+        // Use the list even if it can't be saved.
         if let Err(error) = context.store.save_managers(&managers).await {
-            warn!(%error, "cannot store the list of managers");
+            warn!(%error, "failed to save the list of managers");
         }
         context
             .status
@@ -394,25 +395,24 @@ async fn follow_message(
     follow_root(context, &message.root_ca).await
 }
 
-/// Takes the rules about accepted issuers from the manager. They apply until a manager sends
-/// others; a message without rules, as from a stock manager, or with invalid ones changes nothing.
-/// On a manager the node uses the rules of its own state, and stores these in case it becomes a
-/// worker.
+/// Applies the issuer rules from the manager. They stay in effect until a manager sends new rules.
+/// A message with invalid rules or no rules, such as from a stock manager, changes nothing. A
+/// manager uses the rules from its own state, but saves these in case it is demoted.
 async fn follow_issuers(context: &AgentContext, message: &SessionMessage) {
     let rules = rules_of(message);
     if let Err(InvalidRules) = rules
         && !context.status.borrow().ignored.contains(&IGNORED_ISSUERS)
     {
-        warn!("the manager sent invalid rules about certificate issuers");
+        warn!("the manager sent invalid certificate issuer rules");
     }
     note_ignored(context, IGNORED_ISSUERS, rules.is_err());
     let Ok(Some(rules)) = rules else {
         return;
     };
-    // Used even if they cannot be stored.
+    // Use the rules even if they can't be saved.
     let trust = context.tls.trust();
     if let Err(error) = context.store.save_issuers(&rules, &trust).await {
-        warn!(%error, "cannot store the rules about certificate issuers");
+        warn!(%error, "failed to save the certificate issuer rules");
     }
     let role = context.tls.identity().map(|identity| identity.role);
     if role == Some(Role::Worker) && *context.tls.issuer_rules() != rules {
@@ -420,11 +420,11 @@ async fn follow_issuers(context: &AgentContext, message: &SessionMessage) {
     }
 }
 
-/// A list of issuers has an invalid key or too many keys.
+/// An issuer list has an invalid key or too many keys.
 #[derive(Debug, PartialEq)]
 struct InvalidRules;
 
-/// Returns the rules in a message; `None` if it has none.
+/// Returns the issuer rules in a message, or `None` if it has none.
 fn rules_of(message: &SessionMessage) -> Result<Option<IssuerRules>, InvalidRules> {
     if !message.issuer_rules {
         return Ok(None);
@@ -446,8 +446,8 @@ fn keys_of(keys: &[Vec<u8>]) -> Result<Vec<PublicKeyDigest>, InvalidRules> {
         .collect()
 }
 
-/// Requests a renewal if the node's record has another role than its certificate. A Waxseal node
-/// cannot become a manager of a stock cluster, whose Raft protocol it does not support.
+/// Requests a renewal if the role in the node's record differs from its certificate. A Waxseal node
+/// can't become a manager in a stock swarm because it doesn't support that Raft protocol.
 async fn follow_role(context: &AgentContext, channel: &ManagerChannel, node: &Node) {
     let Some(identity) = context.tls.identity() else {
         return;
@@ -458,12 +458,12 @@ async fn follow_role(context: &AgentContext, channel: &ManagerChannel, node: &No
     let refused = promoted && identity.role == Role::Worker && is_stock(channel).await;
     note_ignored(context, IGNORED_ROLE, refused);
     if recorded != identity.role && !refused {
-        info!(role = recorded.ou(), "this node has another role now");
+        info!(role = recorded.ou(), "this node's role has changed");
         context.renew.notify_one();
     }
 }
 
-/// Returns true for a stock manager, which does not implement our `Hello`.
+/// Returns true for a stock manager, which doesn't implement Waxseal's `Hello`.
 async fn is_stock(channel: &ManagerChannel) -> bool {
     let mut hello = channel.hello();
     let answer = call_with_timeout(HelloRequest::default(), |request| hello.greet(request)).await;
@@ -479,7 +479,7 @@ fn follow_node(context: &AgentContext, node: Node) {
         .send_modify(|status| status.node = Some(Arc::new(node)));
 }
 
-/// Uses a new trust bundle if it covers this node's own certificate.
+/// Switches to a new trust bundle if this node's certificate chains to it.
 async fn follow_root(context: &AgentContext, pem: &[u8]) -> Result<(), SessionEnd> {
     let trust = match TrustBundle::from_pem(pem, context.now()) {
         Ok(trust) => trust,
@@ -490,13 +490,13 @@ async fn follow_root(context: &AgentContext, pem: &[u8]) -> Result<(), SessionEn
         }
     };
     if let Err(error) = context.check_own_certificate(&trust) {
-        warn!(%error, "the manager sent a root certificate that does not cover this node's own");
+        warn!(%error, "the manager sent a root certificate that this node's certificate does not chain to");
         note_ignored(context, IGNORED_ROOT, true);
         return Ok(());
     }
     note_ignored(context, IGNORED_ROOT, false);
     if let Err(error) = context.store.save_trust(&trust).await {
-        warn!(%error, "cannot keep the cluster's new root certificate, using the old one");
+        warn!(%error, "failed to save the cluster's new root certificate, keeping the old root");
         return Ok(());
     }
     info!(digest = %trust.digest(), "the cluster's root certificate changed");
@@ -518,7 +518,7 @@ fn note_ignored(context: &AgentContext, what: &'static str, ignored: bool) {
     });
 }
 
-/// Sends a heartbeat at once, and then at the interval in each answer.
+/// Sends a heartbeat immediately, then at the interval specified in each response.
 async fn send_heartbeats(
     channel: &ManagerChannel,
     session_id: &str,
@@ -565,10 +565,10 @@ async fn follow_assignments(
         context.assigned.send_replace(Some(set.clone()));
         assigned.send_replace(Some(context.containers.take(set)));
     }
-    Err(SessionEnd::Ended("the assignments"))
+    Err(SessionEnd::Ended("the assignment stream"))
 }
 
-/// Completes when this node's description has changed.
+/// Waits until this node's description changes.
 async fn description_changes(context: &AgentContext, sent: &NodeDescription) {
     let mut declared = context.facts.declared.clone();
     let mut engine = context.containers.status();
@@ -581,7 +581,7 @@ async fn description_changes(context: &AgentContext, sent: &NodeDescription) {
         };
         tokio::select! {
             Ok(()) = engine_changes => {}
-            // Changes by the operator are sent at once.
+            // Send the operator's changes immediately.
             Ok(()) = declared.changed() => {}
             () = time::sleep(DESCRIPTION_CHECK_INTERVAL) => {}
         }
@@ -623,8 +623,8 @@ mod tests {
         ] {
             assert_eq!(rules_of(&lists), Err(InvalidRules));
         }
-        // Without the `issuer_rules` flag the lists are ignored; this does not mean that all
-        // issuers are accepted.
+        // Without the `issuer_rules` flag, the lists are ignored. That isn't the same as accepting
+        // all issuers.
         let silent = SessionMessage {
             issuer_rules: false,
             ..message(&[key(1)], &[])

@@ -20,8 +20,8 @@ use waxseal_cluster::{
 
 use waxseal_native::UserPolicy;
 
-/// Plugins that a scheduler requires before it places a task: the predefined networks, and the log
-/// drivers that are replaced by a native task's own log.
+/// Plugins that a scheduler requires before placing a task: the predefined networks, and the log
+/// drivers that a native task's built-in log replaces.
 const STOCK_PLUGINS: &[(&str, &str)] = &[
     ("Log", "json-file"),
     ("Log", "local"),
@@ -30,42 +30,42 @@ const STOCK_PLUGINS: &[(&str, &str)] = &[
     ("Network", "null"),
 ];
 
-/// Operator's settings for this node, which may change while the daemon runs.
+/// The operator's settings for this node, which can change while the daemon is running.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct NodeSettings {
-    /// `--label` of the daemon.
+    /// The daemon's `--label` values.
     pub labels: BTreeMap<String, String>,
-    /// `--node-generic-resource` of the daemon.
+    /// The daemon's `--node-generic-resource` values.
     pub generic_resources: Vec<GenericResource>,
 }
 
-/// Facts about this host and daemon.
+/// Information about this host and daemon.
 #[derive(Clone, Debug)]
 pub struct HostFacts {
-    /// The host's name.
+    /// The hostname.
     pub hostname: String,
     /// The version that the daemon reports.
     pub engine_version: String,
-    /// The operator's settings; changes are sent to managers.
+    /// The operator's settings. Changes are sent to the managers.
     pub declared: watch::Receiver<NodeSettings>,
-    /// The users that native tasks may have on this node.
+    /// The users that native tasks may run as on this node.
     pub native_tasks: UserPolicy,
-    /// True if CPU, memory and pid limits of native tasks are enforced.
+    /// Whether CPU, memory, and PID limits are enforced for native tasks.
     pub limits: bool,
-    /// True if the daemon is root, which can change the files of running tasks.
+    /// Whether the daemon runs as root, which is required to update files in running tasks.
     pub is_root: bool,
     /// The feature level that this binary supports as a manager.
     pub feature_level: u32,
-    /// Processors, in billionths of a CPU.
+    /// CPU capacity, in billionths of a CPU.
     pub nano_cpus: i64,
     /// The host's memory, in bytes.
     pub memory_bytes: i64,
-    /// The kernel's name of the architecture, such as `x86_64`.
+    /// The architecture as reported by the kernel, such as `x86_64`.
     pub architecture: String,
 }
 
 impl HostFacts {
-    /// Reads the facts of this host.
+    /// Collects the information for this host.
     pub fn read(
         engine_version: impl Into<String>,
         declared: watch::Receiver<NodeSettings>,
@@ -93,8 +93,8 @@ impl HostFacts {
         }
     }
 
-    /// Returns the description, with the issuer and trust of the current identity, and what the
-    /// Docker Engine of this host adds: labels, resources, plugins and its version.
+    /// Builds the node description. It includes the current issuer and trust bundle, plus the
+    /// labels, resources, plugins, and version of this host's Docker Engine.
     pub(crate) fn describe(
         &self,
         tls: &LiveTls,
@@ -132,7 +132,7 @@ impl HostFacts {
         }
     }
 
-    /// Sorted by type and name, as engines send them.
+    /// Returns the plugins sorted by type and name, as Docker Engine sends them.
     fn plugins(&self, dockerd: Option<&EngineDescription>) -> Vec<PluginDescription> {
         let limits = self.limits.then_some((PLUGIN_TYPE, PLUGIN_LIMITS));
         let versions = self.is_root.then_some((PLUGIN_TYPE, PLUGIN_VERSIONS));
@@ -158,8 +158,8 @@ impl HostFacts {
     }
 }
 
-/// Generic resources of this node. Those of a kind that the daemon names are not taken from the engine
-/// as well, which would count them twice.
+/// Merges the daemon's generic resources with the engine's. If both declare the same kind, the
+/// engine's are ignored so that they aren't counted twice.
 fn with_those_of(
     engine: Option<&NodeDescription>,
     declared: Vec<GenericResource>,
@@ -182,7 +182,7 @@ fn kind(resource: &GenericResource) -> &str {
     }
 }
 
-/// `MemTotal` of /proc/meminfo, in bytes.
+/// Parses `MemTotal` from /proc/meminfo and returns it in bytes.
 fn total_memory(meminfo: &str) -> Option<i64> {
     let line = meminfo
         .lines()

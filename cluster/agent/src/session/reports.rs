@@ -17,13 +17,12 @@ use waxseal_wire::{
 
 use crate::identity::certificate::call_with_timeout;
 
-/// Statuses in one call; even with error texts far below the message limit.
+/// Maximum statuses per call. Even with error messages, this is far below the message size limit.
 const BATCH_SIZE: usize = 256;
-/// Delay before a call, so that statuses in quick succession are sent together.
+/// Delay before each call so that statuses in quick succession are sent together.
 const COALESCE_DELAY: Duration = Duration::from_millis(20);
 
-/// The last status of each task that is running or has ended here, and the set of those that are
-/// not yet sent.
+/// The latest status of each running or finished task on this node, and which are still unsent.
 #[derive(Default)]
 pub(crate) struct Reports {
     kept: Mutex<Kept>,
@@ -34,12 +33,12 @@ pub(crate) struct Reports {
 struct Kept {
     last: BTreeMap<String, TaskStatus>,
     unsent: BTreeSet<String>,
-    /// What is known of the changes of each task's files.
+    /// The latest report on each task's file updates.
     versions: BTreeMap<String, VersionReport>,
 }
 
 impl StatusReceiver for Reports {
-    /// Records a task's status; an earlier state than the last one is ignored.
+    /// Records a task's status, unless its state is earlier than the last recorded state.
     fn report(&self, task_id: &str, status: TaskStatus) {
         let mut kept = self.kept.lock();
         if kept
@@ -65,7 +64,7 @@ impl StatusReceiver for Reports {
 }
 
 impl Reports {
-    /// Records the report about a task's files without sending it. It goes with the next status.
+    /// Records a report on a task's files, to be sent with the task's next status.
     pub(crate) fn set_versions(&self, task_id: &str, report: Option<VersionReport>) {
         let versions = &mut self.kept.lock().versions;
         match report {
@@ -74,28 +73,27 @@ impl Reports {
         };
     }
 
-    /// Records the report about a task's files, and sends it with the task's last status.
+    /// Records a report on a task's files and sends it with the task's latest status.
     pub(crate) fn report_versions(&self, task_id: &str, report: VersionReport) {
         self.set_versions(task_id, Some(report));
         self.kept.lock().unsent.insert(task_id.to_owned());
         self.changed.notify_one();
     }
 
-    /// The last status of a task.
     pub(crate) fn last(&self, task_id: &str) -> Option<TaskStatus> {
         self.kept.lock().last.get(task_id).cloned()
     }
 
-    /// The last status of each task.
+    /// Returns the latest status of each task.
     pub(crate) fn all(&self) -> BTreeMap<String, TaskStatus> {
         self.kept.lock().last.clone()
     }
 
-    /// Sends all statuses, since the manager of a new session may have missed some, and then each
-    /// new one.
+    /// Resends all statuses in case the new session's manager missed some, then sends each new
+    /// status as it arrives.
     ///
     /// # Errors
-    /// The first error other than `NotFound`. Unsent statuses are kept.
+    /// Returns the first error other than `NotFound`. Unsent statuses are kept.
     pub(crate) async fn send_all(
         &self,
         channel: &ManagerChannel,
@@ -114,7 +112,7 @@ impl Reports {
             match call_with_timeout(request, |request| dispatcher.update_task_status(request)).await
             {
                 Ok(_) => {}
-                // The manager no longer knows the task, so its status does not matter.
+                // The task no longer exists on the manager, so its status doesn't matter.
                 Err(status) if status.code() == Code::NotFound => {}
                 Err(status) => return Err(status),
             }

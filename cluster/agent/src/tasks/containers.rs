@@ -1,5 +1,5 @@
-//! What passes between the cluster and the gate, behind which the host's Docker Engine runs this
-//! node's containers.
+//! Connects the agent to the gate, through which the host's Docker Engine runs this node's
+//! containers.
 
 use std::sync::Arc;
 
@@ -16,7 +16,7 @@ pub(crate) struct Containers {
     pub(crate) native: Arc<dyn Executor>,
 }
 
-/// Lets the gate ask a manager for as long as a session lasts.
+/// Gives the gate access to a manager for the duration of a session.
 pub(crate) struct ManagerLease<'a>(&'a Containers);
 
 impl Drop for ManagerLease<'_> {
@@ -28,7 +28,7 @@ impl Drop for ManagerLease<'_> {
 }
 
 impl Containers {
-    /// Returns true if the gate takes this task, and not the executor of native ones.
+    /// Returns true if this task goes to the gate rather than the native executor.
     pub(crate) fn is_container(&self, task: &Task) -> bool {
         let spec = task.spec.as_ref();
         let container = spec.and_then(|spec| spec.container.as_ref());
@@ -36,13 +36,13 @@ impl Containers {
         self.gate.is_some() && !is_native
     }
 
-    /// The engine's description; `None` while no engine runs containers.
+    /// Returns the engine's description, or `None` if no engine is running containers.
     pub(crate) fn description(&self) -> Option<Arc<NodeDescription>> {
         let gate = self.gate.as_ref()?;
         gate.status().borrow().description.clone()
     }
 
-    /// What is known of the engine, and its changes.
+    /// Subscribes to the engine's status.
     pub(crate) fn status(&self) -> Option<watch::Receiver<EngineStatus>> {
         self.gate.as_ref().map(|gate| gate.status())
     }
@@ -54,7 +54,8 @@ impl Containers {
         ManagerLease(self)
     }
 
-    /// Passes on what a message says about networks. Returns false if nobody here has use for it.
+    /// Forwards a message's network settings to the gate. Returns false if it has network keys but
+    /// this node has no gate.
     pub(crate) fn follow(&self, message: &mut SessionMessage) -> bool {
         let keys = std::mem::take(&mut message.network_bootstrap_keys);
         match (&self.gate, &message.node) {
@@ -65,7 +66,7 @@ impl Containers {
         true
     }
 
-    /// Passes the containers on, and returns the native tasks.
+    /// Passes the container tasks to the gate and returns the native tasks.
     pub(crate) fn take(&self, set: &AssignedSet) -> AssignedSet {
         let Some(gate) = &self.gate else {
             return set.clone();
@@ -74,7 +75,7 @@ impl Containers {
         set.part(|task| !self.is_container(task))
     }
 
-    /// Asks the engine for the state of a container.
+    /// Queries the engine for a container's state.
     pub(crate) async fn state(&self, container: &str) -> Result<ContainerState, EngineCallError> {
         match &self.gate {
             Some(gate) => gate.container_state(container).await,
@@ -82,7 +83,8 @@ impl Containers {
         }
     }
 
-    /// Ends all containers, as the node was removed from its cluster. Returns false if it had none.
+    /// Stops all containers after the node is removed from its cluster. Returns false if there were
+    /// none.
     pub(crate) fn end_all(&self) -> bool {
         self.gate.as_ref().is_some_and(|gate| gate.end_all())
     }

@@ -1,4 +1,4 @@
-//! The interface between the worker and the executor that runs tasks.
+//! The interface between the worker and the task executor.
 
 use std::io;
 
@@ -12,54 +12,52 @@ use waxseal_native::{
     is_native_image,
 };
 
-/// Runs tasks, and keeps them and their logs across restarts of the daemon.
+/// Runs tasks and preserves them and their logs across daemon restarts.
 pub trait Executor: Send + Sync {
-    /// Returns true if this executor runs tasks of this image.
+    /// Returns true if this executor runs tasks with this image.
     fn runs_image(&self, image: &str) -> bool;
 
-    /// Checks whether the task could start here, as [`Executor::launch`] does before it starts
-    /// anything.
+    /// Runs the checks that [`Executor::launch`] performs, without starting anything.
     ///
     /// # Errors
-    /// Mostly `Rejected`.
+    /// Usually returns `Rejected`.
     fn check(&self, launch: &TaskLaunch) -> Result<(), LaunchError>;
 
-    /// Starts a task, which is running when this completes.
+    /// Starts a task. The task is running when the future completes.
     ///
     /// # Errors
-    /// [`LaunchError`], which distinguishes REJECTED from FAILED.
+    /// Returns a [`LaunchError`], which distinguishes REJECTED from FAILED.
     fn launch(&self, launch: TaskLaunch) -> BoxFuture<'_, Result<Box<dyn Execution>, LaunchError>>;
 
-    /// Returns the tasks of earlier daemons by id, running or ended.
+    /// Returns the running and finished tasks left by earlier daemon processes, with their IDs.
     ///
     /// # Errors
-    /// If the records cannot be read.
+    /// Fails if the records can't be read.
     fn adopt(&self) -> BoxFuture<'_, io::Result<Vec<(String, Found)>>>;
 
-    /// Restores the limits of a task of an earlier daemon.
+    /// Reapplies the resource limits of a task that an earlier daemon process started.
     ///
     /// # Errors
-    /// If the limits cannot be set.
+    /// Fails if the limits can't be set.
     fn restore_limits<'a>(&'a self, _task: &'a Task) -> BoxFuture<'a, io::Result<()>> {
         Box::pin(std::future::ready(Ok(())))
     }
 
-    /// The main process of a task that runs here.
+    /// Returns the main process of a task that is running on this node.
     fn process(&self, _task_id: &str) -> Option<RunningProcess> {
         None
     }
 
-    /// Deletes a task's records and logs, and ends the task if it is still running. Unknown ids are
-    /// ignored.
+    /// Deletes a task's records and logs, first stopping it if needed. Unknown IDs are ignored.
     ///
     /// # Errors
-    /// If something could not be removed.
+    /// Fails if anything can't be removed.
     fn remove<'a>(&'a self, task_id: &'a str) -> BoxFuture<'a, io::Result<()>>;
 
     /// Reads a task's log, oldest record first. An error in the channel marks a gap.
     ///
     /// # Errors
-    /// `NotFound` if the task has no log.
+    /// Returns `NotFound` if the task has no log.
     fn logs(
         &self,
         task_id: &str,
@@ -72,30 +70,30 @@ pub trait Executor: Send + Sync {
     }
 }
 
-/// A task of an earlier daemon.
+/// A task left by an earlier daemon process.
 pub enum Found {
-    /// It is still running.
+    /// The task is still running.
     Running(Box<dyn Execution>),
-    /// It has ended.
+    /// The task has exited.
     Ended(Exit),
 }
 
-/// A running task. Dropping it does not affect the task.
+/// A handle to a running task. Dropping the handle doesn't affect the task.
 pub trait Execution: Send + Sync {
-    /// Pid of the main process in the host's pid namespace.
+    /// Returns the main process's PID in the host's PID namespace.
     fn pid(&self) -> u32;
 
-    /// Waits until the task ends; may be called again afterwards.
+    /// Waits for the task to exit. Can be called more than once.
     fn wait(&self) -> BoxFuture<'_, Exit>;
 
-    /// Sends the task's own stop signal, and SIGKILL after its own grace period. Does not wait
-    /// until the task ends.
+    /// Sends the task's stop signal, followed by SIGKILL after its grace period. Doesn't wait for
+    /// the task to exit.
     ///
     /// # Errors
-    /// If the task's shim cannot be reached.
+    /// Fails if the task's shim is unreachable.
     fn stop(&self) -> BoxFuture<'_, io::Result<()>>;
 
-    /// Missing protections of this task, one sentence each.
+    /// Returns one sentence for each protection that this task lacks.
     fn notes(&self) -> &[String] {
         &[]
     }

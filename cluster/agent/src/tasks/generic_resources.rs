@@ -1,5 +1,5 @@
-//! Generic resources: those that this node offers, and the environment variables of tasks that use
-//! them.
+//! Parses the generic resources that this node offers, and builds the environment variables for
+//! tasks that use them.
 
 use std::collections::BTreeMap;
 
@@ -9,31 +9,31 @@ use waxseal_cluster::objects::{
     generic_resources::{discrete, named},
 };
 
-/// Prefix of the environment variables, as in engines; the kind follows.
+/// Environment variable prefix, as in Docker Engine. The resource kind is appended.
 const ENV_PREFIX: &str = "DOCKER_RESOURCE_";
 
 /// An invalid `--node-generic-resource` setting.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum GenericResourceError {
-    /// The setting is not a kind and a value, or has a control character.
+    /// The setting isn't in `KIND=VALUE` form or contains a control character.
     #[error("invalid node-generic-resource format `{0}` expected `name=value`")]
     Format(String),
     /// The number is negative.
     #[error("could not parse GenericResource: cannot ask for negative resource {0}")]
     Negative(String),
-    /// A kind has a number together with names or other numbers.
+    /// A kind has a number combined with names or other numbers.
     #[error("could not parse GenericResource: mixed discrete and named resources of kind {0}")]
     Mixed(String),
-    /// The same name is given twice; an engine would assign it to two tasks.
-    #[error("could not parse GenericResource: {0} is given twice")]
+    /// The same name appears twice. Docker Engine would assign it to two tasks.
+    #[error("could not parse GenericResource: {0} is specified twice")]
     Twice(String),
 }
 
-/// Parses settings like dockerd: `KIND=NUMBER` once, or `KIND=NAME` for each name.
+/// Parses settings as dockerd does: either one `KIND=NUMBER`, or one `KIND=NAME` per name.
 ///
 /// # Errors
-/// The first [`GenericResourceError`].
+/// Returns the first [`GenericResourceError`] found.
 pub fn parse_generic_resources(
     settings: &[String],
 ) -> Result<Vec<GenericResource>, GenericResourceError> {
@@ -70,8 +70,8 @@ pub fn parse_generic_resources(
     Ok(offered)
 }
 
-/// Returns the environment variables for the resources assigned to a task: a number, or names
-/// separated by commas.
+/// Returns the environment variables for a task's assigned resources. Each value is a number or a
+/// comma-separated list of names.
 pub(crate) fn environment(task: &Task) -> Vec<String> {
     let mut kinds: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for given in &task.assigned_generic_resources {

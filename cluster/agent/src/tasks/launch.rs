@@ -12,32 +12,32 @@ use waxseal_wire::assignments::{AssignedSet, Payload};
 
 use crate::tasks::{generic_resources, templates::Expander};
 
-/// Log drivers that are replaced by a native task's own log.
+/// Log drivers that a native task's built-in log replaces.
 const LOG_DRIVERS: &[&str] = &["", "json-file", "local"];
 
-/// An assigned task cannot be started.
+/// The reason that an assigned task can't be started.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum SpecError {
-    /// This node does not support the specification: REJECTED.
+    /// This node doesn't support the spec, so the task is REJECTED.
     #[error("{0}")]
     Rejected(String),
-    /// A secret or config is missing: FAILED.
+    /// A secret or config is missing, so the task is FAILED.
     #[error("{0}")]
     Failed(String),
 }
 
-/// Names of the node that runs the task.
+/// Identifies the node that runs the task.
 pub(crate) struct NodeNames<'a> {
     pub(crate) node_id: &'a str,
     pub(crate) hostname: &'a str,
-    /// The kernel's name of the architecture.
+    /// The architecture as reported by the kernel.
     pub(crate) architecture: &'a str,
 }
 
-/// Returns the parameters to start `task`, secrets and configs included.
+/// Returns the launch parameters for `task`, including its secrets and configs.
 ///
 /// # Errors
-/// [`SpecError`] with a text for the user who created the service.
+/// Returns a [`SpecError`] with a message for the user who created the service.
 pub(crate) fn launch_of(
     task: &Task,
     set: &AssignedSet,
@@ -47,15 +47,15 @@ pub(crate) fn launch_of(
     let rejected = |reason: String| Err(SpecError::Rejected(reason));
     let Some(spec) = task.spec.as_ref().and_then(|spec| spec.container.as_ref()) else {
         return rejected(
-            "the task has no container part, and nothing else runs here; create the service with \
-             an image"
+            "the task has no container spec, which this node requires; create the service with an \
+             image"
                 .to_owned(),
         );
     };
     if !runs_image(&spec.image) {
         return rejected(format!(
-            "this node runs only the image `host`, not `{}`; keep the service off it with \
-             `--constraint-add node.id!={}`",
+            "this node can run only the `host` image, not `{}`; keep the service off this node \
+             with `--constraint-add node.id!={}`",
             spec.image, node.node_id
         ));
     }
@@ -63,14 +63,14 @@ pub(crate) fn launch_of(
     let log_driver = driver.map_or("", |driver| driver.name.as_str());
     if !LOG_DRIVERS.contains(&log_driver) {
         return rejected(format!(
-            "native tasks keep their own logs and do not support the log driver \
-             `{log_driver}`; update the service with `--log-driver json-file`"
+            "native tasks keep their own logs and do not support the log driver `{log_driver}`; \
+             update the service with `--log-driver json-file`"
         ));
     }
     if driver.is_some_and(|driver| !driver.options.is_empty()) {
         return rejected(
-            "native tasks keep their own logs, which have a fixed size limit, and take no \
-             `--log-opt`; update the service with `--log-driver json-file` and without it"
+            "native tasks keep their own logs with a fixed size limit and do not support \
+             `--log-opt`; update the service with `--log-driver json-file` and no `--log-opt`"
                 .to_owned(),
         );
     }
@@ -78,7 +78,8 @@ pub(crate) fn launch_of(
     let expander = Expander::new(task, set, node);
     let mut spec = expander.container(spec)?;
     let files = files_of_spec(task, &spec, set, &expander)?;
-    // After the payloads, whose templates cannot read it, as on an engine.
+    // Add these after expanding the payloads so that templates can't read them, as in Docker
+    // Engine.
     spec.env.extend(generic_resources::environment(task));
     Ok(TaskLaunch {
         task_id: task.id.clone(),
@@ -91,10 +92,10 @@ pub(crate) fn launch_of(
     })
 }
 
-/// Returns what is now to be in the files of a running task, templates expanded.
+/// Returns the new contents for a running task's files, with templates expanded.
 ///
 /// # Errors
-/// [`SpecError`], as for a task that starts.
+/// Returns the same [`SpecError`] as when starting a task.
 pub(crate) fn updated_files(
     task: &Task,
     set: &AssignedSet,
@@ -123,7 +124,7 @@ pub(crate) fn updated_files(
                 .map_err(|error| SpecError::Rejected(error.to_string()))?;
             Ok(updated)
         }
-        // An engine has one file for all references to the same object.
+        // Docker Engine uses a single file for all references to the same object.
         FilesOf::Container => {
             let mut seen = BTreeSet::new();
             Ok(updated
@@ -134,7 +135,7 @@ pub(crate) fn updated_files(
     }
 }
 
-/// Returns the task's network; the host's if it has none.
+/// Returns the task's network, defaulting to the host network.
 fn network_of(attachments: &[NetworkAttachment]) -> Result<Network, SpecError> {
     let mut network = None;
     for attachment in attachments {
@@ -152,14 +153,14 @@ fn network_of(attachments: &[NetworkAttachment]) -> Result<Network, SpecError> {
             ("none" | "null", _) => Network::None,
             _ => {
                 return Err(SpecError::Rejected(format!(
-                    "native tasks use the networks `host` and `none` only, not `{name}`; update \
-                     the service with `--network-rm {name} --network-add host`"
+                    "native tasks support only the `host` and `none` networks, not `{name}`; \
+                     update the service with `--network-rm {name} --network-add host`"
                 )));
             }
         };
         if network.is_some_and(|other| other != this) {
             return Err(SpecError::Rejected(
-                "a task cannot be on the networks `host` and `none` at once; remove one of them"
+                "a task cannot use both the `host` and `none` networks; remove one of them"
                     .to_owned(),
             ));
         }
@@ -202,29 +203,29 @@ fn file(
     expander: &Expander<'_>,
 ) -> Result<TaskFile, SpecError> {
     let rejected = |reason: String| SpecError::Rejected(format!("{kind} `{name}`: {reason}"));
-    let target = target.ok_or_else(|| {
-        rejected("it has no file target; give it one with `target=NAME`".to_owned())
-    })?;
+    let target = target
+        .ok_or_else(|| rejected("no file target is set; add one with `target=NAME`".to_owned()))?;
     let number = |what: &str, text: &str| {
         text.parse::<u32>().map_err(|_| {
             rejected(format!(
-                "{what} `{text}` is not a number; give it as a decimal number"
+                "{what} `{text}` is not a number; specify a decimal number"
             ))
         })
     };
-    // A missing secret is the manager's fault, not the service's. The text is the engine's.
+    // A missing secret is the manager's fault, not the service's. The wording matches Docker
+    // Engine.
     let payload = payload.ok_or_else(|| {
         SpecError::Failed(format!(
-            "unable to get {kind} from {kind} store: {kind} `{name}` did not come with the task; \
-             see that it still exists with `docker {kind} ls`"
+            "unable to get {kind} from {kind} store: {kind} `{name}` was not sent with the task; \
+             check that it still exists with `docker {kind} ls`"
         ))
     })?;
     Ok(TaskFile {
         path: target_path(kind, &target.name)
             .map_err(|error| rejected(error.to_string()))?
             .into(),
-        uid: number("its uid", &target.uid)?,
-        gid: number("its gid", &target.gid)?,
+        uid: number("uid", &target.uid)?,
+        gid: number("gid", &target.gid)?,
         mode: target.mode,
         data: expander.payload(kind, name, payload, container)?,
     })

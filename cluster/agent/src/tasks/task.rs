@@ -1,7 +1,7 @@
-//! Starts, supervises, stops and removes one task.
+//! Starts, supervises, stops, and removes a single task.
 //!
-//! The worker moves a task towards its desired state and never back. Only the manager decides
-//! whether a new task replaces it.
+//! The worker moves a task toward its desired state and never backward. Only the manager decides
+//! whether to replace it with a new task.
 
 use std::{sync::Arc, time::Duration};
 
@@ -28,22 +28,22 @@ use crate::{
 /// Interval between attempts after a local failure.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Attempts to delete a task's records when the node leaves its cluster.
+/// Number of attempts to delete a task's records when the node leaves its cluster.
 const LEAVE_ATTEMPTS: u32 = 5;
-/// Time limit after the grace period when the node leaves its cluster: SIGKILL was sent, and a
-/// process that is stuck in the kernel may never end.
+/// How long to wait past the grace period when the node leaves its cluster. SIGKILL has been sent
+/// by then, but a process that is stuck in the kernel may never exit.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Default grace period, as in the engine.
+/// Default grace period, matching Docker Engine.
 const DEFAULT_GRACE: Duration = Duration::from_secs(10);
-/// Assumed grace period of a task of an earlier daemon, of which only the shim knows the real one.
+/// Grace period assumed for an adopted task whose real grace period is known only to its shim.
 const UNKNOWN_GRACE: Duration = Duration::from_secs(120);
 
-/// The manager's request for a task.
+/// The manager's intent for a task.
 #[derive(Clone)]
 pub(crate) enum Wanted {
     /// The task is assigned, with a desired state.
     Assigned(Arc<Task>),
-    /// The task is no longer assigned: stop it and delete its records.
+    /// The task is no longer assigned, so it must be stopped and its records deleted.
     Removed,
 }
 
@@ -66,28 +66,28 @@ pub(crate) struct TaskDriver {
     pub(crate) task: Arc<Task>,
     pub(crate) wanted: watch::Receiver<Wanted>,
     pub(crate) assigned: watch::Receiver<Option<AssignedSet>>,
-    /// The task, if an earlier daemon started it.
+    /// The existing task, if an earlier daemon process started it.
     pub(crate) found: Option<Found>,
-    /// Cancelled when the node leaves its cluster, which limits the time for stopping tasks.
+    /// Canceled when the node leaves its cluster, which limits how long tasks have to stop.
     pub(crate) leaving: CancellationToken,
 }
 
-/// A task was not started: the state and the error to report.
+/// The state and error to report for a task that didn't start.
 struct NotStarted {
     state: TaskState,
-    /// The step that failed, in the engine's words.
+    /// The step that failed, using Docker Engine's wording.
     message: &'static str,
     error: String,
 }
 
 impl TaskDriver {
-    /// Runs the task, and deletes it once it is no longer assigned.
+    /// Runs the task and deletes it once it is no longer assigned.
     ///
     /// # Errors
-    /// When the node leaves: the reason why the task could not be removed.
+    /// If the node is leaving, returns the reason that the task couldn't be removed.
     pub(crate) async fn run(mut self) -> Result<(), String> {
         self.run_to_end().await;
-        // The worker drops the sender only when it ends itself; then the task keeps running.
+        // The sender is dropped only when the worker stops, in which case the task keeps running.
         if self
             .wanted
             .wait_for(|wanted| matches!(wanted, Wanted::Removed))
@@ -101,7 +101,8 @@ impl TaskDriver {
         removed
     }
 
-    /// Retries until it succeeds, or [`LEAVE_ATTEMPTS`] times when the node leaves.
+    /// Removes the task, retrying forever or, if the node is leaving, up to [`LEAVE_ATTEMPTS`]
+    /// times.
     async fn remove(&self) -> Result<(), String> {
         let mut attempts = 0;
         while let Err(error) = self.context.executor.remove(&self.task.id).await {
@@ -109,7 +110,7 @@ impl TaskDriver {
             if self.leaving.is_cancelled() && attempts >= LEAVE_ATTEMPTS {
                 return Err(error.to_string());
             }
-            warn!(task = %self.task.id, %error, "cannot delete a task's records, trying again");
+            warn!(task = %self.task.id, %error, "failed to delete a task's records, retrying");
             time::sleep(RETRY_INTERVAL).await;
         }
         Ok(())
@@ -125,7 +126,7 @@ impl TaskDriver {
             Some(Found::Running(execution)) => {
                 running_since = self.known_running_since();
                 if let Err(error) = self.context.executor.restore_limits(&self.task).await {
-                    warn!(task = %self.task.id, %error, "the limits of a running task could not be restored");
+                    warn!(task = %self.task.id, %error, "failed to restore a running task's limits");
                 }
                 execution
             }
@@ -145,7 +146,7 @@ impl TaskDriver {
         self.supervise(execution.as_ref(), running_since).await;
     }
 
-    /// The start time known to managers. A new daemon does not change it.
+    /// Returns the start time that the managers recorded, so that a daemon restart preserves it.
     fn known_running_since(&self) -> Option<Timestamp> {
         let known = self.task.status.as_ref()?;
         match known.state() {
@@ -154,9 +155,9 @@ impl TaskDriver {
         }
     }
 
-    /// Starts a task, or ends it if it must not run.
+    /// Starts the task, or marks it as finished if it must not run.
     async fn start(&mut self) -> Result<Option<Box<dyn Execution>>, NotStarted> {
-        // 1. A task that managers have already seen running or ended never runs twice.
+        // 1. Never rerun a task that the managers have already seen running or finished.
         let seen = self
             .task
             .status
@@ -169,24 +170,25 @@ impl TaskDriver {
             return Err(NotStarted {
                 state: TaskState::Failed,
                 message: "started",
-                error: "the task's process is gone, as after a restart of the host".to_owned(),
+                error: "the task's process no longer exists, possibly because the host restarted"
+                    .to_owned(),
             });
         }
         self.report(TaskState::Accepted, "accepted", "", None);
         if self.stopped_before_start() {
             return Ok(None);
         }
-        // 2. Check whether it can run here.
+        // 2. Check whether the task can run on this node.
         self.report(TaskState::Preparing, "preparing", "", None);
         self.launch_parameters("preparing")?;
         self.report(TaskState::Ready, "prepared", "", None);
-        // 3. The manager may request it to be ready first, and to run later.
+        // 3. The manager may ask for the task to be ready now and to run later.
         let decided =
             |wanted: &Wanted| wanted.desired() >= TaskState::Running || wanted.ends_task();
         if self.wanted.wait_for(decided).await.is_err() || self.stopped_before_start() {
             return Ok(None);
         }
-        // 4. Secrets are collected only now, so that copies exist no longer than needed.
+        // 4. Collect secrets as late as possible so that copies exist no longer than necessary.
         let launch = self.launch_parameters("starting")?;
         self.report(TaskState::Starting, "starting", "", None);
         match self.context.executor.launch(launch).await {
@@ -200,7 +202,7 @@ impl TaskDriver {
         }
     }
 
-    /// Reports a task that is stopped before it was started.
+    /// Reports a shutdown and returns true if the task was stopped before it started.
     fn stopped_before_start(&self) -> bool {
         let ends = self.wanted.borrow().ends_task();
         if ends {
@@ -234,7 +236,7 @@ impl TaskDriver {
         Ok(launch)
     }
 
-    /// Waits until a running task ends, and stops it when requested.
+    /// Waits for a running task to exit, stopping it if requested.
     async fn supervise(&mut self, execution: &dyn Execution, running_since: Option<Timestamp>) {
         let pid = i32::try_from(execution.pid()).unwrap_or(0);
         let _running = Running::count(&self.context);
@@ -258,14 +260,14 @@ impl TaskDriver {
             None => tokio::select! {
                 exit = execution.wait() => exit,
                 never = stop_with_retries(execution, &self.task.id) => match never {},
-                // `remove` then kills the rest, and reports if that fails.
+                // `remove` then kills whatever is left and reports any failure.
                 () = self.leave_deadline() => return,
             },
         };
         self.report_exit(pid, &exit, stopped);
     }
 
-    /// Completes when the node is leaving and the task's grace period is over.
+    /// Waits until the node is leaving and the task's grace period is over.
     async fn leave_deadline(&self) {
         self.leaving.cancelled().await;
         let spec = self.task.spec.as_ref();
@@ -295,7 +297,7 @@ impl TaskDriver {
         self.report(state, message, &error, Some(container));
     }
 
-    /// Reports a status that begins now.
+    /// Reports a status with the current time.
     fn report(
         &self,
         state: TaskState,
@@ -334,16 +336,16 @@ impl TaskDriver {
     }
 }
 
-/// Completes when the task must end; fails when the worker has ended.
+/// Waits until the task must stop. Fails if the worker has stopped.
 async fn ends(wanted: &mut watch::Receiver<Wanted>) -> Result<(), watch::error::RecvError> {
     wanted.wait_for(Wanted::ends_task).await.map(drop)
 }
 
-/// The engine's text for an exit code, with more details if known.
+/// Formats an exit code with Docker Engine's wording, plus any known details.
 fn exit_error(exit: &Exit) -> String {
     let mut text = format!("task: non-zero exit ({})", exit.code);
     if exit.oom {
-        text.push_str(": out of memory; raise the service's --limit-memory");
+        text.push_str(": out of memory; increase the service's --limit-memory");
     }
     if let Some(message) = &exit.message {
         text.push_str(": ");
@@ -371,13 +373,13 @@ fn not_launched(message: &'static str, error: &LaunchError) -> NotStarted {
 
 async fn stop_with_retries(execution: &dyn Execution, task_id: &str) -> std::convert::Infallible {
     while let Err(error) = execution.stop().await {
-        warn!(task = task_id, %error, "cannot stop a task, trying again");
+        warn!(task = task_id, %error, "failed to stop a task, retrying");
         time::sleep(RETRY_INTERVAL).await;
     }
     std::future::pending().await
 }
 
-/// Counts a running task in the agent's status.
+/// A guard that counts a running task in the agent's status.
 struct Running<'s>(&'s AgentContext);
 
 impl Running<'_> {

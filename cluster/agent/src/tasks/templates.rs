@@ -1,8 +1,8 @@
-//! Expands the templates in a task's fields, secrets and configs on the node that runs it.
+//! Expands the templates in a task's fields, secrets, and configs on the node that runs it.
 //!
-//! Fields are expanded first, then payloads, which see the expanded environment, as in engines.
-//! Payloads get only the id of the node, also as in engines, so that a task is the same on every
-//! kind of node.
+//! As in Docker Engine, fields are expanded first, so payloads see the expanded environment.
+//! Payloads can also access only the node's ID and no other node details, so that a task behaves
+//! the same on every kind of node.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +16,6 @@ use zeroize::Zeroizing;
 
 use crate::tasks::launch::{NodeNames, SpecError};
 
-/// Expands the templates of one task.
 pub(crate) struct Expander<'a> {
     task: &'a Task,
     set: &'a AssignedSet,
@@ -45,10 +44,10 @@ impl<'a> Expander<'a> {
         }
     }
 
-    /// Returns the container with its env, hostname and mounts expanded.
+    /// Returns the container spec with its environment, hostname, and mounts expanded.
     ///
     /// # Errors
-    /// [`SpecError::Rejected`] with the name of the field, as in engines.
+    /// Returns [`SpecError::Rejected`] with the field name, as Docker Engine does.
     pub(crate) fn container(&self, spec: &ContainerSpec) -> Result<ContainerSpec, SpecError> {
         let mut expanded = spec.clone();
         for entry in &mut expanded.env {
@@ -82,15 +81,16 @@ impl<'a> Expander<'a> {
             .and_then(|template| template.expand(&names, &NoFiles, MAX_FIELD_BYTES))
             .map_err(|error| rejected(&error))?;
         *text = str::from_utf8(&expanded)
-            .map_err(|_| rejected(&"the result is not UTF-8 text"))?
+            .map_err(|_| rejected(&"the result is not valid UTF-8"))?
             .to_owned();
         Ok(())
     }
 
-    /// Returns a payload as the task sees it. `container` is the expanded one.
+    /// Returns a payload as the task sees it. `container` must already be expanded.
     ///
     /// # Errors
-    /// [`SpecError::Failed`] with the object's name and without its content, as in engines.
+    /// Returns [`SpecError::Failed`] with the object's name but not its data, as Docker Engine
+    /// does.
     pub(crate) fn payload(
         &self,
         kind: Kind,
@@ -130,7 +130,7 @@ impl<'a> Expander<'a> {
         template.expand(&self.names(), files, limit)
     }
 
-    /// The names that templates in payloads may use.
+    /// Returns the values available to payload templates.
     fn names(&self) -> TaskNames<'_> {
         let service = self.task.service_annotations.as_ref();
         TaskNames {
@@ -148,8 +148,8 @@ impl<'a> Expander<'a> {
     }
 }
 
-/// Files and variables that templates in payloads may read: the task's own references, by target,
-/// and its env.
+/// The data that payload templates can read: the task's own secrets and configs, looked up by
+/// target, and its environment.
 struct Files<'a> {
     task_id: &'a str,
     container: &'a ContainerSpec,

@@ -1,5 +1,5 @@
-//! Carries out the managers' orders for the files of running tasks: writes new versions of secrets
-//! and configs and sends the reload signal, or compares the files after a restore.
+//! Carries out the managers' orders for files in running tasks. It writes new versions of secrets
+//! and configs and sends the reload signal, or it checks the files after a restore.
 //!
 //! Each task is handled independently, so a task that hangs doesn't delay the others.
 
@@ -29,11 +29,11 @@ use crate::{
     tasks::launch::{NodeNames, SpecError, updated_files},
 };
 
-/// Limit on the changes that start concurrently, because each needs a thread.
+/// Maximum number of changes that start concurrently. Each change needs its own thread.
 const MAX_CHANGES: usize = 16;
 /// A change that takes longer than this no longer counts toward [`MAX_CHANGES`].
 const SLOW_CHANGE: Duration = Duration::from_millis(250);
-/// Interval between checks of a task that is about to run.
+/// How often to check whether a starting task is running.
 const START_INTERVAL: Duration = Duration::from_millis(200);
 /// Interval between attempts after a failure.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
@@ -42,17 +42,17 @@ const GIVE_UP_TIMEOUT: Duration = Duration::from_secs(15);
 
 type Assignments = watch::Receiver<Option<AssignedSet>>;
 
-/// Why the work on a task's files isn't done.
+/// The reason that a task's files haven't been updated or checked.
 enum Obstacle {
-    /// The task doesn't run yet.
+    /// The task isn't running yet.
     NotStarted,
     /// Nothing can be done until the assignments change.
     Idle,
-    /// Something outside the task prevents it for now, and replacing the task wouldn't help.
+    /// Something outside the task is blocking the work, so replacing the task wouldn't help.
     Blocked(String),
-    /// It failed, and may succeed later.
+    /// The work failed but may succeed later.
     Failed(String),
-    /// It can't succeed in this task.
+    /// The work can never succeed in this task.
     Impossible(String),
 }
 
@@ -66,7 +66,7 @@ impl From<ChangeError> for Obstacle {
     }
 }
 
-/// Follows the orders for all assigned tasks. Never returns.
+/// Carries out the orders for all assigned tasks. Never returns.
 pub(crate) async fn deliver_versions(
     context: Arc<AgentContext>,
     mut assigned: Assignments,
@@ -81,7 +81,7 @@ pub(crate) async fn deliver_versions(
         let tasks = tasks.unwrap_or_default();
         updaters.retain(|id, _| tasks.contains_key(id));
         for (id, task) in tasks {
-            // A daemon that has just started continues from what the managers recorded.
+            // After a restart, resume from the report that the managers recorded.
             let report = report_of(&task).cloned().unwrap_or_default();
             if updaters.contains_key(&id) || report.due(&task).is_none() {
                 continue;
@@ -104,13 +104,13 @@ pub(crate) async fn deliver_versions(
     }
 }
 
-/// Follows the orders for one task, for as long as the task is assigned.
+/// Carries out the orders for one task for as long as the task is assigned.
 struct TaskUpdater {
     context: Arc<AgentContext>,
     permits: Arc<Semaphore>,
     task_id: String,
     report: VersionReport,
-    /// The report that the managers have. A problem that persists is reported only once.
+    /// The last report sent to the managers, so that a persistent problem is reported only once.
     sent: VersionReport,
     /// Held by the thread that works on the files, even after it has timed out.
     files_lock: Arc<Mutex<()>>,
@@ -146,7 +146,7 @@ impl TaskUpdater {
         }
     }
 
-    /// Reports the outcome of an attempt, and returns when to try again.
+    /// Reports the outcome of an attempt and returns the delay before the next attempt.
     fn record(
         &mut self,
         task: &Task,
@@ -166,7 +166,7 @@ impl TaskUpdater {
             Err(Obstacle::Failed(problem) | Obstacle::Impossible(problem)) => (problem, true),
         };
         if impossible && work == FileWork::Check {
-            // Files that can't be read may have newer data.
+            // Unreadable files may contain newer data.
             self.report.record_check(task, |_| UNKNOWN_VERSION);
         } else if !problem.is_empty() {
             self.report.fail(task, problem.clone(), impossible);
@@ -176,7 +176,7 @@ impl TaskUpdater {
             reports.set_versions(&task.id, Some(report));
         } else {
             if !problem.is_empty() {
-                warn!(task = %task.id, problem, "the task keeps its secrets and configs for now");
+                warn!(task = %task.id, problem, "could not update the task's secrets and configs yet");
             }
             self.sent.clone_from(&report);
             reports.report_versions(&task.id, report);
@@ -200,7 +200,7 @@ impl TaskUpdater {
             return Err(Obstacle::Idle);
         }
         if status.state() < TaskState::Starting {
-            // It will start with the ordered versions, and may fail before they are confirmed.
+            // The task will start with the ordered versions but may fail before confirming them.
             self.begin(task);
             return Err(Obstacle::NotStarted);
         }
@@ -208,7 +208,7 @@ impl TaskUpdater {
         let mut data = ordered_data(task, assigned)?;
         let files = files_from(&self.context, task, &data, files_of)?;
         if work == FileWork::Check {
-            // A rollout may have continued after the backup, so the current versions count too.
+            // A rollout may have continued after the backup, so also check the current versions.
             let mut candidates = vec![(files, versions_in(task, &data))];
             data.payloads.retain(|(_, id), _| !id.contains('.'));
             if let Ok(files) = files_from(&self.context, task, &data, files_of) {
@@ -237,13 +237,13 @@ impl TaskUpdater {
             Ok(send_signal(&process, &signal.unwrap_or_default()))
         });
         let signal = writing.await?;
-        info!(task = %task.id, signal, "the task has new versions of its secrets and configs");
+        info!(task = %task.id, signal, "updated the task's secrets and configs");
         self.report
             .confirm(task, timestamp(self.context.now()), signal);
         Ok(())
     }
 
-    /// Makes sure that the managers can trace a failure to this order from now on.
+    /// Records the start of this order so that the managers can attribute later failures to it.
     fn begin(&mut self, task: &Task) {
         self.report.begin(task);
         self.context
@@ -256,7 +256,7 @@ impl TaskUpdater {
         &self,
         work: impl FnOnce() -> Result<T, ChangeError> + Send + 'static,
     ) -> Result<T, Obstacle> {
-        let hung = || Obstacle::Impossible("the task's file system doesn't respond".to_owned());
+        let hung = || Obstacle::Impossible("the task's file system is not responding".to_owned());
         let lock = Arc::clone(&self.files_lock)
             .try_lock_owned()
             .map_err(|_| hung())?;
@@ -276,12 +276,12 @@ impl TaskUpdater {
                 timeout_at(deadline, done).await.map_err(|_| hung())?
             }
         };
-        let panicked = |_| Obstacle::Failed("the change ended unexpectedly".to_owned());
+        let panicked = |_| Obstacle::Failed("the update stopped unexpectedly".to_owned());
         Ok(outcome.map_err(panicked)??)
     }
 }
 
-/// The secrets and configs that a task was sent, once they match its order.
+/// Returns the secrets and configs sent for a task, once they match its order.
 fn ordered_data(task: &Task, assigned: &Assignments) -> Result<AssignedSet, Obstacle> {
     let set = assigned
         .borrow()
@@ -297,7 +297,7 @@ fn ordered_data(task: &Task, assigned: &Assignments) -> Result<AssignedSet, Obst
     }
 }
 
-/// The versions that a task gets from a set, by object ID.
+/// Returns the version of each of the task's objects in `set`, keyed by object ID.
 fn versions_in(task: &Task, set: &AssignedSet) -> HashMap<String, u64> {
     let versions = objects_of(task).filter_map(|(kind, id)| {
         let payload = set.payload(kind, id, &task.id)?;
@@ -306,7 +306,7 @@ fn versions_in(task: &Task, set: &AssignedSet) -> HashMap<String, u64> {
     versions.collect()
 }
 
-/// The content of a task's files, with templates expanded.
+/// Returns the contents of a task's files, with templates expanded.
 fn files_from(
     context: &AgentContext,
     task: &Task,
@@ -331,12 +331,12 @@ fn send_signal(process: &RunningProcess, name: &str) -> String {
     }
     match signal_number(name).map(|number| process.signal_if_handled(number)) {
         Some(Ok(true)) => format!("{name} sent"),
-        Some(Ok(false)) | None => format!("{name} not sent, as the program does not handle it"),
+        Some(Ok(false)) | None => format!("{name} not sent because the program does not handle it"),
         Some(Err(error)) => format!("{name} not sent: {error}"),
     }
 }
 
-/// The main process of a task.
+/// Returns a task's main process.
 async fn process_of(
     context: &AgentContext,
     task: &Task,
@@ -347,7 +347,7 @@ async fn process_of(
         let process = process.filter(|_| status.state() == TaskState::Running);
         return Ok((process.ok_or(Obstacle::NotStarted)?, FilesOf::NativeTask));
     }
-    // An engine reports the container's ID only after its first successful health check.
+    // The engine doesn't report the container's ID until the first successful health check.
     let id = status.container.map(|container| container.container_id);
     let container = id
         .filter(|id| !id.is_empty())

@@ -1,4 +1,4 @@
-//! Reconciles the running tasks with the assigned ones.
+//! Reconciles the running tasks with the assigned tasks.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -20,13 +20,13 @@ use crate::{
     },
 };
 
-/// Interval between requests to the executor for the tasks of earlier daemons.
+/// Interval between attempts to adopt the tasks left by earlier daemon processes.
 const ADOPT_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Owns the tasks of this node.
+/// Manages this node's tasks.
 ///
-/// It does nothing before the first complete set of assignments: a task of an earlier daemon keeps
-/// running until a manager no longer assigns it.
+/// The worker does nothing until it receives the first complete set of assignments, so an adopted
+/// task keeps running until a manager stops assigning it.
 pub(crate) struct Worker {
     context: Arc<AgentContext>,
     assigned: watch::Receiver<Option<AssignedSet>>,
@@ -37,12 +37,12 @@ pub(crate) struct Worker {
     not_removed: Vec<NotRemoved>,
 }
 
-/// A task that could not be ended or deleted when the node left its cluster.
+/// A task that couldn't be stopped or deleted when the node left its cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NotRemoved {
-    /// The task's id; `None` if the tasks could not be listed.
+    /// The task ID, or `None` if the tasks couldn't be listed.
     pub task_id: Option<String>,
-    /// The reason.
+    /// The error message.
     pub error: String,
 }
 
@@ -52,13 +52,14 @@ impl fmt::Display for NotRemoved {
         match task_id {
             Some(task_id) => write!(
                 f,
-                "task {task_id} was not removed ({error}); end its processes and delete its \
-                 directories `tasks/{task_id}` under data root and exec root"
+                "task {task_id} was not removed ({error}); stop its processes and delete the \
+                 `tasks/{task_id}` directories under the data root and the exec root"
             ),
             None => write!(
                 f,
-                "this node's tasks were not removed ({error}); end their shims, which `ps` shows \
-                 as `waxseal shim`, and delete `tasks` under data root and exec root"
+                "this node's tasks were not removed ({error}); stop their shims, which appear in \
+                 `ps` as `waxseal shim`, and delete the `tasks` directories under the data root \
+                 and the exec root"
             ),
         }
     }
@@ -81,8 +82,8 @@ impl Worker {
         }
     }
 
-    /// Runs until `leaving` is cancelled, then stops and deletes all tasks, and returns those that
-    /// could not be removed. If it is dropped before that, the tasks keep running.
+    /// Runs until `leaving` is canceled, then stops and deletes all tasks and returns any that
+    /// couldn't be removed. If the future is dropped earlier, the tasks keep running.
     pub(crate) async fn run(mut self) -> Vec<NotRemoved> {
         let leaving = self.leaving.clone();
         let adopting = self.adopt();
@@ -113,7 +114,7 @@ impl Worker {
         self.not_removed
     }
 
-    /// Asks the executor for the tasks of earlier daemons until it answers.
+    /// Adopts the tasks left by earlier daemon processes, retrying until it succeeds.
     async fn adopt(&mut self) {
         loop {
             match self.context.executor.adopt().await {
@@ -122,7 +123,7 @@ impl Worker {
                     return;
                 }
                 Err(error) => {
-                    warn!(%error, "cannot list the running tasks, trying again");
+                    warn!(%error, "failed to list the running tasks, retrying");
                     time::sleep(ADOPT_RETRY_INTERVAL).await;
                 }
             }
@@ -151,7 +152,7 @@ impl Worker {
                 wanted.send_if_modified(remove);
             }
         }
-        // Tasks of earlier daemons that are no longer assigned.
+        // Remove adopted tasks that are no longer assigned.
         let orphans: HashSet<String> = self
             .found
             .keys()
@@ -198,7 +199,7 @@ impl Worker {
                     self.not_removed.push(NotRemoved { task_id, error });
                 }
             }
-            // The task keeps running in its shim and is found at the next start.
+            // The task keeps running in its shim and is adopted at the next startup.
             Err(error) => error!(%error, "a task is no longer supervised; restart the daemon"),
         }
     }
@@ -216,7 +217,7 @@ impl Worker {
     }
 }
 
-/// Desired states only increase, and a task that is being deleted stays so.
+/// Advances the desired state. It never moves backward, and a removal is never undone.
 fn raise(wanted: &mut Wanted, task: &Arc<waxseal_cluster::objects::Task>) -> bool {
     match wanted {
         Wanted::Assigned(known) if task.desired_state > known.desired_state => {

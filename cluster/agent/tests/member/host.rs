@@ -1,4 +1,4 @@
-//! The fake host of an agent: its store, and an executor whose tasks end when the test says so.
+//! A fake host for an agent, with a store and an executor whose tasks exit when the test decides.
 
 use std::{collections::HashMap, io, sync::Arc, time::Duration};
 
@@ -27,12 +27,12 @@ pub(crate) struct Kept {
     pub(crate) found: HashMap<String, Option<Exit>>,
     pub(crate) adoptions: usize,
     pub(crate) log: Vec<LogRecord>,
-    /// The error that follows the log's records.
+    /// The error to return after the log records.
     pub(crate) log_error: Option<&'static str>,
-    /// Number of times that tasks do not yet have a log.
+    /// Number of log reads that fail because the task doesn't have a log yet.
     pub(crate) looks_in_vain: usize,
     pub(crate) store_fails: bool,
-    /// The records of this task cannot be deleted.
+    /// A task whose records can't be deleted.
     pub(crate) stuck: Option<String>,
     pub(crate) stops_orphans: bool,
 }
@@ -73,12 +73,13 @@ impl Host {
         task.send_replace(Some(exit));
     }
 
-    /// Starts an agent with a certificate of this manager's cluster.
+    /// Starts an agent with a certificate from this manager's cluster.
     pub(crate) fn agent(&self, manager: &Manager) -> Agent {
         self.aged_agent(manager, time::Duration::ZERO)
     }
 
-    /// Starts an agent whose certificate has this age, by moving the manager's clock.
+    /// Starts an agent, and advances the manager's clock so that the agent's certificate is `age`
+    /// old.
     pub(crate) fn aged_agent(&self, manager: &Manager, age: time::Duration) -> Agent {
         let credentials = credentials(&manager.root, "node", Role::Worker, manager.clock.as_ref());
         let trust = Arc::new(manager.root.trust().clone());
@@ -110,7 +111,7 @@ impl Host {
     }
 }
 
-/// Waits for a status of the agent.
+/// Waits until the agent's status satisfies `wished`.
 pub(crate) async fn wait_for_status(agent: &Agent, wished: impl FnMut(&AgentStatus) -> bool) {
     let mut status = agent.status();
     let seen = tokio::time::timeout(Duration::from_secs(20), status.wait_for(wished)).await;

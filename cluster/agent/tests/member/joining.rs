@@ -1,4 +1,4 @@
-//! Tests successful and failing joins.
+//! Tests successful and failed joins.
 
 use std::sync::Arc;
 
@@ -59,7 +59,7 @@ async fn the_token_is_not_sent_to_a_manager_of_another_root() {
         text.starts_with("remote CA does not match fingerprint. Expected: "),
         "{text}"
     );
-    // A man in the middle can show the right root, but has no certificate from it.
+    // A man in the middle can serve the right root, but doesn't have a certificate from it.
     let root_ca = other.root.trust().pem().to_vec();
     manager.with(|behaviour| behaviour.root_ca = Some(root_ca));
     let error = join_with(&manager, &other.token).await.err().unwrap();
@@ -146,7 +146,7 @@ async fn a_good_token_gives_an_identity() {
     assert_eq!(joined.trust.pem(), manager.root.trust().pem());
     assert!(!joined.stock_manager);
     assert!(manager.with(|behaviour| behaviour.joiners_features.is_some()));
-    // Each join has its own key.
+    // Each join uses a new key.
     let again = join_with(&manager, &manager.token).await.unwrap();
     let keys = [&joined, &again].map(|joined| joined.credentials.key().public_key_digest());
     assert_ne!(keys[0], keys[1]);
@@ -161,7 +161,7 @@ async fn a_lost_answer_repeats_the_same_request() {
     });
     join_with(&manager, &manager.token).await.unwrap();
     let requests = manager.with(|behaviour| behaviour.requests.clone());
-    // The missing status was polled again, without a new request.
+    // The rejected status polls were retried without a new certificate request.
     assert_eq!(requests.len(), 2);
     assert_eq!(requests[0], requests[1]);
 }

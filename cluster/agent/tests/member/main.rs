@@ -1,4 +1,4 @@
-//! Tests the agent with a manager in the same process, over real connections.
+//! Tests the agent against an in-process manager, over real connections.
 
 #![expect(clippy::unwrap_used, reason = "a fixture that fails is a failed test")]
 

@@ -44,31 +44,31 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(100);
 
 type Sender<T> = mpsc::Sender<Result<T, Status>>;
 
-/// The requests that the manager received, and the answers that it gives.
+/// The requests that the manager has received, and settings that control its responses.
 pub(crate) struct Behaviour {
-    /// Role in the certificates for joining nodes.
+    /// The role in certificates issued to joining nodes.
     pub(crate) role: Role,
-    /// Signs certificates instead of the cluster's root.
+    /// A CA that signs certificates instead of the cluster's root.
     pub(crate) signer: Option<RootAuthority>,
-    /// Offset of the time that it reports.
+    /// Offset added to the time that the manager reports.
     pub(crate) clock_offset: time::Duration,
-    /// Number of first answers about a certificate that say PENDING.
+    /// Number of initial certificate polls that return PENDING.
     pub(crate) pending_answers: usize,
-    /// Number of first polls for a certificate that are refused because too many are open.
+    /// Number of initial certificate polls that are rejected because too many are open.
     pub(crate) full_answers: usize,
-    /// Number of answers to joining nodes that are lost after the manager has recorded the node.
+    /// Number of join responses that are lost after the manager has recorded the node.
     pub(crate) lost_answers: usize,
-    /// Received certificate requests.
+    /// The certificate requests received so far.
     pub(crate) requests: Vec<Vec<u8>>,
-    /// Certificate requests are answered only while this has a permit.
+    /// If set, certificate requests are handled only while this semaphore has a permit.
     pub(crate) gate: Option<Arc<tokio::sync::Semaphore>>,
-    /// Number of first answers about a certificate that are for another request.
+    /// Number of initial certificate polls that return the result of a different request.
     pub(crate) foreign_answers: usize,
-    /// Status with which sessions are refused.
+    /// If set, sessions are rejected with this status.
     pub(crate) refusal: Option<Status>,
     /// The node object in the first message of each session.
     pub(crate) node: Option<Node>,
-    /// Roots that it returns instead of its own.
+    /// Roots that the manager returns instead of its own.
     pub(crate) root_ca: Option<Vec<u8>>,
     pub(crate) issued: HashMap<String, (Vec<u8>, Vec<u8>)>,
     pub(crate) joiners_features: Option<Vec<String>>,
@@ -82,9 +82,9 @@ pub(crate) struct Behaviour {
     session: Option<Sender<SessionMessage>>,
     assignments: Option<Sender<AssignmentsMessage>>,
     subscriptions: Option<Sender<SubscriptionMessage>>,
-    /// The first assignments of the next stream.
+    /// The initial assignments for the next stream.
     pub(crate) complete: Vec<Item>,
-    /// Sends no assignments until the test says so.
+    /// If true, no assignments are sent until the test releases them.
     pub(crate) hold_assignments: bool,
     mark: u64,
     serial: u8,
@@ -116,7 +116,8 @@ impl Manager {
         Manager::start_as(true).await
     }
 
-    /// Without the `Hello` service it looks like a stock manager.
+    /// Starts a manager. If `ours` is false, it omits the `Hello` service and looks like a stock
+    /// manager.
     pub(crate) async fn start_as(ours: bool) -> Manager {
         let now = OffsetDateTime::from_unix_timestamp(1_800_000_000).unwrap();
         let clock = Arc::new(ManualClock::at(now));
@@ -224,7 +225,7 @@ impl Manager {
         sender.send(Ok(message)).await.expect("a stream");
     }
 
-    /// Skips a message, so that the next one leaves a gap.
+    /// Skips a message, so that there is a gap before the next one.
     pub(crate) fn lose_a_change(&self) {
         self.with(|behaviour| behaviour.mark += 1);
     }
@@ -338,7 +339,7 @@ fn sign(
         .into_bytes()
 }
 
-/// Returns a task of image `host` with one secret.
+/// Returns a task with the image `host` and one secret.
 pub(crate) fn task(id: &str, secret_id: &str) -> Item {
     use waxseal_cluster::objects::{
         ContainerSpec, FileTarget, SecretReference, Shared, TaskSpec, TaskState,
@@ -391,7 +392,7 @@ pub(crate) fn secret(id: &str, data: &[u8]) -> Item {
     })
 }
 
-/// Returns a node object with its certificate in this state.
+/// Returns a node object whose certificate is in this state.
 pub(crate) fn node_in(state: IssuanceState) -> Node {
     let status = IssuanceStatus {
         state: state.into(),

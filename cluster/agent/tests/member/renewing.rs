@@ -1,4 +1,4 @@
-//! Tests renewals, due ones and requested ones.
+//! Tests scheduled and requested renewals.
 
 use std::{sync::Arc, time::Duration};
 
@@ -47,7 +47,7 @@ async fn a_request_during_a_renewal_causes_another() {
     manager
         .wait_for(|behaviour| behaviour.requests.first().map(drop))
         .await;
-    // The renewal's key is older than the request.
+    // The renewal in progress uses a key that predates this request.
     agent.renewals().request();
     gate.add_permits(10);
     host.wait_for(|kept| kept.identities.get(1).map(drop)).await;
@@ -73,7 +73,7 @@ async fn a_certificate_that_cannot_be_stored_is_not_used() {
     })
     .await;
     assert_eq!(manager.with(|behaviour| behaviour.sessions.len()), 1);
-    // The agent retries with a growing delay.
+    // The agent retries with backoff.
     host.with(|kept| kept.store_fails = false);
     wait_for_status(&agent, |status| status.renewal.error.is_none()).await;
     manager
@@ -89,8 +89,8 @@ async fn a_certificate_of_unknown_roots_is_refused() {
         .wait_for(|behaviour| behaviour.sessions.first().map(drop))
         .await;
     let other = RootAuthority::generate(manager.clock.now()).unwrap();
-    // It is refused even if the manager shows its root, which does not cover this node's current
-    // certificate.
+    // The certificate is rejected even if the manager serves the matching root, because that root
+    // doesn't cover this node's current certificate.
     manager.with(|behaviour| {
         behaviour.root_ca = Some(other.trust().pem().to_vec());
         behaviour.signer = Some(other);
@@ -164,7 +164,7 @@ async fn a_renewal_request_after_refused_managers_is_fulfilled() {
     let (manager, host) = (Manager::start().await, Host::default());
     let agent = host.agent(&manager);
     wait_for_status(&agent, |status| status.session.is_registered()).await;
-    // 1. The manager's certificate is not valid, so the node assumes that its own trust bundle is
+    // 1. The manager's certificate is invalid, so the node assumes that its own trust bundle is
     //    outdated, and fails to update it.
     let other = RootAuthority::generate(manager.clock.now()).unwrap();
     let own = manager.tls.credentials().unwrap();

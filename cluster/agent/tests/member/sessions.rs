@@ -1,4 +1,4 @@
-//! Tests sessions, and the messages about managers, the root and this node.
+//! Tests sessions, and the messages about managers, the root, and this node.
 
 use std::time::{Duration, Instant};
 
@@ -13,7 +13,7 @@ use crate::{
     manager::{Manager, secret, task},
 };
 
-/// A manager's text for a removed node.
+/// The error that a manager sends to a removed node.
 const REMOVED: &str = "Permission denied: node node was removed from swarm";
 
 #[tokio::test]
@@ -76,7 +76,7 @@ async fn a_removed_node_that_stops_orphans_stops_its_tasks() {
     host.with(|kept| kept.stops_orphans = true);
     let agent = host.agent(&manager);
     host.wait_for(|kept| kept.tasks.get("t").map(drop)).await;
-    // No other refusal means that the node was removed.
+    // Other rejections don't mean that the node was removed.
     let refusal = Status::permission_denied("another organization");
     manager.with(|behaviour| behaviour.refusal = Some(refusal));
     manager.connections.close_node("node");
@@ -173,7 +173,7 @@ async fn a_changed_role_renews_the_certificate() {
         })
         .await;
     renewed.changed().await.unwrap();
-    // The role changes back: this time the manager refuses the session.
+    // The role changes back, and this time the manager rejects the session.
     manager.with(|behaviour| {
         behaviour.role = Role::Worker;
         let text = "Permission denied: the certificate says swarm-manager, the node's record says \
@@ -239,7 +239,7 @@ async fn a_manager_of_another_ca_below_the_root_is_not_trusted() {
             .say(|message| {
                 message.issuers = issuers.iter().map(|root| key(root)).collect();
                 message.issuer_rules = true;
-                // This field shows that the message was read.
+                // The agent reports this invalid field, which proves that it read the message.
                 message.root_ca = b"garbage".to_vec();
             })
             .await;
@@ -285,11 +285,11 @@ async fn issuer_rules_apply_until_a_manager_sends_others() {
     // 1. A list with an invalid entry is ignored and reported.
     say(&[own.as_bytes(), &[7; 31]], true).await;
     wait_for_status(&agent, |status| status.ignored.len() == 1).await;
-    // 2. A manager without rules, like a stock one.
+    // 2. A manager that doesn't send rules, such as a stock manager.
     say(&[], false).await;
     wait_for_status(&agent, |status| status.ignored.is_empty()).await;
     assert_eq!(host.with(|kept| kept.issuers.clone()), [pinned]);
-    // 3. A manager whose cluster's root has no other CAs below it.
+    // 3. A manager whose root has no intermediate CAs.
     say(&[], true).await;
     let open = IssuerRules::default();
     host.wait_for(|kept| (kept.issuers.last() == Some(&open)).then_some(()))
@@ -353,7 +353,7 @@ async fn another_manager_is_used_when_one_disappears() {
     manager
         .wait_for(|behaviour| (behaviour.beats > 0).then_some(()))
         .await;
-    // Two more managers: one is gone, the other never answers a handshake.
+    // Add two more managers: one is gone, and the other never responds to a handshake.
     let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let others = [
         "127.0.0.1:1".to_owned(),
@@ -379,7 +379,7 @@ async fn another_manager_is_used_when_one_disappears() {
     manager
         .wait_for(|behaviour| (behaviour.sessions.len() > sessions).then_some(()))
         .await;
-    // Even one with a low weight is tried once in each round, and the unresponsive one for 2 s.
+    // Each round tries every manager once, even with a low weight. The unresponsive one takes 2 s.
     let took = begun.elapsed();
     assert!(took < Duration::from_millis(3_500), "{took:?}");
 }

@@ -1,4 +1,4 @@
-//! Tests tasks: start, reports, stop, adoption and logs.
+//! Tests task startup, status reports, shutdown, adoption, and logs.
 
 use std::{sync::Arc, time::Duration};
 
@@ -24,7 +24,7 @@ fn desired(item: Item, state: TaskState) -> Item {
     Item::Task(task)
 }
 
-/// Time of a status that a manager already has.
+/// The timestamp of a status that the manager already has.
 const SEEN: Timestamp = Timestamp {
     seconds: 1_700_000_000,
     nanos: 5,
@@ -104,7 +104,7 @@ async fn a_task_gets_its_secret_and_its_exit_code_is_reported() {
     assert_eq!(failed.err, "task: non-zero exit (7)");
     assert_eq!(failed.container.unwrap().exit_code, 7);
     wait_for_status(&agent, |status| status.running_tasks == 0).await;
-    // It is kept until it is no longer assigned, and never started again.
+    // The task is kept until it is no longer assigned, and it is never started again.
     assert!(host.with(|kept| kept.removed.is_empty()));
     manager.assign(vec![(Action::Remove, task("t", ""))]).await;
     host.wait_for(|kept| kept.removed.contains(&"t".to_owned()).then_some(()))
@@ -391,7 +391,7 @@ async fn following_continues_until_the_manager_closes() {
     manager
         .wait_for(|behaviour| (behaviour.logs.len() == 1).then_some(()))
         .await;
-    // A later task of the service is followed too.
+    // The subscription also follows a task of the service that starts later.
     manager
         .assign(vec![(Action::Update, task("later", ""))])
         .await;

@@ -94,7 +94,7 @@ impl AssignmentSource for EngineAssignments<'_> {
         });
         Some(match kind {
             Kind::Secret => Item::Secret(Secret {
-                // For one task alone.
+                // The secret is specific to one task.
                 internal: id.contains('.'),
                 id,
                 spec: Some(SecretSpec {

@@ -1,23 +1,23 @@
-//! Keys of the overlay networks, of which an engine follows one change at a time.
+//! Overlay network keys. An engine can apply only one key change at a time.
 
 use std::{collections::VecDeque, sync::Arc};
 
 use waxseal_wire::swarmkit::EncryptionKey;
 
-/// Sets that are kept for an engine: a month's, as keys change twice a day. Managers send as many at once
-/// to a daemon that was away.
+/// Maximum number of key sets to keep, which covers a month at two changes per day. Managers send
+/// up to this many to a daemon that was offline.
 const MAX_SETS: usize = 61;
 
-/// The sets of keys that the cluster has sent, the newest last.
+/// The key sets that the cluster has sent, oldest first.
 #[derive(Clone, Default)]
 pub(crate) struct KeySets {
     sets: VecDeque<Arc<[EncryptionKey]>>,
-    /// Number of the newest set, from 1.
+    /// Number of the newest set, starting at 1.
     newest: u64,
 }
 
 impl KeySets {
-    /// Notes the keys of a message; those of the message before are not a new set.
+    /// Records the keys from a message, unless they are the same as the latest set.
     pub(crate) fn note(&mut self, keys: Vec<EncryptionKey>) {
         if keys.is_empty() || self.sets.back().is_some_and(|last| **last == *keys) {
             return;
@@ -29,9 +29,9 @@ impl KeySets {
         self.newest += 1;
     }
 
-    /// The set for an engine's next message, with its number: the one after `given`, or the newest
-    /// again. An engine that has none takes the newest. One that has keys from before this daemon started
-    /// has got 0: managers begin with the set that comes after those.
+    /// Returns the numbered set for the engine's next message: the set after `given`, or the newest
+    /// set again. An engine with no keys gets the newest set. If its keys predate this daemon
+    /// process, `given` is 0, and the managers start with the set that follows those keys.
     pub(crate) fn next(&self, given: Option<u64>) -> Option<(u64, Arc<[EncryptionKey]>)> {
         if self.sets.is_empty() {
             return None;
@@ -45,7 +45,7 @@ impl KeySets {
         Some((number, Arc::clone(self.sets.get(place)?)))
     }
 
-    /// Returns true if there are newer sets than this one.
+    /// Returns true if there are sets newer than `given`.
     pub(crate) fn has_after(&self, given: Option<u64>) -> bool {
         given.is_some_and(|given| given < self.newest)
     }

@@ -1,6 +1,6 @@
-//! The messages of the engine's session: its node, its networks and their keys.
+//! Builds the engine's session messages, which carry its node, networks, and network keys.
 //!
-//! The cluster's own root, managers and roles never reach the engine.
+//! The cluster's own root, managers, and roles never reach the engine.
 
 use std::{net::IpAddr, time::Duration};
 
@@ -16,22 +16,22 @@ use crate::{
     dispatcher::session::Certified,
 };
 
-/// Time after which the message about the routing mesh is repeated: an engine that sets it up
-/// sometimes misses its own address, and any later message mends that.
+/// Delay before the routing mesh message is repeated. The engine sometimes misses its own address
+/// while setting up the mesh, and any later message fixes that.
 const REPEAT_AFTER: Duration = Duration::from_secs(5);
-/// A label by which the repeated message differs, as engines ignore equal ones.
+/// A label that makes the repeated message differ, since the engine ignores identical messages.
 const REPEAT_LABEL: &str = "waxseal.gate";
-/// Interval between checks whether the host has the engine's address.
+/// How often to check whether the host has the engine's address yet.
 const ADDRESS_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The messages of one session.
+/// Generates the messages for one session.
 pub(crate) struct SessionNews {
     certified: Certified,
     session_id: String,
     managers: Vec<WeightedPeer>,
     root_ca: Vec<u8>,
     last: Option<SessionMessage>,
-    /// The id of the ingress network in the last message.
+    /// ID of the ingress network in the last message.
     mesh: Option<String>,
     wake_at: Option<Instant>,
     repeats: u32,
@@ -40,7 +40,7 @@ pub(crate) struct SessionNews {
 /// A message to send.
 pub(crate) struct Next {
     pub(crate) message: SessionMessage,
-    /// The number of the key set in it.
+    /// The number of the key set in the message.
     pub(crate) keys: Option<u64>,
 }
 
@@ -50,7 +50,8 @@ impl SessionNews {
         certified: Certified,
         context: &GateContext,
     ) -> SessionNews {
-        // The former roots first, as the engine has them: another text would end its session.
+        // Put the previous roots first, exactly as the engine has them. Other text would end its
+        // session.
         let mut root_ca = match certified {
             Certified::Here => Vec::new(),
             Certified::Before => context.former_roots(),
@@ -68,8 +69,8 @@ impl SessionNews {
         }
     }
 
-    /// The next message; `None` if the engine knows everything. `given` is the number of the key set
-    /// that it has, `listen` the address of its gossip.
+    /// Returns the next message, or `None` if the engine is up to date. `given` is the number of
+    /// the engine's current key set, and `listen` is its gossip address.
     pub(crate) fn next(
         &mut self,
         cluster: &FromCluster,
@@ -93,7 +94,7 @@ impl SessionNews {
             }
             message.node = Some(node);
             keys = cluster.keys.next(given);
-            // With the first keys the engine opens the port of its gossip, and it tries that once.
+            // The engine tries to open its gossip port only once, when it receives its first keys.
             if given.unwrap_or(0) == 0 && keys.is_some() && !has_address(listen) {
                 keys = None;
                 self.wake_at = Some(Instant::now() + ADDRESS_INTERVAL);
@@ -110,7 +111,7 @@ impl SessionNews {
         Some(Next { message, keys })
     }
 
-    /// Plans to repeat the message after another routing mesh came.
+    /// Schedules a repeat of the message when there is a new ingress network.
     fn note_mesh(&mut self, node: &Node) {
         let mesh = node.attachments.iter().find_map(|attachment| {
             let network = attachment.network.as_ref()?;
@@ -127,7 +128,7 @@ impl SessionNews {
         self.wake_at
     }
 
-    /// Notes that the time of [`SessionNews::wake_at`] has come.
+    /// Records that the time from [`SessionNews::wake_at`] has arrived.
     pub(crate) fn wake(&mut self) {
         self.wake_at = None;
         if self.mesh.is_some() {
@@ -136,17 +137,17 @@ impl SessionNews {
     }
 }
 
-/// Returns true if this host has the address that the engine listens on: it may come up later.
+/// Returns true if this host has the engine's listen address, which may be assigned late.
 fn has_address(listen: Option<IpAddr>) -> bool {
     listen.is_none_or(|address| std::net::UdpSocket::bind((address, 0)).is_ok())
 }
 
-/// The node as its engine may see it: always a worker whose certificate was issued. With the role of
-/// a manager it would ask for a manager's certificate for ever.
+/// Returns the engine's view of the node, which is always a worker with an issued certificate. If
+/// it saw the manager role, the engine would request a manager certificate forever.
 fn for_engine(node: &Node, certified: Certified) -> Node {
     let issuance = match certified {
         Certified::Here => IssuanceState::Issued,
-        // It then asks the gate for a certificate.
+        // This makes the engine request a certificate from the gate.
         Certified::Before => IssuanceState::Rotate,
     };
     let spec = node.spec.clone().unwrap_or_default();
@@ -172,7 +173,7 @@ fn for_engine(node: &Node, certified: Certified) -> Node {
     match check_outgoing_networks(&sent.attachments) {
         Ok(()) => sent,
         Err(fault) => {
-            tracing::error!(%fault, "networks not sent: the Docker Engine would fail on them");
+            tracing::error!(%fault, "not sending networks that the Docker Engine would fail on");
             Node {
                 attachments: Vec::new(),
                 ..sent

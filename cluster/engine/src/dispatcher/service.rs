@@ -1,4 +1,4 @@
-//! The dispatcher that the engine talks to: its session, heartbeats, tasks and their statuses.
+//! The dispatcher for the engine, which handles its session, heartbeats, tasks, and statuses.
 
 use std::{
     collections::BTreeSet,
@@ -32,23 +32,23 @@ use crate::{
     },
 };
 
-/// Interval of the engine's heartbeats.
+/// The engine's heartbeat interval.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
-/// Time in which an engine that has just connected says what became of its tasks. Only then do they
-/// come again, with these statuses.
+/// How long to wait for a newly connected engine to report its task statuses. Tasks are resent only
+/// after that, with the reported statuses.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
-/// Time in which the tasks of an engine that was taken over become this node's.
+/// How long to wait for the tasks of a taken-over engine to be reassigned to this node.
 const MOVED_TASKS_TIMEOUT: Duration = Duration::from_secs(10);
-/// Delay after a change, so that changes in quick succession are sent together.
+/// Delay after a change so that changes in quick succession are sent together.
 const COALESCE_DELAY: Duration = Duration::from_millis(50);
-/// Time in which the keys arrive that this node has missed: a new engine begins with the newest.
+/// How long to wait for keys that this node missed, since a new engine starts with the newest.
 const KEYS_DELAY: Duration = Duration::from_millis(50);
-/// How long an engine has its address in a network before it gets tasks. The two arrive in separate
-/// streams, and the engine fails a task that overtakes the address.
+/// Delay between sending the engine its address in a network and sending it tasks. They travel on
+/// separate streams, and the engine fails any task that arrives before the address.
 const ADDRESS_LEAD: Duration = Duration::from_millis(100);
 /// How long tasks wait for the session stream to send the addresses.
 const ADDRESS_TIMEOUT: Duration = Duration::from_secs(1);
-/// Messages that wait for the engine.
+/// Number of messages that can be queued for the engine.
 const BACKLOG: usize = 4;
 
 /// Serves swarmkit's `Dispatcher` to the engine.
@@ -57,7 +57,7 @@ pub(crate) struct Dispatcher(pub(crate) Arc<GateContext>);
 type Messages<T> = ReceiverStream<Result<T, Status>>;
 
 impl Dispatcher {
-    /// The session with this id.
+    /// Returns the session with this ID after checking that the caller is the engine.
     fn session_of<T>(&self, request: &Request<T>, id: &str) -> Result<Arc<Session>, Status> {
         self.0.check_engine(request)?;
         let session = self.0.session.lock().clone();
@@ -68,7 +68,7 @@ impl Dispatcher {
 
     fn open(&self, request: SessionRequest, certified: Certified) -> Result<Arc<Session>, Status> {
         let session = Arc::new(Session::new(certified, request)?);
-        // A new process of the engine has no keys, and takes the newest.
+        // A new engine process has no keys, so it starts with the newest set.
         if session.is_first {
             *self.0.keys_given.lock() = None;
             self.0.engine_is_new.store(true, Ordering::Relaxed);
@@ -88,7 +88,7 @@ impl Dispatcher {
 
 impl GateContext {
     fn describe(&self, mut description: NodeDescription) {
-        // It names the gate's root, which means nothing to the cluster.
+        // The TLS info refers to the gate's root, which is meaningless to the cluster.
         description.tls_info = None;
         self.change_record(|record| record.description = Some(description.clone()));
         self.status.send_modify(|status| {
@@ -110,7 +110,7 @@ impl dispatcher_server::Dispatcher for Dispatcher {
     ) -> Result<Response<Self::SessionStream>, Status> {
         let certified = self.0.check_engine(&request)?;
         let session = self.open(request.into_inner(), certified)?;
-        tracing::info!(session = %session.id, "the Docker Engine of this host is connected");
+        tracing::info!(session = %session.id, "this host's Docker Engine has connected");
         let (sender, receiver) = mpsc::channel(BACKLOG);
         let context = Arc::clone(&self.0);
         tokio::spawn(async move {
@@ -166,8 +166,8 @@ impl dispatcher_server::Dispatcher for Dispatcher {
     }
 }
 
-/// Sends what the session stream is for: the node with its networks and keys. Returns when the engine
-/// has disconnected.
+/// Sends the node, its networks, and their keys on the session stream. Returns when the engine
+/// disconnects.
 async fn send_news(
     context: &GateContext,
     session: &Session,
@@ -187,7 +187,7 @@ async fn send_news(
             context.describe(description);
         }
         if from_cluster.node.is_some() && context.must_join_again() {
-            // Its membership is checked at once.
+            // Trigger an immediate membership check.
             context.wanted.send_modify(|_| {});
             from_cluster = FromCluster::default();
         }
@@ -228,7 +228,7 @@ async fn send_news(
     }
 }
 
-/// IDs of the networks in which this node has an address.
+/// Returns the IDs of the networks in which this node has an address.
 fn networks_of(cluster: &FromCluster) -> BTreeSet<String> {
     let attachments = cluster.node.iter().flat_map(|node| &node.attachments);
     attachments
@@ -245,13 +245,13 @@ async fn wait_for_addresses(session: &Session, networks: &BTreeSet<String>) {
     sleep_until(added_at + ADDRESS_LEAD).await;
 }
 
-/// Sends tasks with their secrets and configs. Returns when the engine has disconnected.
+/// Sends tasks with their secrets and configs. Returns when the engine disconnects.
 async fn send_assignments(
     context: &GateContext,
     session: &Session,
     sender: &mpsc::Sender<Result<AssignmentsMessage, Status>>,
 ) {
-    // 1. The engine says what it knows of its tasks.
+    // 1. Wait for the engine to report its task statuses.
     let mut has_reported = session.has_reported.subscribe();
     let _ = timeout(STATUS_TIMEOUT, has_reported.wait_for(|has| *has)).await;
     let mut knows_node = session.knows_node.subscribe();
@@ -265,18 +265,18 @@ async fn send_assignments(
             let assigned = cluster.assigned.as_ref();
             assigned.is_some_and(|assigned| context.statuses.are_all_in(assigned))
         });
-        // What is missing by then was removed meanwhile.
+        // Any task that is still missing after the timeout has been removed.
         let _ = timeout(MOVED_TASKS_TIMEOUT, all).await;
     }
-    // 2. Everything that is assigned; until the cluster has said what that is, nothing. An empty set
-    // stops all containers.
+    // 2. Send all assigned tasks. Send nothing until the cluster provides them, because an empty
+    //    set would stop all containers.
     let mut sent: Option<AssignmentTracker<_>> = None;
     loop {
         let (assigned, networks) = {
             let cluster = cluster.borrow_and_update();
             (cluster.assigned.clone(), networks_of(&cluster))
         };
-        // The networks of a task come before it.
+        // A task's networks must be sent before the task.
         let knows_node_now = *knows_node.borrow_and_update();
         let assigned = assigned.filter(|set| knows_node_now || set.tasks.is_empty());
         if let Some(assigned) = assigned {

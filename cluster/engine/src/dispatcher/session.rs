@@ -12,36 +12,37 @@ use waxseal_cluster::{
 };
 use waxseal_wire::swarmkit::SessionRequest;
 
-/// One session of the engine.
+/// A session with the engine.
 pub(crate) struct Session {
     pub(super) id: String,
     pub(super) certified: Certified,
-    /// True if this is the first session of the engine's process.
+    /// Whether this is the engine process's first session.
     pub(super) is_first: bool,
-    /// How the engine describes itself, until that is passed on.
+    /// The engine's description of itself, until it is forwarded.
     pub(super) description: Mutex<Option<NodeDescription>>,
-    /// True once the engine knows its node, with its networks and keys: tasks come after that.
+    /// True once the engine has been sent its node, networks, and keys. Tasks are sent after that.
     pub(super) knows_node: watch::Sender<bool>,
-    /// The networks in which the engine was sent an address, and when the latest was added.
+    /// The networks in which the engine has been sent an address, and when the latest was added.
     pub(super) networks: watch::Sender<(BTreeSet<String>, Instant)>,
     /// True once the engine has sent statuses.
     pub(super) has_reported: watch::Sender<bool>,
     pub(super) ended: CancellationToken,
 }
 
-/// The certificate that the engine shows.
+/// The origin of the certificate that the engine presents.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Certified {
-    /// The gate has issued it.
+    /// The gate issued the certificate.
     Here,
-    /// It is from the time when the engine was a node of its own.
+    /// The certificate dates from when the engine was a separate node.
     Before,
 }
 
 impl Session {
     pub(super) fn new(certified: Certified, request: SessionRequest) -> Result<Session, Status> {
         Ok(Session {
-            id: random_id(getrandom::fill).map_err(|_| Status::internal("no random bytes"))?,
+            id: random_id(getrandom::fill)
+                .map_err(|_| Status::internal("the system's random number generator failed"))?,
             certified,
             is_first: request.session_id.is_empty(),
             description: Mutex::new(request.description),
@@ -52,12 +53,12 @@ impl Session {
         })
     }
 
-    /// Returns true while the tasks of an engine that is taken over are not this node's yet.
+    /// Returns true during a takeover, until the engine's tasks are reassigned to this node.
     pub(super) fn is_arriving(&self, node: Option<&Node>) -> bool {
         self.certified == Certified::Before && node.is_none_or(|node| !node.takes_engine.is_empty())
     }
 
-    /// Ends it, so that the engine opens another one.
+    /// Ends the session so that the engine opens a new one.
     pub(crate) fn end(&self) {
         self.ended.cancel();
     }

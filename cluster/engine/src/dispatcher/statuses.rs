@@ -1,4 +1,4 @@
-//! The last known status of each task of the engine.
+//! Tracks the last known status of each of the engine's tasks.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -11,36 +11,36 @@ use waxseal_wire::assignments::AssignedSet;
 
 /// Receives the statuses of the engine's tasks.
 pub trait StatusReceiver: Send + Sync {
-    /// A task has this status now. The same one may come again.
+    /// Reports a task's current status. The same status may be reported more than once.
     fn report(&self, task_id: &str, status: TaskStatus);
 
-    /// A task is no longer assigned to this node.
+    /// Reports that a task is no longer assigned to this node.
     fn forget(&self, task_id: &str);
 }
 
-/// Statuses by task id.
+/// Statuses by task ID.
 ///
-/// A task is sent to the engine with its last status: an engine that was restarted starts every task
-/// that comes as ASSIGNED, also those that have ended.
+/// Each task is sent to the engine with its latest status, because a restarted engine starts every
+/// task that arrives as ASSIGNED, even if the task has already finished.
 #[derive(Default)]
 pub(crate) struct Statuses(Mutex<Known>);
 
 #[derive(Default)]
 struct Known {
     last: BTreeMap<String, TaskStatus>,
-    /// The tasks of the engine; `None` until the cluster has named them.
+    /// The engine's tasks. `None` until the cluster has sent its assignments.
     assigned: Option<Arc<AssignedSet>>,
     receiver: Option<Arc<dyn StatusReceiver>>,
 }
 
 impl Statuses {
-    /// Takes a status from the engine, or one that the gate gives in its place. An earlier state than
-    /// the last one is ignored.
+    /// Records a status from the engine, or from the gate on its behalf. Ignores a status whose
+    /// state is earlier than the last recorded state.
     pub(crate) fn note(&self, task_id: &str, mut status: TaskStatus) {
         let mut known = self.0.lock();
         match known.last.get(task_id) {
             Some(last) if last.state > status.state => return,
-            // An engine that gets a running task again reports it again, without its ports.
+            // When a running task is resent, the engine reports it again without its ports.
             Some(last)
                 if status.state() == TaskState::Running
                     && last.state == status.state
@@ -61,9 +61,10 @@ impl Statuses {
         }
     }
 
-    /// Takes the tasks of the engine. What the engine has said of new ones before is passed on.
+    /// Sets the engine's tasks, and forwards any statuses already reported for newly assigned
+    /// tasks.
     ///
-    /// `keeps_others` is true while an engine is taken over, whose tasks are another node's.
+    /// `keeps_others` is true during a takeover, while the engine's tasks belong to another node.
     pub(crate) fn assign(&self, assigned: Arc<AssignedSet>, keeps_others: bool) {
         let mut known = self.0.lock();
         let Known {
@@ -89,7 +90,7 @@ impl Statuses {
         *before = Some(assigned);
     }
 
-    /// Returns true if all tasks that the engine still runs are in this set.
+    /// Returns true if all of the engine's unfinished tasks are in this set.
     pub(crate) fn are_all_in(&self, assigned: &AssignedSet) -> bool {
         let known = self.0.lock();
         let mut last = known.last.iter();
@@ -98,21 +99,21 @@ impl Statuses {
         })
     }
 
-    /// Returns true if the engine runs none of these tasks, and will run none.
+    /// Returns true if all of these tasks have finished.
     pub(crate) fn have_all_ended(&self, assigned: &AssignedSet) -> bool {
         let mut tasks = assigned.tasks.values();
         tasks.all(|task| self.of(task).state >= i32::from(TaskState::Complete))
     }
 
-    /// Changes who receives the statuses. The cluster has to name the tasks again.
+    /// Sets the receiver for statuses. The cluster must then send its assignments again.
     pub(crate) fn receive(&self, receiver: Option<Arc<dyn StatusReceiver>>) {
         let mut known = self.0.lock();
         known.receiver = receiver;
         known.assigned = None;
     }
 
-    /// Forgets the tasks of an engine that has left, except that they have ended: if the same node takes
-    /// it back before the managers know, they do not run again.
+    /// Forgets the unfinished tasks of an engine that has left. Finished tasks are kept so that
+    /// they don't run again if the engine rejoins as the same node before the managers find out.
     pub(crate) fn clear(&self) {
         let mut known = self.0.lock();
         let has_ended = |status: &TaskStatus| status.state >= i32::from(TaskState::Complete);
@@ -120,7 +121,7 @@ impl Statuses {
         known.assigned = None;
     }
 
-    /// The status with which a task is sent: what the engine said last, or the cluster knows.
+    /// Returns the status to send with a task: the later of the engine's and the cluster's.
     pub(crate) fn of(&self, task: &Task) -> TaskStatus {
         let known = self.0.lock();
         let last = known.last.get(&task.id);
@@ -147,8 +148,8 @@ impl Statuses {
         }
     }
 
-    /// Fails all tasks that have not ended, as their engine is away. A container of a user's own may run
-    /// on, so its address stays taken.
+    /// Fails all unfinished tasks because the engine is offline. Network attachments are skipped
+    /// because a standalone container may still be running and using its address.
     pub(crate) fn fail_all(&self, status: &TaskStatus) {
         let assigned = self.0.lock().assigned.clone();
         let tasks = assigned.iter().flat_map(|set| set.tasks.values());
@@ -207,13 +208,13 @@ mod tests {
     #[test]
     fn a_finished_task_is_never_sent_as_a_new_one() {
         let statuses = Statuses::default();
-        // The manager has not heard yet that it ended.
+        // The manager doesn't know yet that the task has finished.
         let job = task("job", TaskState::Assigned);
         statuses.note("job", status(TaskState::Complete));
         assert_eq!(statuses.of(&job).state(), TaskState::Complete);
         statuses.note("job", status(TaskState::Running));
         assert_eq!(statuses.of(&job).state(), TaskState::Complete);
-        // After a restart of the daemon only the manager knows it.
+        // After the daemon restarts, only the manager has the final state.
         let recorded = task("old", TaskState::Failed);
         assert_eq!(statuses.of(&recorded).state(), TaskState::Failed);
     }

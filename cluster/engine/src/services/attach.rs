@@ -1,5 +1,5 @@
-//! Places of single containers in the cluster's networks (`docker run --network NAME`): the engine
-//! asks the gate, and the gate the cluster.
+//! Attaches standalone containers to cluster networks (`docker run --network NAME`). The gate
+//! forwards the engine's requests to the cluster.
 
 use std::{
     sync::{Arc, atomic::Ordering},
@@ -18,16 +18,16 @@ use waxseal_wire::{
 
 use crate::context::GateContext;
 
-/// Time to wait for a manager: an engine gives up after 20 s, also for containers that it starts
-/// again by itself.
+/// How long to wait for a manager. The engine gives up after 20 s, even for containers that it
+/// restarts automatically.
 const MANAGER_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Serves swarmkit's `ResourceAllocator` to the engine.
 pub(crate) struct Attachments(pub(crate) Arc<GateContext>);
 
 impl Attachments {
-    /// Only the first requests wait for a missing manager. A starting engine attaches its
-    /// containers one by one, and doesn't serve its API until it has tried them all.
+    /// Returns the manager channel. Only the first requests wait for a missing manager, because a
+    /// starting engine attaches containers one by one and doesn't serve its API until it is done.
     async fn manager(&self) -> Result<ManagerChannel, Status> {
         let mut manager = self.0.manager.subscribe();
         if !self.0.manager_overdue.load(Ordering::Relaxed) {
@@ -56,7 +56,7 @@ impl resource_allocator_server::ResourceAllocator for Attachments {
         let attached = manager.resource_allocator().attach_network(request).await;
         let is_rejection =
             |status: &Status| matches!(status.code(), Code::NotFound | Code::PermissionDenied);
-        // The session can outlast a failure such as an election.
+        // The session can survive a failure such as an election.
         if attached.as_ref().is_err_and(|status| !is_rejection(status)) {
             self.0.restart_due.notify_one();
         }

@@ -12,7 +12,7 @@ use waxseal_wire::swarmkit::{
 
 use crate::context::{GateContext, OpenJoin};
 
-/// Serves swarmkit's `CA`, to everybody on this host.
+/// Serves swarmkit's `CA` to any caller on this host.
 pub(crate) struct Root(pub(crate) Arc<GateContext>);
 
 #[tonic::async_trait]
@@ -27,8 +27,8 @@ impl ca_server::Ca for Root {
     }
 }
 
-/// Serves swarmkit's `NodeCA`: to the engine, and while this daemon has it join, to the holder of the
-/// token.
+/// Serves swarmkit's `NodeCA` to the engine and, during a join that this daemon started, to the
+/// holder of the join token.
 pub(crate) struct NodeCertificates(pub(crate) Arc<GateContext>);
 
 fn refused() -> Status {
@@ -39,7 +39,7 @@ impl NodeCertificates {
     fn issue(&self, node_id: &str, csr: &[u8]) -> Result<String, Status> {
         let issued = self.0.certificates.certify(node_id, csr);
         issued.map_err(|error| {
-            tracing::warn!(%error, "the Docker Engine of this host gets no certificate");
+            tracing::warn!(%error, "failed to issue a certificate to this host's Docker Engine");
             Status::invalid_argument(error.to_string())
         })
     }
@@ -59,7 +59,7 @@ impl node_ca_server::NodeCa for NodeCertificates {
                 let token = std::str::from_utf8(&request.token).map_err(|_| refused())?;
                 let mut joining = self.0.joining.lock();
                 let join = joining.as_mut().ok_or_else(refused)?;
-                // Its first use ends it.
+                // The token can be used only once.
                 let is_it = |open: &mut waxseal_ca::JoinToken| open.is(token);
                 join.token.take_if(is_it).ok_or_else(refused)?;
                 join.node_id.clone()

@@ -1,7 +1,7 @@
-//! Introduces this host's engine to the others: it looks for them at the address of the gate.
+//! Introduces this host's engine to other engines, which it looks for at the gate's address.
 //!
-//! Gossip has no TLS, so the engine can't show its certificate here. Instead, the gate accepts only
-//! connections from root, and a connection that sends nothing doesn't delay the others.
+//! Gossip doesn't use TLS, so the engine can't present its certificate here. Instead, the gate
+//! accepts connections only from root, and a connection that sends nothing doesn't delay others.
 
 use std::{net::IpAddr, sync::Arc, time::Duration};
 
@@ -15,15 +15,15 @@ use waxseal_wire::{GOSSIP_PORT, connect_engine, introduce, waxseal::OtherEngines
 
 use crate::{context::GateContext, services::local_peer};
 
-/// Interval between attempts to listen while another process has the port.
+/// Interval between attempts to listen while another process is using the port.
 const BUSY_INTERVAL: Duration = Duration::from_secs(2);
 /// Interval between attempts to find another engine.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// Time after which an engine gives an exchange up, less some for the exchange itself.
+/// The engine's timeout for an exchange, minus some time for the exchange itself.
 const ENGINE_PATIENCE: Duration = Duration::from_secs(7);
 /// Maximum number of concurrent connections. The engine needs only one.
 const MAX_CONNECTIONS: usize = 16;
-/// The user that a Docker Engine in a swarm runs as.
+/// The UID that Docker Engine runs as in swarm mode.
 const ROOT: u32 = 0;
 
 /// Listens for the engine's first exchange. Never returns.
@@ -35,7 +35,8 @@ pub(crate) async fn introduce_engine(context: Arc<GateContext>) {
             Err(error) => {
                 if !was_busy {
                     tracing::warn!(address = %context.address(), port = GOSSIP_PORT, %error,
-                        "overlay networks of this host's Docker Engine wait until the port is free");
+                        "the gossip port is in use; overlay networks on this host's Docker Engine \
+                         will not work until it is free");
                 }
                 was_busy = true;
                 sleep(BUSY_INTERVAL).await;
@@ -45,7 +46,7 @@ pub(crate) async fn introduce_engine(context: Arc<GateContext>) {
     let mut exchanges = JoinSet::new();
     loop {
         let Ok((engine, _)) = listener.accept().await else {
-            // Too many open files: it may pass.
+            // This may be temporary, such as too many open files.
             sleep(BUSY_INTERVAL).await;
             continue;
         };
@@ -56,7 +57,7 @@ pub(crate) async fn introduce_engine(context: Arc<GateContext>) {
         let context = Arc::clone(&context);
         exchanges.spawn(async move {
             if let Err(error) = exchange(&context, engine).await {
-                tracing::debug!(%error, "the Docker Engine was not introduced to another");
+                tracing::debug!(%error, "failed to introduce the Docker Engine to another engine");
             }
         });
     }
@@ -73,9 +74,10 @@ async fn exchange(
     context: &GateContext,
     engine: TcpStream,
 ) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
-    // The engine would ask again after a minute only, and the other one may be starting too.
+    // Keep trying, since the other engine may still be starting and ours retries only after a
+    // minute.
     let end = Instant::now() + ENGINE_PATIENCE;
-    // The engine speaks first.
+    // The engine sends the first message.
     if timeout_at(end, engine.peek(&mut [0])).await?? == 0 {
         return Err("the client sent nothing".into());
     }
@@ -84,13 +86,13 @@ async fn exchange(
             return Ok(introduce(engine, other).await?);
         }
         if Instant::now() + RETRY_INTERVAL > end {
-            return Err("no other engine answers yet".into());
+            return Err("no other engine is responding yet".into());
         }
         sleep(RETRY_INTERVAL).await;
     }
 }
 
-/// The addresses of other engines, from a manager.
+/// Fetches the addresses of other engines from a manager.
 async fn others(context: &GateContext) -> Result<Vec<IpAddr>, Status> {
     let manager = context.manager.borrow().clone();
     let Some(manager) = manager else {

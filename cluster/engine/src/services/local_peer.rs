@@ -10,15 +10,15 @@ use tokio::net::TcpStream;
 
 /// The kernel's table of IPv4 TCP sockets in this network namespace.
 const SOCKET_TABLE: &str = "/proc/self/net/tcp";
-/// The state of a connected socket in that table. Closed sockets are listed with UID 0.
+/// The table's state code for a connected socket. Closed sockets are listed with UID 0.
 const ESTABLISHED: &str = "01";
-/// The table isn't a snapshot, so one read can miss a socket while others open and close.
+/// The table isn't a snapshot, so a single read can miss a socket while others open and close.
 const MAX_READS: usize = 3;
 
-/// The UID that owns the client's socket; `None` if the client has disconnected or isn't local.
+/// Returns the UID that owns the client's socket, or `None` if it is closed or isn't local.
 ///
 /// # Errors
-/// If the socket table can't be read.
+/// Fails if the socket table can't be read.
 pub(crate) async fn uid(connection: &TcpStream) -> io::Result<Option<u32>> {
     let ends = (connection.peer_addr(), connection.local_addr());
     let (Ok(SocketAddr::V4(client)), Ok(SocketAddr::V4(server))) = ends else {
@@ -45,7 +45,7 @@ fn find_uid(table: impl BufRead, client: SocketAddrV4, server: SocketAddrV4) -> 
     })
 }
 
-/// An address as the table prints it.
+/// Formats an address as it appears in the table.
 fn notation(address: SocketAddrV4) -> String {
     let ip = u32::from_ne_bytes(address.ip().octets());
     format!("{ip:08X}:{:04X}", address.port())

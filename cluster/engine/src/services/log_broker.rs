@@ -29,7 +29,7 @@ impl log_broker_server::LogBroker for LogBroker {
         self.0.check_engine(&request)?;
         let (messages, disconnection) = self.0.logs.connect();
         let messages = UnboundedReceiverStream::new(messages).map(move |message| {
-            // Dropped with the stream.
+            // Move the guard into the closure so that it is dropped with the stream.
             let _disconnection = &disconnection;
             Ok(message)
         });
@@ -56,7 +56,7 @@ impl log_broker_server::LogBroker for LogBroker {
     }
 }
 
-/// Ends a subscription when the engine's call for it ends, for any reason.
+/// A guard that ends a subscription when the engine's call for it ends, for any reason.
 struct Call<'a> {
     id: String,
     subscriptions: &'a Subscriptions,

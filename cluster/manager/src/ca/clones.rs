@@ -1,6 +1,6 @@
-//! Hosts that use the identity of another host's node: a copied disk, or a backup.
+//! Detects hosts that use another node's identity, such as from a copied disk or a backup.
 //!
-//! Sightings are kept in the node's record and in the log, for the operator.
+//! Sightings are logged and stored in the node's record for the operator.
 
 use std::sync::Arc;
 
@@ -13,29 +13,29 @@ use waxseal_cluster::{
 
 use crate::context::Core;
 
-/// Least interval, in seconds, between records of the same suspected clone.
+/// Minimum interval in seconds between records of the same suspected clone.
 const REFRESH_SECS: i64 = 10 * 60;
 
 /// A host that may be a copy of a node.
 #[derive(Clone, Debug)]
 pub(crate) struct Sighting {
     pub(crate) node_id: String,
-    /// Serial of the certificate that it used.
+    /// Serial number of the certificate that the host used.
     pub(crate) serial: Vec<u8>,
-    /// Its address, without port.
+    /// The host's address, without the port.
     pub(crate) addr: String,
-    /// Its action, for the log.
+    /// Description of what the host did, for the log.
     pub(crate) what: &'static str,
 }
 
-/// Returns true if this host was seen while the node ran on another one. It has to wait until that
-/// one is down: after a change of the leader, or a restart, both ask at the same moment.
+/// Returns true if this host was seen while the node was running on another host. It must wait
+/// until that host is down, because both connect at once after a leader change or a restart.
 pub(crate) fn is_known(core: &Core, node_id: &str, addr: &str) -> bool {
     let now = timestamp(core.clock.now());
     let is_beside = |node: &Node| {
         let clone = reclaim::possible_clone(node, &now);
         let status = node.status.as_ref();
-        // A node that never had a session is not monitored, and so is never down.
+        // A node that has never had a session isn't monitored, so it is never marked down.
         node.first_session_at.is_some()
             && clone.is_some_and(|clone| clone.addr == addr)
             && status.is_some_and(|status| status.addr != addr && status.state() != NodeState::Down)
@@ -43,16 +43,16 @@ pub(crate) fn is_known(core: &Core, node_id: &str, addr: &str) -> bool {
     core.read(|state| state.node(node_id).is_some_and(|node| is_beside(node)))
 }
 
-/// The refusal of a host that asks for the session of a node which another host has.
+/// Returns the error for a host that requests a session that another host already holds.
 pub(crate) fn held_elsewhere(node_id: &str, holder: Option<&str>) -> Status {
     let holder = holder.map_or_else(String::new, |address| format!(" at {address}"));
     Status::already_exists(format!(
-        "another host{holder} is node {node_id}, and this one may be a copy of it; run `docker \
-         swarm leave --force` on the one that is not wanted, then join it with a token"
+        "another host{holder} is already connected as node {node_id}, so this host may be a copy \
+         of it; run `docker swarm leave --force` on the duplicate host, then join it with a token"
     ))
 }
 
-/// Records a suspected clone, unless it was seen just now.
+/// Records a suspected clone, unless it was recorded recently.
 pub(crate) async fn note(core: &Arc<Core>, sighting: Sighting) {
     let Sighting {
         node_id,
@@ -63,7 +63,7 @@ pub(crate) async fn note(core: &Arc<Core>, sighting: Sighting) {
     let now = core.clock.now().unix_timestamp();
     let is_known = core.read(|state| {
         let Some(node) = state.node(&node_id) else {
-            // The node has no record that could hold it.
+            // There is no node record to store the sighting in.
             return true;
         };
         node.possible_clone.as_ref().is_some_and(|known| {
@@ -76,8 +76,8 @@ pub(crate) async fn note(core: &Arc<Core>, sighting: Sighting) {
     }
     tracing::warn!(
         node = %node_id, %addr,
-        "two hosts have the identity of one node, or one was restored from a backup: {what}; run \
-         `docker swarm leave --force` on the one that is not wanted, then join it with a token"
+        "two hosts are using the same node identity, or a host was restored from a backup: \
+         {what}; run `docker swarm leave --force` on the duplicate host, then join it with a token"
     );
     let clone = PossibleClone {
         serial,
@@ -91,6 +91,6 @@ pub(crate) async fn note(core: &Arc<Core>, sighting: Sighting) {
         clone: Some(clone),
     });
     if let Err(error) = core.propose_as("clones", op).await {
-        tracing::debug!(node = %node_id, %error, "a possible clone could not be recorded");
+        tracing::debug!(node = %node_id, %error, "failed to record a possible clone");
     }
 }

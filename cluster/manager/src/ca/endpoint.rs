@@ -1,4 +1,4 @@
-//! The address of an external CA, and a single request to it.
+//! Parses an external CA's URL and sends individual requests to it.
 
 use std::{sync::Arc, time::Duration};
 
@@ -17,36 +17,34 @@ use zeroize::Zeroizing;
 
 use super::external::ExternalError;
 
-/// Timeout of a request to one address, including the answer.
+/// Timeout for a request to one address, including the response.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
-/// Port for URLs without one.
 const HTTPS_PORT: u16 = 443;
 
-/// Address of an external CA. Credentials in its URL are sent to it as basic authentication, and
-/// nowhere else.
+/// An external CA's address. Credentials in the URL are sent only to that CA, using basic
+/// authentication.
 pub(super) struct Endpoint {
     host: String,
     port: u16,
-    /// Host, with the port if the URL has one.
+    /// The host, plus the port if the URL has one.
     authority: String,
     path: String,
     authorization: Option<HeaderValue>,
 }
 
 impl Endpoint {
-    /// Parses a URL. The error says what is wrong without repeating the URL, which may have a
-    /// password.
+    /// Parses a URL. Errors don't include the URL because it may contain a password.
     fn parse(url: &str) -> Result<Endpoint, String> {
         let uri: Uri = url.parse().map_err(|error| format!("{error}"))?;
         if uri.scheme_str() != Some("https") {
             return Err("invalid HTTP scheme".to_owned());
         }
-        let authority = uri.authority().ok_or("the address names no host")?.as_str();
+        let authority = uri.authority().ok_or("the URL has no host")?.as_str();
         let (credentials, authority) = match authority.rsplit_once('@') {
             Some((credentials, authority)) => (Some(credentials), authority),
             None => (None, authority),
         };
-        let host = uri.host().ok_or("the address names no host")?;
+        let host = uri.host().ok_or("the URL has no host")?;
         let host = host.trim_start_matches('[').trim_end_matches(']');
         Ok(Endpoint {
             host: host.to_owned(),
@@ -65,7 +63,7 @@ impl Endpoint {
         let stream = connect_tcp(&self.host, self.port)
             .await
             .map_err(|error| error.to_string())?;
-        // Messages are small, and each is waited for.
+        // Messages are small, and each one waits for a response.
         let _ = stream.set_nodelay(true);
         TlsConnector::from(Arc::clone(tls))
             .connect(name, stream)
@@ -84,7 +82,7 @@ impl Endpoint {
     }
 }
 
-/// The `Authorization` header for `user:password` from a URL.
+/// Builds the `Authorization` header from a URL's `user:password`.
 fn basic(credentials: &str) -> Result<HeaderValue, String> {
     let (user, password) = credentials.split_once(':').unwrap_or((credentials, ""));
     let mut plain = Zeroizing::new(Vec::with_capacity(credentials.len() + 1));
@@ -100,7 +98,7 @@ fn basic(credentials: &str) -> Result<HeaderValue, String> {
     Ok(value)
 }
 
-/// Appends a part of a URL to `plain`, decoding `%40` to `@`; invalid escapes are kept as they are.
+/// Percent-decodes part of a URL and appends it to `plain`. Invalid escapes are left unchanged.
 fn unescape(part: &str, plain: &mut Vec<u8>) {
     let mut rest = part.as_bytes();
     while let Some((&byte, after)) = rest.split_first() {
@@ -119,7 +117,7 @@ fn unescape(part: &str, plain: &mut Vec<u8>) {
     }
 }
 
-/// Checks that an address accepts a connection; the error says why it does not.
+/// Checks that an address accepts a connection, and returns the reason if it doesn't.
 pub(super) async fn reach(tls: &Arc<ClientConfig>, url: &str) -> Result<(), String> {
     let reached = tokio::time::timeout(REQUEST_TIMEOUT, async {
         Endpoint::parse(url)?.connect(tls).await.map(drop)
@@ -127,7 +125,7 @@ pub(super) async fn reach(tls: &Arc<ClientConfig>, url: &str) -> Result<(), Stri
     reached.await.unwrap_or_else(|_| Err(silence()))
 }
 
-/// Sends one `POST`; returns status and body of the answer.
+/// Sends one `POST` request and returns the response's status and body.
 pub(super) async fn post(
     tls: &Arc<ClientConfig>,
     url: &str,
@@ -159,7 +157,7 @@ pub(super) async fn post(
             })?;
             Ok((status, body.to_bytes()))
         };
-        // The connection is used for one request only.
+        // The connection is used for only one request.
         tokio::pin!(exchange);
         tokio::select! {
             answer = &mut exchange => answer,
@@ -170,7 +168,7 @@ pub(super) async fn post(
 }
 
 fn silence() -> String {
-    format!("no answer within {} s", REQUEST_TIMEOUT.as_secs())
+    format!("no response within {} s", REQUEST_TIMEOUT.as_secs())
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Client for an external CA that signs in place of this manager, and the checks on its answers.
+//! A client for an external CA that signs on this manager's behalf, including response validation.
 
 use std::sync::Arc;
 
@@ -17,35 +17,35 @@ use waxseal_wire::peer_text;
 
 use super::endpoint::{post, reach};
 
-/// Reason why an external CA signed nothing. The first texts are the ones that users of the
-/// protocol know.
+/// An error from signing with an external CA. The first few messages use the wording that users of
+/// the protocol expect.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ExternalError {
-    /// No external CA is configured for the root that signs.
+    /// No external CA is configured for the signing root.
     #[error(
-        "no external CA URLs; give the address of one that has the root's key with `docker swarm \
-         update --external-ca`"
+        "no external CA URLs; use `docker swarm update --external-ca` to add a CA that holds the \
+         root's key"
     )]
     NoUrls,
-    /// No address answered in time.
+    /// No address responded in time.
     #[error("unable to perform certificate signing request: {url}: {problem}")]
     Transport {
-        /// The address.
+        /// The CA's URL.
         url: String,
-        /// The cause.
+        /// The underlying error.
         problem: String,
     },
-    /// The answer was incomplete or too long.
+    /// The response was incomplete or too large.
     #[error("unable to read CSR response body: {problem}")]
     Body {
-        /// The cause.
+        /// The underlying error.
         problem: String,
     },
-    /// The CA answered with an error.
+    /// The CA returned an error.
     #[error(transparent)]
     Protocol(#[from] CfsslError),
-    /// The certificate that it signed is not acceptable.
+    /// The signed certificate was rejected.
     #[error(transparent)]
     Certificate(#[from] ExternalCertificateError),
     /// The recorded request is not valid.
@@ -53,14 +53,14 @@ pub enum ExternalError {
     Request,
     /// The request has a subject or attributes, which the CA would have to interpret.
     #[error(
-        "the certificate request has more than a key, which the external CA would have to \
-         interpret; create one with an empty subject and no extensions"
+        "the certificate request contains more than a key, which the external CA would have to \
+         interpret; create a request with an empty subject and no extensions"
     )]
     MoreThanAKey,
 }
 
 impl ExternalError {
-    /// Returns true if a retry cannot help.
+    /// Returns true if retrying won't help.
     pub(crate) fn is_final(&self) -> bool {
         match self {
             ExternalError::NoUrls
@@ -73,25 +73,25 @@ impl ExternalError {
         }
     }
 
-    /// Returns true if the CA, or a proxy, answered: the error may then be about the request.
+    /// Returns true if the CA or a proxy responded, so the error may be specific to the request.
     pub(super) fn is_answer(&self) -> bool {
         matches!(self, ExternalError::Protocol(_))
     }
 }
 
-/// Reason why an external CA cannot be used.
+/// An error in an external CA's configuration.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ExternalConfigError {
-    /// The certificate of the CA that is to sign is not valid.
+    /// The signing CA's certificate is invalid.
     #[error("the external CA's certificate cannot be used")]
     Certificate(#[from] TrustError),
-    /// The roots for verifying its server are not valid.
-    #[error("the external CA cannot be called")]
+    /// The roots for verifying the CA's server are invalid.
+    #[error("failed to set up TLS for the external CA")]
     Tls(#[from] TlsError),
 }
 
-/// Client for the external CAs that have the key of one root.
+/// A client for the external CAs that hold one root's key.
 pub struct ExternalSigner {
     urls: Vec<String>,
     issuer: ExternalIssuer,
@@ -99,8 +99,8 @@ pub struct ExternalSigner {
 }
 
 impl ExternalSigner {
-    /// Creates a client for the CA that has the key of `wanted`; its servers are verified against
-    /// `trusted`.
+    /// Creates a client for the CA that holds the key for `wanted`. Its servers are verified
+    /// against `trusted`.
     ///
     /// # Errors
     /// See [`ExternalConfigError`].
@@ -122,17 +122,17 @@ impl ExternalSigner {
         })
     }
 
-    /// Addresses of the CA, in the order in which they are tried.
+    /// Returns the CA's URLs in the order that they are tried.
     pub(super) fn urls(&self) -> &[String] {
         &self.urls
     }
 
-    /// Subject and key of the CA that signs.
+    /// Returns the signing CA's subject and key.
     pub(crate) fn issuer_info(&self) -> &IssuerInfo {
         self.issuer.issuer_info()
     }
 
-    /// Requests a node's certificate, and accepts it if it matches the profile.
+    /// Requests a node certificate and accepts it if it matches the profile.
     ///
     /// # Errors
     /// See [`ExternalError`].
@@ -152,8 +152,7 @@ impl ExternalSigner {
             .await
     }
 
-    /// Requests the cross-signing of a new root, and accepts the result if it is that root; returns
-    /// PEM.
+    /// Asks the CA to cross-sign a new root, and returns the PEM result if it matches that root.
     ///
     /// # Errors
     /// See [`ExternalError`].
@@ -170,8 +169,8 @@ impl ExternalSigner {
         })
     }
 
-    /// Tries one address after the other until one gives an answer that `accept` takes. If all
-    /// fail, a refusal is reported rather than an unreachable address.
+    /// Tries each address in turn until a response passes `accept`. If all fail, a rejection is
+    /// reported in preference to an unreachable address.
     async fn ask<T>(
         &self,
         body: &Bytes,
@@ -193,8 +192,8 @@ impl ExternalSigner {
         Err(last)
     }
 
-    /// Returns true if one of the addresses accepts a connection and its server's certificate is
-    /// from the wanted root. No request is sent.
+    /// Returns true if any address accepts a connection and presents a server certificate from the
+    /// expected root. No request is sent.
     pub fn is_reachable(&self) -> BoxFuture<'_, bool> {
         Box::pin(async move {
             for url in &self.urls {

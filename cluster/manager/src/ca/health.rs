@@ -1,4 +1,4 @@
-//! State of the external CA: open requests, pauses after failures, and the record for the operator.
+//! Tracks the external CA's health: in-flight requests, backoff, and the status for operators.
 
 use std::time::Duration;
 
@@ -17,46 +17,46 @@ use waxseal_cluster::{
 use super::external::{ExternalError, ExternalSigner};
 use crate::context::Core;
 
-/// Pause after the first failure; it doubles up to [`LONGEST_PAUSE`].
+/// Backoff after the first failure. It doubles up to [`LONGEST_PAUSE`].
 const FIRST_PAUSE: Duration = Duration::from_secs(1);
 const LONGEST_PAUSE: Duration = Duration::from_secs(30);
-/// Largest number of concurrent requests to the CA.
+/// Maximum number of concurrent requests to the CA.
 pub(super) const MAX_REQUESTS: usize = 16;
 
-/// Reason why a request was not signed.
+/// The reason that a request wasn't signed.
 #[derive(Debug)]
 pub(crate) enum NotSigned {
-    /// It never will be; the text is for the node and its operator.
+    /// The request failed permanently. The message is for the node and its operator.
     Failed(String),
-    /// The CA could not be asked; the request is repeated later.
+    /// The CA is unavailable, so the request will be retried later.
     Later,
 }
 
-/// State of the external CA, as known to this leader.
+/// This leader's view of the external CA's health.
 pub(crate) struct Health {
     places: Semaphore,
     known: Mutex<Known>,
-    /// The node whose request was tried last.
+    /// The node whose request was tried most recently.
     last: Mutex<String>,
-    /// Signals that the CA failed, or has other addresses.
+    /// Signals that the CA failed or its addresses changed.
     changed: Notify,
 }
 
 #[derive(Debug, Default)]
 struct Known {
-    /// Its addresses in the cluster's settings. Results from other addresses are ignored.
+    /// The CA's addresses in the cluster settings. Results from other addresses are ignored.
     urls: Vec<String>,
     trouble: Option<Trouble>,
 }
 
-/// The latest failure of the CA.
+/// The CA's most recent failure.
 #[derive(Debug)]
 struct Trouble {
     error: String,
     failures: u32,
     retry_at: Instant,
-    /// The only node whose request fails with an answer from the CA. The cause may be that request,
-    /// so the others need not wait.
+    /// Set if the CA returns errors for only this node's request. That request may be the cause, so
+    /// other requests don't have to wait.
     only: Option<String>,
 }
 
@@ -72,7 +72,7 @@ impl Default for Health {
 }
 
 impl Health {
-    /// Updates the CA's addresses; new ones are tried without a pause.
+    /// Updates the CA's addresses. New addresses are tried without any backoff.
     pub(super) fn take_urls(&self, urls: &[String]) {
         let mut known = self.known.lock();
         if known.urls != urls {
@@ -82,7 +82,7 @@ impl Health {
         }
     }
 
-    /// Requests a node's certificate. While the CA is down, this returns at once.
+    /// Requests a node certificate. Returns immediately while the CA is down.
     ///
     /// # Errors
     /// See [`NotSigned`].
@@ -111,13 +111,14 @@ impl Health {
                 if is_new || !recorded(core) {
                     tracing::error!(
                         error = %text,
-                        "the external CA does not sign; nodes keep their current certificates"
+                        "the external CA is not signing certificates; nodes will keep their \
+                         current certificates"
                     );
                     note(core, Some(text)).await;
                 }
                 Err(NotSigned::Later)
             }
-            // A CA that refuses a request works.
+            // A rejection still shows that the CA is working.
             answered => {
                 if self.answered(node_id, signer.urls()) && recorded(core) {
                     note(core, None).await;
@@ -127,8 +128,8 @@ impl Health {
         }
     }
 
-    /// Sorts requests in the order in which to try them, starting after the last one, so that none
-    /// is always first after a pause.
+    /// Orders requests round-robin, starting after the last one tried, so that the same request
+    /// isn't always first after a backoff.
     pub(super) fn in_turn(&self, mut node_ids: Vec<String>) -> Vec<String> {
         node_ids.sort_unstable();
         let last = self.last.lock();
@@ -137,7 +138,7 @@ impl Health {
         node_ids
     }
 
-    /// Clears a failure caused by the request of one node, once that request is gone.
+    /// Clears a failure caused by a single node's request once that request is no longer pending.
     pub(super) async fn forget_unless(&self, core: &Core, pending: impl Fn(&str) -> bool) {
         let is_over = self.known.lock().trouble.take_if(|trouble| {
             let only = trouble.only.as_deref();
@@ -148,7 +149,7 @@ impl Health {
         }
     }
 
-    /// Waits for a failure and then for the end of its pause, or for other addresses.
+    /// Waits for a failure and its backoff to end, or for the addresses to change.
     pub(super) async fn due(&self) {
         self.changed.notified().await;
         loop {
@@ -168,7 +169,7 @@ impl Health {
         }
     }
 
-    /// Time until that node's request may be tried; `None` if it may be tried now.
+    /// Returns how long until this node's request may be tried, or `None` if it may be tried now.
     fn pause(&self, node_id: &str) -> Option<Duration> {
         let known = self.known.lock();
         let trouble = known.trouble.as_ref()?;
@@ -177,8 +178,8 @@ impl Health {
         pause.filter(|pause| is_concerned && !pause.is_zero())
     }
 
-    /// Records a failure. Returns its text, and true if it is new; `None` if the CA has other
-    /// addresses by now.
+    /// Records a failure and returns its message and whether it is new. Returns `None` if the CA's
+    /// addresses have changed since the request.
     fn fail(
         &self,
         node_id: &str,
@@ -214,7 +215,7 @@ impl Health {
         Some((text, is_new))
     }
 
-    /// Records an answer for that node; returns true if the CA works again.
+    /// Records a response for this node. Returns true if the CA is working again.
     fn answered(&self, node_id: &str, urls: &[String]) -> bool {
         let mut known = self.known.lock();
         if known.urls != urls {
@@ -226,7 +227,7 @@ impl Health {
     }
 }
 
-/// Returns true if the state says that the CA fails; an earlier leader may have recorded that.
+/// Returns true if the cluster state records a CA failure, possibly from an earlier leader.
 fn recorded(core: &Core) -> bool {
     core.read(|state| {
         let cluster = state.cluster();
@@ -234,7 +235,7 @@ fn recorded(core: &Core) -> bool {
     })
 }
 
-/// Records the state of the CA, which every manager shows.
+/// Records the CA's health in the cluster state so that every manager can show it.
 async fn note(core: &Core, error: Option<String>) {
     let knows = core.read(|state| {
         let cluster = state.cluster();
@@ -249,7 +250,7 @@ async fn note(core: &Core, error: Option<String>) {
     });
     let op = Op::NoteSigner(NoteSigner { trouble });
     if let Err(error) = core.propose_as("ca", op).await {
-        tracing::debug!(%error, "the state of the external CA could not be recorded");
+        tracing::debug!(%error, "failed to record the external CA's state");
     }
 }
 
@@ -310,7 +311,7 @@ mod tests {
         };
         tokio::join!(health.due(), correct);
         assert_eq!(begin.elapsed(), FIRST_PAUSE, "what waits is tried at once");
-        // A request to the former addresses fails late.
+        // A late failure of a request to the previous addresses is ignored.
         assert!(health.fail("a", &wrong, &silent()).is_none());
         assert!(health.pause("a").is_none());
     }
@@ -325,7 +326,7 @@ mod tests {
         assert!(!health.answered("b", &[]), "the trouble with a stays");
         health.fail("a", &[], &broken()).unwrap();
         assert!(health.pause("b").is_none());
-        // If two requests fail, the CA is the cause.
+        // If two different requests fail, the CA is at fault.
         let (text, _) = health.fail("b", &[], &broken()).unwrap();
         assert!(text.starts_with("unexpected status"), "{text}");
         assert!(health.pause("c").is_some());

@@ -1,4 +1,4 @@
-//! Signing key, tokens and settings of the CA, parsed once for each version of the cluster object.
+//! The CA's signing key, tokens, and settings, parsed once per version of the cluster object.
 
 use std::{sync::Arc, time::Duration};
 
@@ -15,18 +15,18 @@ use waxseal_cluster::{
 
 use super::external::{ExternalConfigError, ExternalSigner};
 
-/// The limits of a certificate's lifetime, as in [`CertificateExpiry`].
+/// The limits on a certificate's lifetime, matching [`CertificateExpiry`].
 const MIN_LIFETIME: Duration = Duration::from_secs(60 * 60);
 const MAX_LIFETIME: Duration = Duration::from_secs(100 * 365 * 24 * 60 * 60);
 
-/// Time after a rotation during which certificates still come with the cross-signed root for the
-/// previous root. A node that was away for up to a day accepts managers that have renewed since.
+/// How long after a rotation new certificates still include the root cross-signed by the previous
+/// root. This lets a node that was offline for up to a day accept managers that have renewed.
 const CROSS_SIGNED_PERIOD: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// Largest number of such roots: with a leaf and a rotation's cross-signed root they fill a chain.
+/// Maximum number of such roots. The leaf and the current rotation's root take the other two slots.
 const MAX_CROSS_SIGNED_ROOTS: usize = MAX_CHAIN_CERTIFICATES - 2;
 
-/// The cluster object, parsed for the CA.
+/// The CA's parsed view of the cluster object.
 pub(crate) struct Issuer {
     pub(crate) cluster_id: String,
     /// Version of the cluster object.
@@ -34,7 +34,7 @@ pub(crate) struct Issuer {
     pub(crate) signer: Signer,
     /// Digest of the signing key.
     pub(crate) key: PublicKeyDigest,
-    /// True if all managers can read the issuer's key from a record.
+    /// True if all managers support the issuer key in certificate records.
     names_issuer: bool,
     pub(crate) tokens: JoinTokens,
     pub(crate) expiry: CertificateExpiry,
@@ -42,16 +42,16 @@ pub(crate) struct Issuer {
     intermediates: Vec<Intermediate>,
 }
 
-/// The signer of certificates.
+/// The signer for certificates.
 pub(crate) enum Signer {
-    /// This manager, with the key in the state.
+    /// This manager signs with the key in the cluster state.
     Local(Box<RootAuthority>),
-    /// An external CA that has the key. It takes precedence over a key in the state.
+    /// An external CA signs. This takes precedence over a key in the cluster state.
     External(Box<ExternalSigner>),
 }
 
 impl Signer {
-    /// The addresses of an external CA.
+    /// Returns the external CA's URLs, if any.
     pub(super) fn urls(&self) -> &[String] {
         match self {
             Signer::Local(_) => &[],
@@ -59,7 +59,7 @@ impl Signer {
         }
     }
 
-    /// Subject and key of the signer.
+    /// Returns the signer's subject and key.
     pub(crate) fn issuer_info(&self) -> &IssuerInfo {
         match self {
             Signer::Local(authority) => authority.issuer_info(),
@@ -71,21 +71,21 @@ impl Signer {
 /// A cross-signed root that is sent with leaves.
 struct Intermediate {
     pem: String,
-    /// `None` while the cluster object has it.
+    /// When to stop sending this root. `None` for the rotation in progress.
     until: Option<OffsetDateTime>,
 }
 
 /// A leaf with its intermediates.
 pub(crate) struct IssuedChain {
-    /// PEM, leaf first.
+    /// The chain in PEM format, leaf first.
     pub(crate) pem: String,
-    /// Identity in the leaf.
+    /// The identity in the leaf.
     pub(crate) identity: NodeIdentity,
-    /// Serial of the leaf, if it differs from the recorded one.
+    /// The leaf's serial number, if it differs from the recorded serial number.
     pub(crate) foreign_serial: Vec<u8>,
 }
 
-/// Reason why certificates cannot be issued.
+/// The reason that certificates can't be issued.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum IssuerError {
@@ -93,19 +93,19 @@ pub enum IssuerError {
     #[error("the cluster has no root CA yet")]
     NoRoot,
     /// The root cannot sign.
-    #[error("the root CA cannot sign")]
+    #[error("the root CA cannot sign certificates")]
     Authority(#[from] waxseal_ca::RootAuthorityError),
     /// The external CA cannot be used.
-    #[error("the external CA cannot be asked")]
+    #[error("the external CA cannot be used")]
     External(#[from] ExternalConfigError),
     /// The tokens cannot be parsed.
-    #[error("the join tokens in the cluster's state cannot be read")]
+    #[error("cannot parse the join tokens in the cluster state")]
     Tokens(#[from] waxseal_ca::TokenError),
 }
 
 impl Issuer {
-    /// Parses the cluster object. `expiry` overrides the configured one in tests that need
-    /// certificates of a few minutes.
+    /// Parses the cluster object. `expiry` overrides the configured lifetime for tests that need
+    /// certificates lasting only a few minutes.
     pub(crate) fn of(
         cluster: &Cluster,
         tls: &Arc<LiveTls>,
@@ -139,7 +139,7 @@ impl Issuer {
         })
     }
 
-    /// The issuer's key, as recorded with a certificate.
+    /// Returns the issuer key digest to store in a certificate's record.
     pub(crate) fn on_record(&self) -> Vec<u8> {
         match self.names_issuer {
             true => self.key.as_bytes().to_vec(),
@@ -147,7 +147,7 @@ impl Issuer {
         }
     }
 
-    /// A signed leaf with the certificates that lead to older roots.
+    /// Builds a chain from a signed leaf and the certificates that link it to older roots.
     pub(crate) fn chain(
         &self,
         issued: IssuedCertificate,
@@ -170,17 +170,17 @@ impl Issuer {
     }
 }
 
-/// The signer: the external CA that has addresses for the wanted root, else the key in the state.
-/// Without either it is an external CA without an address, so that the cluster keeps running and
-/// reports the problem. The CA's servers are verified against the trusted root, and during a
-/// rotation also against the new one.
+/// Chooses the signer: an external CA configured for the signing root, or else the key in the
+/// cluster state. If neither exists, it returns an external CA with no addresses so that the
+/// cluster keeps running and reports the problem. The CA's servers are verified against the trusted
+/// root and, during a rotation, the new root.
 fn signer(
     cluster: &Cluster,
     root: &RootCa,
     tls: &Arc<LiveTls>,
     now: OffsetDateTime,
 ) -> Result<Signer, IssuerError> {
-    // During a rotation the new root signs already, although nodes do not trust it yet.
+    // During a rotation, the new root is already signing even though nodes don't trust it yet.
     let (cert, key) = match &root.root_rotation {
         Some(rotation) => (&rotation.ca_cert, &rotation.ca_key),
         None => (&root.ca_cert, &root.ca_key),
@@ -208,7 +208,7 @@ fn signer(
     Ok(Signer::External(Box::new(signer)))
 }
 
-/// Cross-signed certificates from the signing root to the trusted one, and to earlier roots.
+/// Returns the cross-signed certificates from the signing root to the trusted and earlier roots.
 fn intermediates(root: &RootCa, past: &[PastRoot]) -> Vec<Intermediate> {
     let text = |pem: &[u8]| String::from_utf8_lossy(pem).into_owned();
     let of_rotation = |rotation: &RootRotation| Intermediate {
@@ -232,8 +232,8 @@ fn intermediates(root: &RootCa, past: &[PastRoot]) -> Vec<Intermediate> {
     rotation.into_iter().chain(past).collect()
 }
 
-/// The configured lifetime, or the nearest one allowed: states from before the check may have
-/// others, and such a cluster must keep running.
+/// Clamps the configured lifetime to the allowed range. A cluster state that predates the range
+/// check may hold other values, and that cluster must keep running.
 fn nearest(configured: Duration) -> CertificateExpiry {
     CertificateExpiry::new(configured.clamp(MIN_LIFETIME, MAX_LIFETIME)).unwrap_or_default()
 }
@@ -276,7 +276,7 @@ mod tests {
         let three = [past(1, false), past(3, false), past(7, false)];
         let all = shown(&rotating, &three);
         assert_eq!(all, [rotated(), a_day_after(7), a_day_after(3)]);
-        // A missing certificate ends the chain.
+        // The chain stops at a missing certificate.
         let gone = [past(3, false), past(5, true), past(7, false)];
         assert_eq!(shown(&still(), &gone), [a_day_after(7)]);
         let dropped = PastRoot {

@@ -1,4 +1,4 @@
-//! The CA: requests for certificates, decisions, signing and results.
+//! The CA, which receives certificate requests, decides on them, signs them, and returns results.
 
 pub(crate) mod clones;
 mod endpoint;

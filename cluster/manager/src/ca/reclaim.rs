@@ -1,11 +1,11 @@
-//! Nodes that return: the path to the current root, and a new certificate by proof of an old key.
+//! Serves rejoining nodes a path to the current root, and a new certificate for proof of an old
+//! key.
 //!
-//! Every manager serves the path, which needs no trust: the node verifies its signatures. Only the
-//! leader judges a proof. Another manager relays it with the value that its end of the node's
-//! connection exports. The leader accepts that value only from managers on record, which have the
-//! root's key in their state and could sign anything anyway. Other callers, such as a removed
-//! manager whose certificate has not expired, can relay a proof, but not the connection that it is
-//! bound to.
+//! Every manager serves the path, which requires no trust because the node verifies its signatures.
+//! Only the leader evaluates a proof. Other managers relay the proof along with the TLS exporter
+//! value from the node's connection. The leader accepts that value only from current managers,
+//! which hold the root key and could sign anything anyway. Other callers, such as a removed manager
+//! whose certificate hasn't expired, can relay a proof but not the connection that it is bound to.
 
 use std::{sync::Arc, time::Instant};
 
@@ -47,12 +47,12 @@ use crate::{
     error::{ProposeError, propose_status},
 };
 
-/// Number of attempts at a decision, if the record changes meanwhile.
+/// Number of times to attempt a decision if the record keeps changing.
 const TRIES: u32 = 3;
-/// Least interval, in seconds, between updates of the time when a waiting node last asked.
+/// Minimum interval in seconds between updates to a waiting node's last request time.
 const PENDING_REFRESH_SECS: i64 = 60 * 60;
 
-/// Serves `RootPath`, on every manager.
+/// Serves `RootPath` on every manager.
 pub(crate) struct RootPathService(pub(crate) Arc<Core>);
 
 #[tonic::async_trait]
@@ -111,7 +111,8 @@ impl reclaim_server::Reclaim for ReclaimService {
     ) -> Result<Response<WithdrawResponse>, Status> {
         let identity = Peer::of(&request)?.member()?.clone();
         let core = Arc::clone(&self.0.core);
-        // A change of the role closes the caller's connection, which ends this call.
+        // Run in a separate task because the role change closes the caller's connection and this
+        // call.
         let withdrawing = self.0.tasks.spawn(withdraw::withdraw(core, identity));
         withdrawing
             .await
@@ -126,22 +127,22 @@ impl Ca {
         peer: &Peer,
         request: ReclaimRequest,
     ) -> Result<reclaim_response::Outcome, Status> {
-        // 1. The limits for callers without a certificate.
+        // 1. Apply the limits for callers without a certificate.
         let address = peer.address.ip();
         if let Some(wait) = self.refusals.wait(address, Instant::now()) {
             let millis = wait.as_millis();
             return Err(Status::resource_exhausted(format!(
-                "too many refused returns from {address}; try again in {millis} ms"
+                "too many rejected rejoin requests from {address}; try again in {millis} ms"
             )));
         }
         let _place = self.issuing_permit().await?;
         if !self.core.read(reclaim::are_on_record) {
             return Err(Status::failed_precondition(
-                "not all managers of this cluster can take nodes back; update waxseal on all of \
-                 them",
+                "some managers in this cluster do not support rejoining; upgrade Waxseal on all \
+                 managers",
             ));
         }
-        // 2. Decide and record, and repeat both if the record changed in between.
+        // 2. Decide and record the result, retrying if the record changed in between.
         let addr = address.to_canonical().to_string();
         for _ in 0..TRIES {
             let decided = self.decide(peer, &request, &addr);
@@ -217,7 +218,7 @@ impl Ca {
                 let key = csr.public_key_digest();
                 tracing::info!(
                     node = %node_id, %addr,
-                    "a node reclaims its identity with its old key"
+                    "a node is rejoining with its old key"
                 );
                 self.spawn_signing(node_id.clone(), csr);
                 let chain = self.issued_chain(&node_id, key).await?;
@@ -239,13 +240,13 @@ impl Ca {
                 Err(Halt::Status(waxseal_wire::unknown_node_status(&node_id)))
             }
             ReclaimDecision::Refuse(refusal) => {
-                tracing::info!(%addr, %refusal, "a node may not reclaim its identity");
+                tracing::info!(%addr, %refusal, "rejected a node's rejoin request");
                 if let ReclaimRefusal::PossibleClone { node_id, serial } = &refusal {
                     let sighting = Sighting {
                         node_id: node_id.clone(),
                         serial: serial.as_bytes().to_vec(),
                         addr: addr.to_owned(),
-                        what: "it has the key of a certificate that was replaced",
+                        what: "it has the key for a certificate that was replaced",
                     };
                     clones::note(&self.core, sighting).await;
                 }
@@ -254,7 +255,7 @@ impl Ca {
         }
     }
 
-    /// Returns true if this cluster was restored, and nobody has removed the node since.
+    /// Returns true if this cluster was restored from a backup and the node hasn't been removed.
     fn may_be_newer_than_backup(&self, node_id: &str) -> bool {
         self.core.read(|state| {
             let cluster = state.cluster();
@@ -263,7 +264,7 @@ impl Ca {
         })
     }
 
-    /// The certificate for this key, once it is signed.
+    /// Waits for the certificate for this key to be signed, and returns it.
     pub(super) async fn issued_chain(
         &self,
         node_id: &str,
@@ -274,7 +275,7 @@ impl Ca {
         let state = certificate.status.as_ref().map(|status| status.state());
         match state {
             _ if certificate.public_key_digest != key.as_bytes() => Err(Status::aborted(
-                "another request of this node was recorded first; try again",
+                "another request from this node was recorded first; try again",
             )),
             Some(IssuanceState::Issued | IssuanceState::Rotate) => Ok(certificate.certificate),
             Some(IssuanceState::Failed) => {
@@ -284,12 +285,12 @@ impl Ca {
                 )))
             }
             _ => Err(Status::unavailable(
-                "the certificate is not signed yet; ask again",
+                "the certificate has not been signed yet; try again",
             )),
         }
     }
 
-    /// Records a node that waits for an operator.
+    /// Records that a node is waiting for operator approval.
     async fn wait(
         &self,
         node_id: &str,
@@ -327,23 +328,23 @@ impl Ca {
             });
             let noted = self.core.propose_as("reclaim", op).await;
             noted.map_err(|error| propose_status(&error))?;
-            tracing::warn!(node = %node_id, %addr, %reason, "a node waits for approval to rejoin");
+            tracing::warn!(node = %node_id, %addr, %reason, "a node is waiting for approval to rejoin");
         }
         Ok(reclaim_response::Outcome::Waiting(Waiting {
             text: format!(
-                "this node waits to be let back in: {reason}; run `waxseal node approve \
-                 {node_id}` on a manager, which shows the key sha256:{}",
+                "this node is waiting for approval to rejoin: {reason}; run `waxseal node approve \
+                 {node_id}` on a manager and check that it shows the key sha256:{}",
                 presented.public_key
             ),
         }))
     }
 }
 
-/// Reason to stop before there is an outcome.
+/// The reason for stopping without an outcome.
 enum Halt {
     /// The record changed after the decision.
     Changed,
-    /// The answer to the caller.
+    /// The error to return to the caller.
     Status(Status),
 }
 
@@ -353,8 +354,8 @@ impl From<Status> for Halt {
     }
 }
 
-/// Issuers that sign or have signed for the cluster: its root, the next one during a rotation, and
-/// earlier ones.
+/// Returns the cluster's issuers: the current root, the next root during a rotation, and all
+/// previous issuers.
 fn known_issuers(cluster: &Cluster) -> Vec<KnownIssuer> {
     let root = cluster.root_ca.as_ref();
     let rotation = root.and_then(|root| root.root_rotation.as_ref());
@@ -363,7 +364,7 @@ fn known_issuers(cluster: &Cluster) -> Vec<KnownIssuer> {
         retired_at: None,
         compromised: false,
     };
-    // Below an operator's root, only the intermediate that signs for this cluster makes members.
+    // Under an operator's root, only this cluster's signing intermediate can admit members.
     let now = match (&cluster.signing_way, root) {
         (chain, _) if !chain.is_empty() => known(chain, present).into_iter().take(1).collect(),
         (_, Some(root)) => known(&root.ca_cert, present),
@@ -391,13 +392,13 @@ fn known_issuers(cluster: &Cluster) -> Vec<KnownIssuer> {
     all.collect()
 }
 
-/// One issuer for each certificate; none if the PEM cannot be read, which then signs for no one.
+/// Returns one issuer per certificate, or none if the PEM can't be parsed.
 fn known(pem: &[u8], as_known: impl Fn(IssuerInfo) -> KnownIssuer) -> Vec<KnownIssuer> {
     let issuers = IssuerInfo::all_from_pem(pem).unwrap_or_default();
     issuers.into_iter().map(as_known).collect()
 }
 
-/// The node table, as the decision needs it.
+/// The view of the node table used for rejoin decisions.
 struct Returning<'a> {
     state: &'a State,
     now: OffsetDateTime,

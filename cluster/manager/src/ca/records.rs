@@ -1,4 +1,4 @@
-//! Disconnection of nodes that still use a connection with their previous certificate.
+//! Disconnects nodes that are still connected with their previous certificate.
 
 use waxseal_ca::Serial;
 use waxseal_cluster::{Record, Standing, State, objects::Node};
@@ -6,13 +6,13 @@ use waxseal_wire::Connections;
 
 use super::Ca;
 
-/// Time, in seconds, for a node to open a session with a new certificate.
+/// How long a node has to open a session with its new certificate, in seconds.
 const MOVE_AFTER_SECS: i64 = 60;
-/// Requests older than this many seconds are ignored, and so are nodes that never received the
-/// certificate.
+/// Requests older than this many seconds are ignored, so a node that never received its certificate
+/// is left alone.
 const MOVE_WITHIN_SECS: i64 = 60 * 60;
 
-/// A node whose connections have to be replaced.
+/// A node whose connections must be replaced.
 struct Outdated {
     node_id: String,
     newest: Serial,
@@ -20,11 +20,12 @@ struct Outdated {
 }
 
 impl Ca {
-    /// Disconnects nodes that still use a connection with their previous certificate.
+    /// Disconnects nodes that are still connected with their previous certificate.
     ///
-    /// A Docker Engine keeps its session after a renewal, and with it the previous certificate.
-    /// Once disconnected, it returns with the new one, and the previous one is superseded. If it
-    /// never received the new one, it returns with the previous one and is left alone.
+    /// A Docker Engine keeps its session after a renewal, so it keeps using the previous
+    /// certificate. Once disconnected, it reconnects with the new certificate, which supersedes the
+    /// previous one. If it never received the new certificate, it reconnects with the previous one
+    /// and is left alone.
     pub(crate) fn move_to_new_certificates(&self, connections: &Connections) {
         let now = self.core.clock.now().unix_timestamp();
         let left: Vec<Outdated> = self.core.read(|state| {

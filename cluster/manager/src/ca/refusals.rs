@@ -1,4 +1,4 @@
-//! Rate limit for callers whose requests are refused.
+//! Rate limiting for callers whose requests are rejected.
 
 use std::{
     collections::BTreeMap,
@@ -7,23 +7,22 @@ use std::{
 };
 
 use parking_lot::Mutex;
-/// Number of refused joins from one address that are allowed at once …
+/// Number of rejected joins that one address may make in a burst.
 const BURST: u32 = 50;
-/// … and the number per second after that.
+/// Number of rejected joins allowed per second after the burst.
 const PER_SECOND: u32 = 10;
-/// Largest number of remembered addresses. When full, recovered addresses are dropped, and if there
-/// are none, the one that recovers first: an attacker with many addresses cannot fill the memory.
+/// Maximum number of tracked addresses, so that an attacker with many addresses can't exhaust
+/// memory. A full table drops its expired entries or, failing that, the next entry to expire.
 const MAX_ADDRESSES: usize = 4096;
 
-/// Counts refusals by address. Each address is stored with the time at which all its refusals will
-/// have expired.
+/// Tracks rejections by storing, for each address, the time when all of them will have expired.
 #[derive(Debug, Default)]
 pub(crate) struct Refusals {
     forgiven_at: Mutex<BTreeMap<IpAddr, Instant>>,
 }
 
 impl Refusals {
-    /// Time until a request from this address is processed.
+    /// Returns how long this address must wait before its next request, if at all.
     pub(crate) fn wait(&self, address: IpAddr, now: Instant) -> Option<Duration> {
         let table = self.forgiven_at.lock();
         let debt = table.get(&host_of(address))?.checked_duration_since(now)?;
@@ -31,7 +30,6 @@ impl Refusals {
             .filter(|wait| !wait.is_zero())
     }
 
-    /// Records a refusal.
     pub(crate) fn note(&self, address: IpAddr, now: Instant) {
         let address = host_of(address);
         let mut table = self.forgiven_at.lock();
@@ -50,7 +48,7 @@ impl Refusals {
     }
 }
 
-/// The address that stands for a host: with IPv6, a host has a whole /64.
+/// Returns the address that identifies a host. An IPv6 host owns an entire /64.
 fn host_of(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(address) => {

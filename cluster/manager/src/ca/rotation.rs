@@ -1,5 +1,5 @@
-//! The leader's loop that rotates the root CA. [`rotation`] decides what is due; this loop carries
-//! it out. Actions are independent, so a new leader can continue after any of them.
+//! The leader's root CA rotation loop. [`rotation`] decides what to do, and this loop does it.
+//! Actions are independent, so a new leader can resume after any of them.
 
 use std::{
     sync::Arc,
@@ -25,39 +25,36 @@ use waxseal_cluster::{
 
 use crate::{context::Core, error::ProposeError};
 
-/// Reason for a renewal, as shown in the nodes' records.
+/// Renewal reason shown in the node records.
 const REASON: &str = "root rotation";
-/// Largest number of nodes in one command.
 const NODES_PER_COMMAND: usize = 1024;
-/// Planning reads all nodes and is followed by a pause this many times as long, so that renewals
-/// that complete one by one do not each cause a run. The pause is at least …
+/// Planning reads all nodes, so each run is followed by a pause this many times as long as the run.
+/// This keeps renewals that finish one by one from each triggering a run.
 const PAUSE_FACTOR: u32 = 16;
-/// … this long …
 const MIN_PAUSE: Duration = Duration::from_millis(20);
-/// … and at most this long.
 const MAX_PAUSE: Duration = Duration::from_millis(200);
-/// Longest interval between runs: nodes become late by time alone.
+/// Maximum interval between runs. A node can become overdue without any state change.
 const MAX_INTERVAL: Duration = Duration::from_secs(10);
-/// Interval after a write failed.
+/// Delay before retrying a failed write.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Everything that the loop uses.
+/// The root rotation loop.
 pub(crate) struct Rotation {
     pub(crate) core: Arc<Core>,
-    /// Signals that a node or the cluster changed.
+    /// Notified when a node or the cluster object changes.
     pub(crate) due: Arc<Notify>,
-    /// Signals that this manager no longer leads.
+    /// Canceled when this manager loses leadership.
     pub(crate) stopped: CancellationToken,
 }
 
-/// A plan, with the state that it was made for.
+/// A plan and the cluster object that it is based on.
 struct Planned {
     plan: Plan,
     cluster: Arc<Cluster>,
 }
 
 impl Rotation {
-    /// Runs until this manager no longer leads.
+    /// Runs until this manager loses leadership.
     pub(crate) async fn run(self) {
         let stopped = self.stopped.clone();
         let keep = async {
@@ -70,7 +67,7 @@ impl Rotation {
                     Err(error) => {
                         tracing::debug!(
                             %error,
-                            "a step of the root rotation failed and will be repeated"
+                            "root rotation step failed; retrying"
                         );
                         RETRY_INTERVAL
                     }
@@ -83,11 +80,11 @@ impl Rotation {
                 }
             }
         };
-        // An interrupted action is either recorded or not, and planning continues from both.
+        // An interrupted action was either recorded or not. Planning can resume in both cases.
         stopped.run_until_cancelled(keep).await;
     }
 
-    /// Carries out what is due; returns when to run again if nothing changes until then.
+    /// Performs the actions that are due. Returns how long to wait if nothing changes.
     async fn step(
         &self,
         pace: &mut Pace,
@@ -106,18 +103,20 @@ impl Rotation {
         for action in plan.actions {
             self.carry_out(action, &cluster, now).await?;
         }
-        // An issuer whose key was compromised is closed only once a majority of managers has
-        // certificates of another one: the cluster must survive that.
+        // Close a compromised issuer only after a majority of managers have certificates from
+        // another issuer, so that the cluster survives it.
         let end = plan.has_quorum.then_some(now);
         if let Some(new) = forget_ways(&cluster, now) {
             self.update(&cluster, new).await?;
             tracing::info!(
-                "removed the cross-signed certificates of former roots whose return \
-                            window is over"
+                "removed the cross-signed certificates of previous roots whose rejoin window has \
+                 ended"
             );
         } else if let Some(new) = close_issuers(&cluster, self.renewed(&plan.progress), end) {
             self.update(&cluster, new).await?;
-            tracing::info!("certificates of former intermediate issuers are no longer accepted");
+            tracing::info!(
+                "certificates from previous intermediate issuers are no longer accepted"
+            );
         }
         let wake = plan
             .wake_at
@@ -125,7 +124,6 @@ impl Rotation {
         Ok(wake.unwrap_or(MAX_INTERVAL).min(MAX_INTERVAL))
     }
 
-    /// Plans for the current state.
     fn plan_actions(
         &self,
         pace: &Pace,
@@ -137,7 +135,7 @@ impl Rotation {
             if cluster.feature_level < ROTATION_LEVEL {
                 return None;
             }
-            // Parsed once for each version of the cluster object.
+            // Parse the issuer only once per version of the cluster object.
             let version = version_of(cluster.meta.as_ref());
             if known.as_ref().is_none_or(|(at, _)| *at != version) {
                 *known = Some((version, signing_issuer(cluster, now)?));
@@ -171,7 +169,7 @@ impl Rotation {
             Action::Quarantine(node_ids) => {
                 tracing::warn!(
                     nodes = ?node_ids,
-                    "the rotation of the root ends without these nodes"
+                    "the root rotation is finishing without these nodes"
                 );
                 self.propose(Op::QuarantineNodes(QuarantineNodes { node_ids }))
                     .await
@@ -179,7 +177,7 @@ impl Rotation {
             Action::Evict(node_ids) => {
                 tracing::warn!(
                     nodes = ?node_ids,
-                    "removing nodes that did not renew during the rotation of the root"
+                    "removing nodes that did not renew their certificates during the root rotation"
                 );
                 for node_id in node_ids {
                     self.propose(Op::RemoveNode(self.removal(node_id, now)))
@@ -202,8 +200,8 @@ impl Rotation {
         }
     }
 
-    /// Switches trust and tokens in one command, which is refused if the cluster object changed
-    /// since it was planned.
+    /// Switches the trusted root and the join tokens in one command. The command is rejected if the
+    /// cluster object has changed since planning.
     async fn finish(&self, cluster: &Cluster, now: OffsetDateTime) -> Result<(), ProposeError> {
         let mut secrets: TokenSecrets = [[0; TOKEN_SECRET_BYTES]; 2];
         if secrets
@@ -211,8 +209,7 @@ impl Rotation {
             .any(|secret| getrandom::fill(secret).is_err())
         {
             tracing::error!(
-                "the system provides no random bytes for join tokens; the rotation \
-                             will try again"
+                "failed to get random bytes for the join tokens; the rotation will retry"
             );
             return Ok(());
         }
@@ -221,14 +218,13 @@ impl Rotation {
         };
         self.update(cluster, new).await?;
         tracing::info!(
-            "the root is rotated: nodes trust the new one, and there are new join \
-                        tokens"
+            "root rotation complete: nodes trust the new root, and the join tokens have changed"
         );
         Ok(())
     }
 
-    /// Progress of the renewals. Nodes that have not yet contacted a new leader do not count as
-    /// absent.
+    /// Returns the renewal progress. Nodes that haven't contacted a new leader yet aren't treated
+    /// as offline.
     fn renewed(&self, progress: &[Progress]) -> Renewed {
         let is_unknown = |node: &Arc<Node>| {
             let status = node.status.as_ref();
@@ -254,9 +250,9 @@ impl Rotation {
     async fn propose(&self, op: Op) -> Result<(), ProposeError> {
         match self.core.propose_as("rotation", op).await {
             Ok(_) => Ok(()),
-            // Planned for an older state; the change in between causes a new plan.
+            // The plan is stale. The change that made it stale triggers a new plan.
             Err(ProposeError::Refused(refusal)) => {
-                tracing::debug!(%refusal, "a step of the rotation was refused");
+                tracing::debug!(%refusal, "root rotation step was rejected");
                 Ok(())
             }
             Err(error) => Err(error),

@@ -1,7 +1,7 @@
-//! The certificate of a manager's own node.
+//! Issues the certificate for a manager's own node.
 //!
-//! It is requested within the process: a manager with an expired certificate cannot call itself
-//! over TLS, and a single manager has no other to ask.
+//! The request is made in-process, because a manager with an expired certificate can't call itself
+//! over TLS, and a single manager has no other manager to call.
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
@@ -18,8 +18,8 @@ use super::{
 };
 use crate::{authorize, error::propose_status};
 
-/// Lifetime of an unrecorded certificate: long enough to elect a leader, which issues a recorded
-/// one.
+/// Lifetime of an unrecorded certificate. It only has to last until a leader is elected and can
+/// issue a recorded certificate.
 const UNRECORDED_LIFETIME: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// A certificate that a manager issued for its own node.
@@ -27,18 +27,18 @@ const UNRECORDED_LIFETIME: Duration = Duration::from_secs(24 * 60 * 60);
 pub struct OwnCertificate {
     /// The certificate and its intermediates, in PEM.
     pub chain_pem: Vec<u8>,
-    /// The cluster's root from the state, in PEM.
+    /// The cluster's root certificate from the replicated state, in PEM.
     pub root_pem: Vec<u8>,
 }
 
 impl Ca {
-    /// Address of this node for others, without port.
+    /// Returns this node's advertised address without the port.
     fn own_address(&self) -> String {
         let advertised = self.core.advertise_addr.parse::<SocketAddr>();
         advertised.map_or_else(|_| String::new(), |address| address.ip().to_string())
     }
 
-    /// Issues a certificate for this manager's own node, in the role of its record.
+    /// Issues a certificate for this manager's own node, with the role in its node record.
     pub(crate) async fn certify_self(
         self: &Arc<Self>,
         csr_pem: &[u8],
@@ -74,18 +74,18 @@ impl Ca {
     }
 }
 
-/// A manager's own node, as in its files.
+/// The identity of a manager's own node, as stored on disk.
 #[derive(Clone, Copy)]
 pub(crate) struct OwnNode<'a> {
     pub(crate) cluster_id: &'a str,
     pub(crate) node_id: &'a str,
 }
 
-/// Issues a certificate for a manager's own node with the root key in its state, also without a
-/// leader. `None` if the key is not there, as with an external CA.
+/// Issues a temporary certificate for a manager's own node using the root key in its state. Works
+/// without a leader. Returns `None` if the key isn't available, as with an external CA.
 ///
-/// It is not recorded, as that would need a leader. Nodes that are not managers get none, nor do
-/// those whose certificate was revoked.
+/// The certificate isn't recorded, because that would require a leader. Fails if the node isn't a
+/// manager or its certificate was revoked.
 pub(crate) fn certify_for_now(
     state: &State,
     own: OwnNode<'_>,

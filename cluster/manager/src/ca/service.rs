@@ -56,25 +56,23 @@ use crate::{
     error::{ProposeError, propose_status},
 };
 
-/// Largest number of open status calls by callers without a certificate: one for each connection
-/// that such callers may have, as nodes that join at once wait for the same log entry. Further
-/// calls are answered immediately with the current status.
+/// Maximum number of status calls held open for callers without a certificate. There is one for
+/// each anonymous connection, because nodes that join together wait for the same log entry.
+/// Additional calls return the current status immediately.
 const HELD_CALLS: usize = limits::ANONYMOUS_CONNECTIONS;
-/// The same for members, counted separately: one for each node that a rotation of the root asks to
-/// renew at once.
+/// Maximum number of status calls held open for cluster members. There is one for each node that a
+/// root rotation can ask to renew concurrently.
 const HELD_MEMBER_CALLS: usize = rotation::MAX_WINDOW;
-/// Largest number of concurrent certificate requests. Valid joins are limited in total only.
+/// Maximum number of concurrent certificate requests. This is the only limit on valid joins.
 const MAX_ISSUING: usize = 256;
-/// Timeout for a further request to get its turn. The number of waiting calls is limited for each
-/// caller.
+/// How long a request waits for a free slot. The number of waiting calls is limited per caller.
 const ISSUING_TIMEOUT: Duration = Duration::from_secs(2);
-/// Number of attempts to sign a request, if the root changes each time before the certificate is
-/// recorded.
+/// Maximum number of signing attempts if the root keeps changing before the certificate is stored.
 const SIGN_ATTEMPTS: usize = 4;
-/// Longest duration of an open status call; the caller then asks again.
+/// How long a status call is held open before the caller has to retry.
 pub(super) const STATUS_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// Decides on certificate requests, records them and signs.
+/// Authorizes, records, and signs certificate requests.
 pub(crate) struct Ca {
     pub(super) core: Arc<Core>,
     tls: Arc<LiveTls>,
@@ -86,23 +84,23 @@ pub(crate) struct Ca {
     held_members: Semaphore,
     issuing: Semaphore,
     pub(super) refusals: Refusals,
-    /// State of the external CA, if one signs.
+    /// Health of the external CA, if one is configured.
     pub(super) health: Health,
     signing_nodes: SigningNodes,
-    /// Times of the nodes' recent requests for a new certificate.
+    /// Times of each node's recent renewal requests.
     renewals: Mutex<HashMap<String, VecDeque<Instant>>>,
-    /// Certificates for which nodes were already disconnected, to make them use the new one.
+    /// For each node, the new certificate that it has already been disconnected to pick up.
     pub(super) moved: Mutex<HashMap<String, Serial>>,
     pub(super) tasks: TaskTracker,
-    /// Ends open calls.
+    /// Cancels open calls.
     pub(super) stopped: CancellationToken,
 }
 
 impl Ca {
-    /// Creates the CA of a cluster from its state.
+    /// Creates the CA from the cluster state.
     ///
     /// # Errors
-    /// If the root or the tokens in the state cannot be used.
+    /// Fails if the root or the join tokens in the state are unusable.
     pub(crate) fn new(
         core: Arc<Core>,
         tls: Arc<LiveTls>,
@@ -144,7 +142,7 @@ impl Ca {
         })
     }
 
-    /// Updates root, tokens and expiry after the cluster object changed.
+    /// Reloads the root, join tokens, and expiry after the cluster object changes.
     pub(crate) fn cluster_changed(&self) {
         match Ca::read_issuer(&self.core, &self.tls, self.expiry) {
             Ok(issuer) => {
@@ -153,14 +151,14 @@ impl Ca {
                 self.health.take_urls(issuer.signer.urls());
             }
             Err(error) => {
-                tracing::error!(%error, "the changed CA settings cannot be used; certificates are \
-                                         issued under the previous ones");
+                tracing::error!(%error, "cannot use the new CA settings; certificates are still issued with the \
+                     previous settings");
             }
         }
     }
 
-    /// The issuer for the current state: a rotated token is valid as soon as the rotation is
-    /// answered, before the change was published.
+    /// Returns the issuer for the current state. A rotated token must be valid as soon as the
+    /// rotation request returns, which can be before the change is published.
     fn current_issuer(&self) -> Arc<Issuer> {
         let issuer = self.issuer.load_full();
         let version = self.core.read(|state| {
@@ -183,8 +181,8 @@ impl Ca {
         let _place = self.issuing_permit().await?;
         let now = self.core.clock.now();
         let issuer = self.current_issuer();
-        // 1. Check the certificate again, as connections outlive its validity. A certificate of
-        //    another role is accepted: this call replaces it.
+        // 1. Check the certificate again, because a connection can outlive it. A certificate with a
+        //    different role is accepted, since this call replaces it.
         if let Some(identity) = &peer.identity {
             let cluster_id = &self.core.cluster_id;
             self.core.read(|state| {
@@ -192,18 +190,18 @@ impl Ca {
             })?;
             self.note_renewal(&identity.node_id)?;
         }
-        // 2. Check that the time can be written in a certificate.
+        // 2. Check that the clock is reliable enough to date a certificate.
         if let Some(trouble) = self.core.leader_client.time().signing_blocked() {
-            tracing::error!(%trouble, "certificates are not signed");
+            tracing::error!(%trouble, "certificate signing is blocked");
             return Err(Status::failed_precondition(trouble));
         }
-        // 3. Check the limits of a limited token, only if its secret is right.
+        // 3. Enforce a limited token's restrictions, but only if its secret is correct.
         let address = peer.address.ip().to_canonical();
         let limited = match &peer.identity {
             Some(_) => None,
             None => self.limited_token(&request.token, address)?,
         };
-        // 4. Decide.
+        // 4. Decide whether to issue the certificate.
         let decision = self.core.read(|state| {
             let view = IssuanceView {
                 cluster_id: &issuer.cluster_id,
@@ -213,7 +211,7 @@ impl Ca {
                 managers_allowed,
                 caught_up: true,
             };
-            // A token that is not text is not valid either.
+            // Treat a token that isn't UTF-8 as invalid.
             let token = std::str::from_utf8(&request.token).unwrap_or_default();
             let request = JoinRequest {
                 csr_pem: &request.csr,
@@ -230,13 +228,13 @@ impl Ca {
             }
             IssuanceDecision::Refuse(refusal) => return Err(self.refusal(peer, &refusal)),
         };
-        // 5. For an external CA, refuse requests with fields that it would have to interpret.
+        // 5. With an external CA, reject requests with fields that the CA would have to interpret.
         if matches!(issuer.signer, Signer::External(_)) && !csr.has_only_key() {
             return Err(Status::invalid_argument(
                 ExternalError::MoreThanAKey.to_string(),
             ));
         }
-        // 6. Record the request, with its serial, before anything is signed.
+        // 6. Record the request and its serial number before signing anything.
         let availability = request.availability();
         let token = match (&peer.identity, limited) {
             (Some(_), _) => String::new(),
@@ -249,7 +247,7 @@ impl Ca {
         };
         let recorded = self.record(node, request.csr, &csr, availability, source);
         let node_id = recorded.await?;
-        // 7. Sign and store in a task of its own; the status call waits for it.
+        // 7. Sign and store the certificate in a separate task. The status call waits for it.
         self.spawn_signing(node_id.clone(), csr);
         Ok(IssueNodeCertificateResponse {
             node_id,
@@ -257,17 +255,17 @@ impl Ca {
         })
     }
 
-    /// Waits for a turn among the concurrent requests.
+    /// Waits for a free slot to process a certificate request.
     pub(super) async fn issuing_permit(&self) -> Result<SemaphorePermit<'_>, Status> {
         match tokio::time::timeout(ISSUING_TIMEOUT, self.issuing.acquire()).await {
             Ok(Ok(place)) => Ok(place),
             _ => Err(Status::resource_exhausted(
-                "too many certificate requests at once; try again in 1 s",
+                "too many concurrent certificate requests; try again in 1 s",
             )),
         }
     }
 
-    /// Limits renewals, which cost two log entries and a signature each.
+    /// Rate-limits renewals, which cost two log entries and a signature each.
     fn note_renewal(&self, node_id: &str) -> Result<(), Status> {
         let mut renewals = self.renewals.lock();
         if !note_call(
@@ -276,13 +274,13 @@ impl Ca {
             RATE_LIMIT,
         ) {
             return Err(Status::resource_exhausted(
-                "this node asks too often for a new certificate; try again in 8 s",
+                "this node is requesting new certificates too often; try again in 8 s",
             ));
         }
         Ok(())
     }
 
-    /// Forgets a removed node.
+    /// Drops the renewal state of a removed node.
     pub(crate) fn forget(&self, node_id: &str) {
         let mut renewals = self.renewals.lock();
         renewals.remove(node_id);
@@ -290,8 +288,8 @@ impl Ca {
         moved.remove(node_id);
     }
 
-    /// The answer to a refused caller. After too many refusals it only says to wait; valid
-    /// requests, even from the same address, never get that answer.
+    /// Builds the response to a rejected request. After too many rejections, the response only asks
+    /// the caller to wait. Valid requests are never throttled, even from the same address.
     fn refusal(&self, peer: &Peer, refusal: &IssuanceRefusal) -> Status {
         let address = peer.address.ip();
         let now = Instant::now();
@@ -299,16 +297,16 @@ impl Ca {
             if let Some(wait) = self.refusals.wait(address, now) {
                 let millis = wait.as_millis();
                 return Status::resource_exhausted(format!(
-                    "too many refused joins from {address}; try again in {millis} ms"
+                    "too many rejected joins from {address}; try again in {millis} ms"
                 ));
             }
             self.refusals.note(address, now);
         }
-        tracing::info!(%address, %refusal, "certificate refused");
+        tracing::info!(%address, %refusal, "certificate request rejected");
         issuance_status(refusal)
     }
 
-    /// Records a new node, or a known node's new request; returns the node's id.
+    /// Records a new node, or a new request from an existing node. Returns the node ID.
     async fn record(
         &self,
         node: IssuedNode,
@@ -321,7 +319,7 @@ impl Ca {
         let (node_id, op) = match node {
             IssuedNode::New { role } => {
                 let node_id = random_id(getrandom::fill)
-                    .map_err(|_| Status::internal("the system gave no random bytes"))?;
+                    .map_err(|_| Status::internal("failed to get random bytes from the system"))?;
                 certificate.role = node_role(role).into();
                 certificate.cn.clone_from(&node_id);
                 certificate.status = status(IssuanceState::Pending);
@@ -360,9 +358,9 @@ impl Ca {
         Ok(node_id)
     }
 
-    /// Signs a node's request if it is recorded and unsigned.
+    /// Signs a node's recorded request if it is still pending.
     pub(super) async fn sign_recorded(&self, node_id: &str, checked: Option<Csr>) {
-        // The request stays recorded until the clock is set.
+        // The request stays pending until the clock is corrected.
         if self.core.leader_client.time().signing_blocked().is_some() {
             return;
         }
@@ -378,13 +376,13 @@ impl Ca {
             let stored = self
                 .sign_once(&issuer, node_id, role, request, checked.as_ref())
                 .await;
-            // The root changed in between, so the certificate from the former one is discarded.
+            // If the root changed while signing, the certificate is discarded and signed again.
             let overtaken = matches!(stored, Err(ProposeError::Refused(Refusal::Stale)))
                 && self.current_issuer().key != issuer.key;
             if let Err(error) = stored {
-                // Refused if the node was removed or sent a new request meanwhile; otherwise the
-                // loop for unsigned requests tries again.
-                tracing::debug!(node = %node_id, %error, "certificate not stored");
+                // The command is rejected if the node was removed or sent a new request in the
+                // meantime. After other errors, the signing loop retries.
+                tracing::debug!(node = %node_id, %error, "failed to store certificate");
             }
             if !overtaken {
                 break;
@@ -416,7 +414,7 @@ impl Ca {
             },
             Err(NotSigned::Later) => return Ok(()),
             Err(NotSigned::Failed(reason)) => {
-                tracing::error!(node = %node_id, %reason, "certificate not signed");
+                tracing::error!(node = %node_id, %reason, "failed to sign certificate");
                 let err = reason;
                 let failed = IssuanceStatus {
                     state: IssuanceState::Failed.into(),
@@ -482,7 +480,7 @@ impl Ca {
     }
 }
 
-/// The node table, as the decision needs it.
+/// Exposes the nodes in the state to the issuance decision.
 struct Nodes<'a>(&'a State);
 
 impl NodeTable for Nodes<'_> {
@@ -565,10 +563,10 @@ pub(super) fn new_serial() -> Result<Serial, Status> {
     getrandom::fill(&mut random)
         .ok()
         .and_then(|()| Serial::from_random(random).ok())
-        .ok_or_else(|| Status::internal("the system gave no random bytes"))
+        .ok_or_else(|| Status::internal("failed to get random bytes from the system"))
 }
 
-/// Serves `CA`, on every manager.
+/// The `CA` gRPC service, which runs on every manager.
 pub(crate) struct CaService(pub(crate) Arc<Core>);
 
 #[tonic::async_trait]
@@ -587,7 +585,7 @@ impl ca_server::Ca for CaService {
     }
 }
 
-/// Serves `NodeCA`.
+/// The `NodeCA` gRPC service.
 pub(crate) struct NodeCaService(pub(crate) Arc<Ca>);
 
 #[tonic::async_trait]
@@ -629,8 +627,8 @@ impl node_ca_server::NodeCa for NodeCaService {
             Some(_) => held_members,
             None => held,
         };
-        // A refusal would end the join of a Docker Engine, so a caller over the limit is asked to
-        // retry.
+        // An error would abort a Docker Engine's join, so a caller over the limit gets the current
+        // status immediately and retries.
         let place = places.try_acquire();
         let hold = place.as_ref().map_or(Duration::ZERO, |_| STATUS_TIMEOUT);
         let answer = self.0.wait_final(&node_id, hold).await?;

@@ -1,4 +1,4 @@
-//! Immediate removal of records after a failed join.
+//! Removes a node's record immediately after a failed join.
 
 use std::{sync::Arc, time::Duration};
 
@@ -17,14 +17,14 @@ use crate::{
     error::{ProposeError, propose_status},
 };
 
-/// Timeout for removing the record of a refused join before the refusal is answered. The leader's
-/// plan removes records that are left.
+/// How long to spend removing the record of a rejected join before responding. The leader's plan
+/// removes any leftover records.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Removes a node that never had a session, at its own request.
+/// Removes a node at its own request, provided that it has never had a session.
 ///
 /// # Errors
-/// `FailedPrecondition` if the node had a session; otherwise as for any member.
+/// Returns `FailedPrecondition` if the node has had a session, or the usual authorization errors.
 pub(super) async fn withdraw(core: Arc<Core>, identity: NodeIdentity) -> Result<(), Status> {
     let now = core.clock.now();
     let node = core.read(|state| {
@@ -32,14 +32,14 @@ pub(super) async fn withdraw(core: Arc<Core>, identity: NodeIdentity) -> Result<
     })?;
     if node.first_session_at.is_some() || node.manager_status.is_some() {
         return Err(Status::failed_precondition(
-            "this node has joined; run `docker swarm leave` on it",
+            "this node has already joined; run `docker swarm leave` on it",
         ));
     }
     let removed = remove(&core, &node).await;
     removed.map_err(|error| propose_status(&error))
 }
 
-/// Removes the record of a join whose certificate was refused, if the node has one.
+/// Removes the record, if any, of a joining node whose certificate request was rejected.
 pub(super) async fn remove_refused(core: &Core, node_id: &str) {
     let node = core.read(|state| state.node(node_id).cloned());
     let Some(node) = node.filter(|node| is_refused_join(node)) else {
@@ -47,7 +47,7 @@ pub(super) async fn remove_refused(core: &Core, node_id: &str) {
     };
     let removed = tokio::time::timeout(REMOVAL_TIMEOUT, remove(core, &node)).await;
     if !matches!(removed, Ok(Ok(()))) {
-        tracing::debug!(node = %node_id, ?removed, "the record of a refused join remains for now");
+        tracing::debug!(node = %node_id, ?removed, "could not remove the record of a rejected join yet");
     }
 }
 
@@ -59,7 +59,8 @@ async fn remove(core: &Core, node: &Node) -> Result<(), ProposeError> {
     Ok(())
 }
 
-/// Commands for the removal. A manager is demoted first, in its spec and then in its record.
+/// Returns the commands that remove a node. A manager is demoted first, in its spec and then in its
+/// record.
 fn steps(node: &Node, now: Timestamp) -> Vec<Op> {
     let update = |update: UpdateNode| {
         Op::UpdateNode(UpdateNode {
@@ -88,7 +89,7 @@ fn steps(node: &Node, now: Timestamp) -> Vec<Op> {
     steps.push(Op::RemoveNode(RemoveNode {
         node_id: node.id.clone(),
         force: true,
-        // The node has no certificate to ban, and a ban without a date would never end.
+        // The node may have no certificate, and a ban without a date would never expire.
         ban_expires_at: certificate
             .and_then(|certificate| certificate.not_after)
             .or(Some(now)),

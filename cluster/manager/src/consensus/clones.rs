@@ -1,10 +1,10 @@
-//! Detection of several hosts with the identity of one manager.
+//! Detects multiple hosts that share one manager's identity.
 //!
-//! A manager that calls from another address has either moved, or runs on a copy of a disk whose
-//! original host still runs. If that host still answers at the member's address, the copy gets
-//! neither the membership nor a vote: two votes of one member could elect two leaders. Each start
-//! of a manager has a random number, its `process`, because one host may be reachable at both
-//! addresses.
+//! A manager that calls from a new address has either moved or is running on a copy of another
+//! host's disk. If the original host still responds at the member's address, the copy can neither
+//! take over the membership nor vote, because two votes from one member could elect two leaders.
+//! Since one host may be reachable at both addresses, hosts are told apart by `process`, a random
+//! number that a manager generates each time it starts.
 
 use std::{
     net::IpAddr,
@@ -28,26 +28,26 @@ use crate::{
 
 /// Timeout for the host at the other address to report its process number.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
-/// Interval at which a refused manager asks again.
+/// Retry interval for a rejected manager.
 pub(crate) const REFUSED_RETRY_INTERVAL: Duration = Duration::from_secs(3);
 
-/// A manager that reports its address.
+/// A manager's report of its address.
 #[derive(Clone, Debug)]
 pub(crate) struct Arrival {
     pub(crate) raft_id: RaftId,
     pub(crate) process: u64,
     pub(crate) identity: NodeIdentity,
-    /// Address for other managers, `host:port`.
+    /// Address advertised to other managers, as `host:port`.
     pub(crate) addr: String,
     /// Source address of the call.
     pub(crate) host: IpAddr,
 }
 
 impl RaftNode {
-    /// Accepts a member's address, unless another host is that member.
+    /// Accepts a member's address unless another host holds that membership.
     ///
     /// # Errors
-    /// `AlreadyExists`; the caller retries, and succeeds once the other host is gone.
+    /// Returns `AlreadyExists`. The caller retries and succeeds once the other host is gone.
     pub(crate) async fn check_holder(
         &self,
         core: &Arc<Core>,
@@ -80,15 +80,15 @@ impl RaftNode {
             raft_id, process, ..
         } = *arrival;
         let refuse = |holder: &str| Err(held_elsewhere(&known.node_id, Some(holder)));
-        // 1. Use the recent answer: the manager asks several times a second.
+        // 1. Reuse a recent result, because the manager retries several times per second.
         if let Some(refused) = self.hosts.refused(raft_id, process) {
             return refuse(&refused.holder);
         }
-        // 2. Find out which process runs at the member's address.
+        // 2. Find out which process is running at the member's address.
         let found = self.process_at(raft_id, known).await?;
         let is_another = found.is_some_and(|found| found != 0 && process != 0 && found != process);
-        // 3. A copy must not take over while the original host restarts. Without a leader nobody
-        //    can tell that it is down.
+        // 3. A copy must not take over while the original host is restarting. Only a leader can
+        //    determine that the original is down.
         let host = arrival.host.to_string();
         let leader = self.leader.borrow().clone();
         let is_waiting = || leader != Leader::None && clones::is_known(core, &known.node_id, &host);
@@ -100,32 +100,32 @@ impl RaftNode {
             holder: known.addr.clone(),
             at: Instant::now(),
         };
-        // 4. Record it, so that operators see it on every manager.
+        // 4. Record the sighting so that operators can see it on every manager.
         let is_new = self.hosts.refuse(raft_id, refused);
         if is_new && is_another && matches!(leader, Leader::Me { .. }) {
             let sighting = Sighting {
                 node_id: known.node_id.clone(),
                 serial: arrival.identity.serial.as_bytes().to_vec(),
                 addr: host.clone(),
-                what: "it claims the Raft membership of a manager that runs on another host",
+                what: "it claims the Raft membership of a manager that is running on another host",
             };
             clones::note(core, sighting).await;
         }
         refuse(&known.addr)
     }
 
-    /// Reason why this manager may not vote or lead although its disk says that it is a member:
-    /// another host has its identity and its membership, so this one may be a copy.
+    /// Returns an explanation if another host holds this manager's identity and membership. In that
+    /// case, this manager may be a copy and can't vote or lead.
     pub fn held_elsewhere(&self) -> Option<String> {
         let has_leader = *self.leader.borrow() != Leader::None;
         self.hosts.refusal().filter(|_| !has_leader)
     }
 
-    /// Process number of the member that answers at an address, 0 if it sends none; `None` if no
-    /// member answers.
+    /// Returns the process number of the member at an address: 0 if the member doesn't send one, or
+    /// `None` if the member isn't there.
     ///
     /// # Errors
-    /// `Unavailable` if a host with this identity answers without saying who it is.
+    /// Returns `Unavailable` if a host with this identity connects but doesn't answer the probe.
     async fn process_at(&self, raft_id: RaftId, member: &Member) -> Result<Option<u64>, Status> {
         let Ok(channel) = self.peers.dial(&member.addr).await else {
             return Ok(None);
@@ -140,19 +140,19 @@ impl RaftNode {
         };
         match timeout(REPLY_TIMEOUT, channel.raft().probe(request)).await {
             Ok(Ok(answer)) => Ok(Some(answer.into_inner().process)),
-            // A host answers, but it is not that member, or no longer.
+            // A host responded, but it isn't that member, or isn't anymore.
             Ok(Err(status)) if is_refusal(&status) => Ok(None),
             Ok(Err(_)) | Err(_) => Err(Status::unavailable(format!(
-                "a host with the identity of node {} is at {} and does not answer; try again",
+                "a host with the identity of node {} is at {} but is not responding; try again",
                 member.node_id, member.addr
             ))),
         }
     }
 
-    /// Lets a member stand for election, unless another process is known to be that member.
+    /// Allows a member to run for election unless another process is known to hold its membership.
     ///
     /// # Errors
-    /// `AlreadyExists`; a new check starts, so that the next attempt may succeed.
+    /// Returns `AlreadyExists` and starts a new check, so that the next attempt may succeed.
     pub(crate) fn check_candidate(&self, raft_id: RaftId, process: u64) -> Result<(), Status> {
         if self.hosts.may_stand(raft_id, process) {
             return Ok(());

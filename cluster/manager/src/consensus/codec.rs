@@ -1,5 +1,5 @@
-//! Conversion between the engine's types and our messages. Our format is fixed; the engine's may
-//! change.
+//! Converts between openraft's types and our wire messages. Our format is stable, while openraft's
+//! may change.
 
 use std::collections::BTreeMap;
 
@@ -19,8 +19,8 @@ use waxseal_wire::{
 
 use super::{Payload, RaftId, TypeConfig};
 
-/// Largest number of members in a membership: at most 7 voters are useful, twice that during a
-/// change, plus learners.
+/// Maximum size of a membership. At most 7 voters are useful, but a change can double that, and
+/// there may also be learners.
 const MAX_MEMBERS: usize = 64;
 
 pub(crate) fn vote_out(vote: &Vote<RaftId>) -> RaftVote {
@@ -91,7 +91,7 @@ fn membership_in(membership: RaftMembership) -> Result<Membership<RaftId, Member
         .into_iter()
         .map(|voters| voters.ids.into_iter().collect())
         .collect();
-    // The engine relies on both.
+    // openraft relies on both of these conditions.
     let is_named = configs.iter().flatten().all(|id| members.contains_key(id));
     if !is_named || configs.iter().any(|voters| voters.is_empty()) {
         return Err(Status::invalid_argument(
@@ -118,7 +118,7 @@ fn entry_out(entry: openraft::Entry<TypeConfig>, sealing: &Sealing) -> RaftEntry
 }
 
 fn entry_in(entry: RaftEntry, sealing: &Sealing) -> Result<openraft::Entry<TypeConfig>, Status> {
-    let log_id = log_id_in(entry.id.ok_or_else(|| missing("id of an entry"))?);
+    let log_id = log_id_in(entry.id.ok_or_else(|| missing("entry ID"))?);
     let payload = match entry.payload {
         None => EntryPayload::Blank,
         Some(raft_entry::Payload::Batch(batch)) => {
@@ -158,7 +158,7 @@ pub(crate) fn append_in(
         .into_iter()
         .map(|entry| entry_in(entry, sealing))
         .collect::<Result<Vec<_>, _>>()?;
-    // The engine relies on these.
+    // openraft relies on the following conditions.
     let mut next = prev_log_id.map_or(0, |id| id.index.saturating_add(1));
     let mut before = prev_log_id;
     for entry in &entries {
@@ -170,7 +170,7 @@ pub(crate) fn append_in(
     }
     if !vote.committed {
         return Err(Status::invalid_argument(
-            "the sender of the entries does not lead",
+            "the sender of the entries is not the leader",
         ));
     }
     Ok(AppendEntriesRequest {
@@ -195,13 +195,13 @@ pub(crate) fn appended_out(answer: AppendEntriesResponse<RaftId>) -> AppendRespo
     }
 }
 
-/// Converts a follower's answer. `sent` describes the request: a follower that claims more would
-/// corrupt the engine's bookkeeping.
+/// Converts a follower's response and checks it against the request in `sent`. A follower that
+/// claims more than was sent would corrupt openraft's bookkeeping.
 pub(crate) fn appended_in(
     answer: AppendResponse,
     sent: &Sent,
 ) -> Result<AppendEntriesResponse<RaftId>, Status> {
-    let wrong = || Status::internal("the answer does not match the request");
+    let wrong = || Status::internal("the response does not match the request");
     match answer.outcome() {
         Outcome::Success => Ok(AppendEntriesResponse::Success),
         Outcome::Partial => {
@@ -260,18 +260,18 @@ pub(crate) fn begin_out(header: RaftHeader, vote: &Vote<RaftId>, meta: &Meta) ->
 
 pub(crate) fn begin_in(begin: SnapshotBegin) -> Result<(Vote<RaftId>, Meta), Status> {
     let vote = vote_in(begin.vote)?;
-    let last = log_id_in(begin.last.ok_or_else(|| missing("place in the log"))?);
+    let last = log_id_in(begin.last.ok_or_else(|| missing("log position"))?);
     let membership = begin.membership.ok_or_else(|| missing("membership"))?;
     let membership = membership_in(membership)?;
     let meta = SnapshotMeta {
         last_log_id: Some(last),
         last_membership: StoredMembership::new(begin.membership_id.map(log_id_in), membership),
-        // The sender chose this text; here it is not used as a file name.
+        // The sender controls this string, but it is never used as a file name here.
         snapshot_id: begin.snapshot_id.chars().take(64).collect(),
     };
     if !vote.committed {
         return Err(Status::invalid_argument(
-            "the sender of the snapshot does not lead",
+            "the sender of the snapshot is not the leader",
         ));
     }
     Ok((vote, meta))

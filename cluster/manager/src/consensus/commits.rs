@@ -1,9 +1,9 @@
-//! Decides when the leader tells followers that entries are committed.
+//! Decides when the leader notifies followers that entries are committed.
 //!
-//! After each commit openraft sends every follower an append without entries, and sends nothing
-//! else until that is answered. Under load the next entries, which carry the same information,
-//! follow at once, and twice the messages halve the throughput. So an append without entries is
-//! delayed a little, unless a reader waits for a follower to apply.
+//! After each commit, openraft sends every follower an empty append and waits for the response
+//! before it sends anything else. Under load, the next entries follow immediately and carry the
+//! same information, so the extra messages only halve the throughput. Empty appends are therefore
+//! delayed briefly, unless a reader is waiting for a follower to apply the entries.
 
 use std::{
     sync::{
@@ -15,21 +15,20 @@ use std::{
 
 use tokio::{sync::Notify, time};
 
-/// Longest delay of a notification. The next write of a sequential client, or a batch of many
-/// clients, arrives sooner even on a busy machine.
+/// Maximum delay of a notification. Even on a busy machine, a sequential client's next write, or a
+/// batch from many clients, arrives sooner than this.
 const MAX_DELAY: Duration = Duration::from_millis(20);
-/// A follower that asked within this time is expected to ask again soon.
+/// A follower that had a waiting reader within this window is expected to have another soon.
 const AWAITED_WINDOW: Duration = Duration::from_millis(50);
 
-/// Shared by the senders and by those who know of waiting readers. Clones share the state.
+/// State shared by the senders and the code that sees waiting readers. Cloning shares the state.
 #[derive(Clone, Debug)]
 pub(crate) struct Commits(Arc<WaitingReaders>);
 
 #[derive(Debug)]
 struct WaitingReaders {
     start: Instant,
-    /// Time of the last request by a follower, in milliseconds since the start, plus one; 0 means
-    /// never.
+    /// Time of the last follower request in milliseconds since `start`, plus one. 0 means never.
     awaited: AtomicU64,
     now: Notify,
 }
@@ -43,7 +42,7 @@ impl Commits {
         }))
     }
 
-    /// Records that a reader waits for a follower to apply committed entries.
+    /// Records that a reader is waiting for a follower to apply committed entries.
     pub(crate) fn awaited(&self) {
         let millis = self.0.start.elapsed().as_millis();
         let millis = u64::try_from(millis).unwrap_or(u64::MAX);
@@ -53,7 +52,7 @@ impl Commits {
         self.0.now.notify_waiters();
     }
 
-    /// Returns true if a reader waits for a follower, or did recently.
+    /// Returns true if a reader is waiting for a follower, or was recently.
     pub(crate) fn are_awaited(&self) -> bool {
         match self.0.awaited.load(Ordering::Relaxed) {
             0 => false,
@@ -67,7 +66,7 @@ impl Commits {
         if self.are_awaited() {
             return;
         }
-        // Later requests wake this task.
+        // A reader that starts waiting later cuts the delay short.
         let _ = time::timeout(MAX_DELAY, now).await;
     }
 }

@@ -1,4 +1,4 @@
-//! Failures of the state machine, and its timings.
+//! State machine failures and timings.
 
 use std::sync::{
     Arc, OnceLock,
@@ -17,30 +17,29 @@ use crate::{
 
 type Metrics = openraft::RaftMetrics<RaftId, Member>;
 
-/// Shared by the state machine, which the engine owns, and the manager.
+/// State shared by the manager and the state machine, which openraft owns.
 ///
-/// The engine reduces errors to text; this keeps the cause.
+/// openraft reduces errors to strings, so the original cause is kept here.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Monitor {
     cause: Arc<OnceLock<Failure>>,
     live: Arc<AtomicBool>,
-    /// Disk work of the state machine, which a stop awaits.
+    /// The state machine's disk work. Shutdown waits for it.
     pub(crate) work: TaskTracker,
-    /// Ends tasks that wait for disk space.
+    /// Cancels tasks that are waiting for disk space.
     pub(crate) stopped: CancellationToken,
-    /// Durations of its work.
     pub(crate) timings: Arc<Timings>,
 }
 
 impl Monitor {
-    /// Records a failure; only the first is kept.
+    /// Records a failure. Only the first failure is kept.
     pub(crate) fn fail(&self, cause: Failure) {
-        // Later ones follow from the first.
+        // Later failures are consequences of the first.
         let _ = self.cause.set(cause);
     }
 
-    /// Publishes changes from now on. The process that wrote the entries replayed at start has
-    /// already published those.
+    /// Starts publishing changes. Entries replayed at startup were already published by the process
+    /// that wrote them.
     pub(crate) fn go_live(&self) {
         self.live.store(true, Ordering::Release);
     }
@@ -49,19 +48,19 @@ impl Monitor {
         self.live.load(Ordering::Acquire)
     }
 
-    /// The recorded cause, or else the engine's text.
+    /// Returns the recorded cause, falling back to openraft's error message.
     pub(crate) fn failure(&self, words: impl std::fmt::Display) -> Failure {
         self.cause.get().cloned().unwrap_or(Failure::Raft {
             reason: words.to_string(),
         })
     }
 
-    /// As [`Self::failure`], for a manager that fails to start.
+    /// Wraps [`Self::failure`] in a startup error.
     pub(crate) fn start_error(&self, words: impl std::fmt::Display) -> StartError {
         StartError::Failed(self.failure(words))
     }
 
-    /// Completes when the engine has ended.
+    /// Waits until Raft stops and returns the cause.
     pub(crate) async fn raft_failed(&self, mut metrics: watch::Receiver<Metrics>) -> Failure {
         let ended = metrics
             .wait_for(|metrics| metrics.running_state.is_err())
@@ -70,7 +69,7 @@ impl Monitor {
             let fatal = metrics.running_state.as_ref().err()?;
             Some(fatal.to_string())
         });
-        // The engine dropped its end of the channel without an error.
+        // The fallback covers openraft dropping the channel without reporting an error.
         self.failure(words.as_deref().unwrap_or("it panicked"))
     }
 

@@ -12,19 +12,19 @@ use waxseal_wire::peer_text;
 
 use crate::consensus::RaftId;
 
-/// A refused host is refused again without another check for this long.
+/// How long a rejected host stays rejected without being checked again.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// A refusal is valid for this long; while its reason lasts, members repeat it.
+/// How long a rejection stays in effect. Members repeat it for as long as the cause persists.
 const REFUSAL_LIFETIME: Duration = Duration::from_secs(12);
 
-/// Known hosts that share an identity. Clones share this state.
+/// Tracks which host holds each Raft membership. All clones of this value share state.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Hosts(Arc<Mutex<Known>>);
 
 #[derive(Debug, Default)]
 struct Known {
     members: BTreeMap<RaftId, Holder>,
-    /// Reason why another host has this manager's membership, and when it was reported.
+    /// The latest report that another host holds this manager's membership, and when it arrived.
     own: Option<(String, Instant)>,
 }
 
@@ -50,7 +50,7 @@ impl Hosts {
         known.members.entry(member).or_default().process = process;
     }
 
-    /// Returns true if the refusal is new: a caller that timed out may have asked again meanwhile.
+    /// Records a rejection and returns true if it is new. A caller that timed out may have retried.
     pub(super) fn refuse(&self, member: RaftId, refused: Refused) -> bool {
         let is_known = self.refused(member, refused.process).is_some();
         self.0.lock().members.entry(member).or_default().refused = Some(refused);
@@ -63,38 +63,38 @@ impl Hosts {
         (refused.process == process && refused.at.elapsed() < RECHECK_INTERVAL).then_some(refused)
     }
 
-    /// Returns true if a process may take part in elections for a member. Older binaries send no
-    /// process number.
+    /// Returns true if a process may take part in elections as `member`. Older binaries don't send
+    /// a process number.
     pub(super) fn may_stand(&self, member: RaftId, process: u64) -> bool {
         let known = self.0.lock();
         let holder = known.members.get(&member).and_then(|known| known.process);
         process == 0 || holder.is_none_or(|holder| holder == process)
     }
 
-    /// Drops all members but these.
     pub(super) fn retain(&self, members: &[RaftId]) {
         self.0.lock().members.retain(|id, _| members.contains(id));
     }
 
-    /// Records a member's refusal, if `status` is one.
+    /// Records `status` if it reports that another host holds this manager's membership.
     pub(crate) fn record_refusal(&self, status: &Status) {
         if status.code() == Code::AlreadyExists {
             let text = peer_text(status.message());
             let before = self.0.lock().own.replace((text.clone(), Instant::now()));
             if before.is_none_or(|(before, _)| before != text) {
-                tracing::warn!("this manager may not vote or lead: {text}");
+                tracing::warn!("this manager cannot vote or become leader: {text}");
             }
         }
     }
 
-    /// Returns true if a member reported since `then` that another host has this manager's
+    /// Returns true if a member has reported since `then` that another host holds this manager's
     /// membership.
     pub(crate) fn was_refused_since(&self, then: Instant) -> bool {
         let known = self.0.lock();
         known.own.as_ref().is_some_and(|(_, at)| *at >= then)
     }
 
-    /// Reason why this manager may not vote or lead although its disk says that it is a member.
+    /// Returns the reason why this manager can't vote or lead even though its disk lists it as a
+    /// member.
     pub(crate) fn refusal(&self) -> Option<String> {
         let known = self.0.lock();
         let (text, at) = known.own.as_ref()?;
@@ -114,7 +114,7 @@ mod tests {
         hosts.hold(3, Some(7));
         assert!(hosts.may_stand(3, 7) && !hosts.may_stand(3, 8));
         assert!(hosts.may_stand(3, 0) && hosts.may_stand(4, 8));
-        // No host answers as the member any more.
+        // No host responds as this member anymore.
         hosts.hold(3, None);
         assert!(hosts.may_stand(3, 8));
         hosts.hold(3, Some(0));

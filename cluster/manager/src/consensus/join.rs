@@ -1,4 +1,4 @@
-//! Joining the Raft group, and reporting a new address.
+//! Joins the Raft group and reports address changes.
 
 use std::time::{Duration, Instant};
 
@@ -19,11 +19,11 @@ use crate::{
     error::{MembershipError, StartError},
 };
 
-/// Timeout for finding a leader that answers; an election may be under way.
+/// Timeout for finding a responsive leader. An election may be in progress.
 const FIND_LEADER_TIMEOUT: Duration = Duration::from_secs(20);
 /// Timeout for the leader to bring this manager up to date and make it a voter.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(300);
-/// Timeout for a new member to apply every command acknowledged before.
+/// Timeout for a new member to apply all previously acknowledged commands.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -31,12 +31,12 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
 impl RaftNode {
-    /// Joins the cluster of `remotes`. Returns once this manager is a voter and has applied every
-    /// command acknowledged before.
+    /// Joins the cluster that `remotes` belong to. Returns once this manager is a voter and has
+    /// applied all previously acknowledged commands.
     ///
     /// # Errors
-    /// [`StartError::Join`] with the text of the manager that refused; [`StartError::NotCaughtUp`]
-    /// if this manager is a voter but has no leader.
+    /// Returns [`StartError::Join`] with the message from the manager that rejected the join, or
+    /// [`StartError::NotCaughtUp`] if this manager is a voter but has no leader.
     pub(crate) async fn join(
         &self,
         remotes: &[String],
@@ -99,11 +99,12 @@ impl RaftNode {
         };
         let mut client = channel.raft();
         let answer = time::timeout(JOIN_TIMEOUT, client.join(request)).await;
-        let answer = answer.map_err(|_| Status::deadline_exceeded("it did not answer"))??;
+        let answer =
+            answer.map_err(|_| Status::deadline_exceeded("the manager did not respond"))??;
         answer
             .into_inner()
             .answer
-            .ok_or_else(|| Status::internal("the answer is empty"))
+            .ok_or_else(|| Status::internal("the response is empty"))
     }
 
     async fn await_membership(&self) {
@@ -120,16 +121,16 @@ impl RaftNode {
         }
     }
 
-    /// Returns true if this manager has applied every entry that a leader reported as committed
-    /// since the start.
+    /// Returns true if this manager has applied every entry that a leader has reported as committed
+    /// since startup.
     pub(crate) fn has_caught_up(&self) -> bool {
         let applied = self.raft.data_metrics().borrow().last_applied;
         let committed = self.lease.committed();
         committed.is_some() && applied >= committed
     }
 
-    /// Reports this manager's address to the leader until the membership has it, or until
-    /// `stopped`.
+    /// Reports this manager's address to the leader whenever the membership has a different one.
+    /// Runs until `stopped` is canceled.
     pub(crate) async fn keep_address(self, stopped: CancellationToken) {
         let telling = async {
             loop {
@@ -138,13 +139,13 @@ impl RaftNode {
                     .into_iter()
                     .find(|m| m.raft_id == self.me.raft_id);
                 let is_elsewhere = own.is_some_and(|own| own.addr != self.me.addr);
-                // Without a leader, only the other managers know whether another host has this
+                // Without a leader, only the other managers can detect that another host holds this
                 // membership.
                 if is_elsewhere || *self.leader.borrow() == Leader::None {
                     if let Err(error) = self.report_address().await {
                         tracing::debug!(
                             %error,
-                            "the new address of this manager could not be reported yet"
+                            "could not report this manager's new address yet"
                         );
                     }
                     let is_refused = self.hosts.refusal().is_some();
@@ -186,7 +187,7 @@ impl RaftNode {
                 })
             }
             Leader::None => {
-                // Managers that did not move learn this one's address, so that they can elect a
+                // Send our address to the managers that haven't moved, so that we can elect a
                 // leader together.
                 let members = self.members();
                 let is_on_record = |other: &RaftMember| {
@@ -199,7 +200,7 @@ impl RaftNode {
                     if member.raft_id == self.me.raft_id {
                         continue;
                     }
-                    // That manager may know addresses that this one does not.
+                    // The other manager may have addresses that we don't.
                     if let Ok(answer) = self.probe(member.raft_id).await {
                         for other in answer.members {
                             let is_other = other.raft_id != member.raft_id;
@@ -214,11 +215,11 @@ impl RaftNode {
         }
     }
 
-    /// Contacts another manager at an address that the membership does not have. If all managers
-    /// have moved, one address given to each is enough.
+    /// Contacts another manager at an address that isn't in the membership. If all managers have
+    /// moved, it is enough to give each of them one address.
     ///
     /// # Errors
-    /// [`MembershipError`] if no member answers there.
+    /// Returns [`MembershipError`] if no member responds at that address.
     pub fn add_peer<'a>(&'a self, addr: &'a str) -> BoxFuture<'a, Result<(), MembershipError>> {
         Box::pin(async move {
             let unreachable = |reason: String| MembershipError::Unreachable {
@@ -234,7 +235,7 @@ impl RaftNode {
             });
             let Some(member) = member else {
                 return Err(MembershipError::Refused {
-                    reason: format!("the node at {addr} is not another manager of this swarm"),
+                    reason: format!("the node at {addr} is not another manager in this swarm"),
                 });
             };
             let request = ProbeRequest {
@@ -249,17 +250,17 @@ impl RaftNode {
     }
 }
 
-/// Problems met while asking to join.
+/// Errors collected while trying to join.
 struct JoinProblems {
     reason: String,
-    /// A leader may have made this manager a voter although its answer was lost.
+    /// Whether a leader may have made this manager a voter even though its response was lost.
     may_count: bool,
 }
 
 impl Default for JoinProblems {
     fn default() -> JoinProblems {
         JoinProblems {
-            reason: "no manager to ask".to_owned(),
+            reason: "no manager to contact".to_owned(),
             may_count: false,
         }
     }
@@ -271,7 +272,7 @@ impl JoinProblems {
         self.may_count |= !is_refusal(status);
     }
 
-    /// A refusal says nothing about an earlier request that was not answered.
+    /// Keeps `may_count`, because a rejection doesn't reveal what happened to an earlier request.
     fn refused(self, status: &Status) -> StartError {
         StartError::Join {
             reason: status.message().to_owned(),
@@ -287,7 +288,7 @@ impl JoinProblems {
     }
 }
 
-/// Returns true if the refused request changed nothing.
+/// Returns true if the request was rejected without changing anything.
 fn is_refusal(status: &Status) -> bool {
     matches!(
         status.code(),
@@ -295,7 +296,7 @@ fn is_refusal(status: &Status) -> bool {
     )
 }
 
-/// Returns true if a retry cannot help.
+/// Returns true if retrying won't help.
 fn is_final(status: &Status) -> bool {
     is_refusal(status) && !status.message().contains("try again")
 }
@@ -316,14 +317,14 @@ mod tests {
         let lost = Status::unavailable("the connection was lost");
         let early = Status::failed_precondition("no manager on record yet; try again");
         let refused = Status::failed_precondition("not reached from here");
-        // No request was sent, or the answer said that nothing changed.
+        // Either no request was sent, or the response confirmed that nothing changed.
         assert!(!may_count(JoinProblems::default().into_error()));
         assert!(!may_count(JoinProblems::default().refused(&refused)));
         let mut problems = JoinProblems::default();
         problems.not_answered("m1", &early);
         assert!(!is_final(&early) && is_final(&refused) && !is_final(&lost));
         assert!(!may_count(problems.refused(&refused)));
-        // An answer was lost: the leader may have continued.
+        // A response was lost, so the leader may have gone ahead with the join.
         let lost_and = |then: fn(JoinProblems, &Status) -> StartError| {
             let mut problems = JoinProblems::default();
             problems.not_answered("m1", &lost);

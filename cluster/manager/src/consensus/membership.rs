@@ -1,4 +1,4 @@
-//! Membership of the Raft group: adding, removing and moving members.
+//! Adds, removes, and moves members of the Raft group.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -33,20 +33,20 @@ use crate::{
     error::MembershipError,
 };
 
-/// Timeout for a joining manager to answer at the address that it reported.
+/// Timeout for a joining manager to respond at the address that it reported.
 const BACK_DIAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for the members to agree on a change.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
-/// A new member that makes no progress for this long is dropped. Progress of a snapshot is visible
+/// A new member is dropped if it makes no progress for this long. A snapshot shows up as progress
 /// only once it is installed.
 const NO_PROGRESS_TIMEOUT: Duration = Duration::from_secs(240);
-/// Timeout of one such attempt.
+/// Timeout for a single attempt to reach a joining manager.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// A new member that lacks at most this many entries may become a voter (the engine's
-/// `replication_lag_threshold`).
+/// A new member can become a voter once it is at most this many entries behind. Matches openraft's
+/// `replication_lag_threshold`.
 const MAX_LAG_ENTRIES: u64 = 50;
-/// Largest number of voters; more make writes slower but the cluster no safer (Docker's advice).
+/// Maximum number of voters. Per Docker's advice, more would slow writes without adding safety.
 const MAX_VOTERS: usize = 15;
 
 type Change = ChangeMembers<RaftId, Member>;
@@ -56,7 +56,8 @@ impl RaftNode {
     /// leader's address instead.
     ///
     /// # Errors
-    /// `FailedPrecondition` with a remedy; `Unavailable` if the caller should retry.
+    /// Returns `FailedPrecondition` with a suggested fix, or `Unavailable` if the caller should
+    /// retry.
     pub(crate) async fn add_member(
         &self,
         core: &Core,
@@ -68,7 +69,7 @@ impl RaftNode {
             return Ok(other);
         }
         let needed = core.read(|state| {
-            // 1. The node's record must say manager first.
+            // 1. The node's record must already have the manager role.
             let role = state.node(&member.node_id).map(|node| node.role());
             if role != Some(NodeRole::Manager) {
                 return Err(Status::failed_precondition(
@@ -77,11 +78,11 @@ impl RaftNode {
             }
             Ok(state.cluster().map_or(0, |cluster| cluster.feature_level))
         })?;
-        // 2. The manager must understand the entries of the others.
+        // 2. The manager must be able to read the entries that the others write.
         if feature_level < needed {
             return Err(Status::failed_precondition(format!(
-                "this manager has feature level {feature_level}, the swarm needs {needed}; \
-                 install a newer version and join again",
+                "this manager supports feature level {feature_level}, but the swarm requires \
+                 {needed}; install a newer version and join again",
             )));
         }
         let joined = self.join_member(core, raft_id, &member).await;
@@ -103,7 +104,7 @@ impl RaftNode {
     /// Records a member's new address. A follower returns the leader's address instead.
     ///
     /// # Errors
-    /// See [`Self::add_member`]; `AlreadyExists` if another host is that member.
+    /// Fails like [`Self::add_member`], or with `AlreadyExists` if another host is that member.
     pub(crate) async fn update_address(
         &self,
         core: &Arc<Core>,
@@ -123,8 +124,8 @@ impl RaftNode {
             .find(|known| known.raft_id == raft_id);
         if known.is_none_or(|known| known.node_id != member.node_id) {
             return Err(Status::failed_precondition(
-                "this manager is no member of the swarm's managers any more; run \
-                 `docker swarm leave --force` on it and join it again",
+                "this node is no longer one of the swarm's managers; run `docker swarm leave \
+                 --force` on it and join it again",
             ));
         }
         self.check_holder(core, &arrival).await?;
@@ -150,7 +151,7 @@ impl RaftNode {
         }
     }
 
-    /// The leader's address, if this manager does not lead.
+    /// Returns a redirect to the leader, or `None` if this manager is the leader.
     fn redirect_to_leader(&self) -> Result<Option<JoinResponse>, Status> {
         if matches!(&*self.leader.borrow(), Leader::Me { .. }) {
             return Ok(None);
@@ -163,8 +164,8 @@ impl RaftNode {
         }))
     }
 
-    /// Locks the membership: no node becomes a voter or is removed. Code that changes a node's
-    /// record to worker takes this lock before it reads the members.
+    /// Locks the membership, so that no node can become a voter or be removed. Code that changes a
+    /// node's role to worker must take this lock before reading the members.
     pub(crate) async fn hold_membership(&self) -> OwnedMutexGuard<()> {
         Arc::clone(&self.membership_lock).lock_owned().await
     }
@@ -175,22 +176,24 @@ impl RaftNode {
         raft_id: RaftId,
         member: &Member,
     ) -> Result<(), MembershipError> {
-        // 1. Check that the manager is reachable: an unreachable voter puts the quorum at risk.
+        // 1. Check that the manager is reachable. An unreachable voter puts the quorum at risk.
         self.back_dial(raft_id, member).await?;
         let known = self.members();
         if known.iter().filter(|known| known.voter).count() >= MAX_VOTERS {
             return Err(MembershipError::Refused {
-                reason: format!("a swarm has {MAX_VOTERS} managers at most; add workers instead"),
+                reason: format!(
+                    "a swarm can have at most {MAX_VOTERS} managers; add workers instead"
+                ),
             });
         }
-        // 2. Add it as a learner. A request that is repeated after a lost answer continues here.
+        // 2. Add it as a learner. A request that is retried after a lost response resumes here.
         let same = known.iter().find(|known| known.raft_id == raft_id);
         if same.is_none_or(|same| same.addr != member.addr) {
             let _held = self.hold_membership().await;
             let change = Change::SetNodes(BTreeMap::from([(raft_id, member.clone())]));
             self.change(change, true).await?;
         }
-        // 3. Wait until the learner has the entries of the others.
+        // 3. Wait for the learner to catch up.
         let caught_up = self.await_learner(raft_id).await;
         let held = self.hold_membership().await;
         if let Err(error) = caught_up {
@@ -199,8 +202,8 @@ impl RaftNode {
             }
             return Err(error);
         }
-        // 4. Make it a voter, unless the node was demoted meanwhile. This drops an older Raft
-        //    id of the same node, whose disk was wiped.
+        // 4. Make it a voter, unless the node was demoted in the meantime. This also drops any
+        //    older Raft ID that the node had before its disk was wiped.
         if !core.read(|state| plan::joins(state, &member.node_id)) {
             self.drop_learner(raft_id).await;
             return Err(MembershipError::Refused {
@@ -228,7 +231,7 @@ impl RaftNode {
         }
     }
 
-    /// Checks that a manager answers at the address that it reported.
+    /// Checks that a manager responds at the address that it reported.
     async fn back_dial(&self, raft_id: RaftId, member: &Member) -> Result<(), MembershipError> {
         let unreachable = |reason: String| MembershipError::Unreachable {
             addr: peer_text(&member.addr),
@@ -237,7 +240,7 @@ impl RaftNode {
         };
         let begun = Instant::now();
         let mut last_error = String::new();
-        // It may have started to listen only just now.
+        // Retry, because the manager may have only just started listening.
         let answer = loop {
             let left = BACK_DIAL_TIMEOUT.saturating_sub(begun.elapsed());
             if left.is_zero() {
@@ -250,12 +253,14 @@ impl RaftNode {
             match probing.await {
                 Ok(Ok(answer)) => break answer,
                 Ok(Err(error)) => last_error = error,
-                Err(_) => last_error = "no answer in time".to_owned(),
+                Err(_) => last_error = "the request timed out".to_owned(),
             }
             time::sleep(POLL_INTERVAL * 5).await;
         };
         if answer.node_id != member.node_id || answer.raft_id != raft_id {
-            return Err(unreachable("another manager answers there".to_owned()));
+            return Err(unreachable(
+                "a different manager responded at that address".to_owned(),
+            ));
         }
         Ok(())
     }
@@ -272,7 +277,7 @@ impl RaftNode {
         Ok(answer.into_inner())
     }
 
-    /// Returns once a learner has the entries of the others.
+    /// Waits for a learner to catch up.
     async fn await_learner(&self, raft_id: RaftId) -> Result<(), MembershipError> {
         let mut progress = (None, Instant::now());
         loop {
@@ -299,17 +304,17 @@ impl RaftNode {
             let since = progress.1.elapsed();
             if since > NO_PROGRESS_TIMEOUT || (silent && since > BACK_DIAL_TIMEOUT) {
                 return Err(MembershipError::NotCommitted {
-                    reason: "the new manager does not catch up".to_owned(),
+                    reason: "the new manager is not catching up".to_owned(),
                 });
             }
             time::sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// Removes a member from the Raft group; the leader cannot remove itself.
+    /// Removes a member from the Raft group. The leader can't remove itself.
     ///
     /// # Errors
-    /// [`MembershipError`].
+    /// See [`MembershipError`].
     pub async fn remove_member(&self, raft_id: RaftId) -> Result<(), MembershipError> {
         let _held = self.hold_membership().await;
         let members = self.members();
@@ -322,17 +327,14 @@ impl RaftNode {
         }
         if raft_id == self.me.raft_id {
             return Err(MembershipError::Refused {
-                reason: "the leader cannot remove itself; transfer the leadership first".to_owned(),
+                reason: "the leader cannot remove itself; transfer leadership first".to_owned(),
             });
         }
         let change = Change::RemoveVoters(BTreeSet::from([raft_id]));
         self.change(change, false).await
     }
 
-    /// Records a member's address.
-    ///
-    /// # Errors
-    /// [`MembershipError`].
+    /// Updates a member's address in the membership.
     pub(crate) async fn set_address(
         &self,
         raft_id: RaftId,
@@ -349,7 +351,7 @@ impl RaftNode {
         self.change(change, true).await
     }
 
-    /// Completes a change that a former leader left unfinished.
+    /// Completes a membership change that a previous leader left unfinished.
     pub(crate) async fn settle_membership(&self) {
         let _held = self.hold_membership().await;
         let last = self.with_quorum(|quorum| {
@@ -359,7 +361,7 @@ impl RaftNode {
         if let Some(voters) = last
             && let Err(error) = self.change(Change::ReplaceAllVoters(voters), false).await
         {
-            tracing::warn!(%error, "a change of the Raft membership is still incomplete");
+            tracing::warn!(%error, "a Raft membership change is still incomplete");
         }
     }
 
@@ -384,7 +386,7 @@ impl RaftNode {
         };
         time::timeout(CHANGE_TIMEOUT, changing)
             .await
-            .unwrap_or_else(|_| Err(not_committed("no quorum answered")))
+            .unwrap_or_else(|_| Err(not_committed("no response from a quorum")))
     }
 }
 

@@ -1,4 +1,4 @@
-//! The consensus engine, bound to our log, commands and state, and its messages between managers.
+//! Raft consensus: binds openraft to our log, commands, state, and messages between managers.
 
 pub(crate) mod clones;
 pub(crate) mod codec;
@@ -28,14 +28,14 @@ use waxseal_cluster::{Applied, Refusal, Wiped};
 use waxseal_raft_store::{Member, PayloadError, SnapshotData};
 use waxseal_wire::waxseal::RaftHeader;
 
-/// Random id of a manager in the Raft group.
+/// A manager's random ID in the Raft group.
 pub(crate) type RaftId = u64;
 
 /// Outcomes of an entry's commands, in order.
 pub(crate) type Outcomes = Vec<Result<Applied, Refusal>>;
 
 openraft::declare_raft_types!(
-    /// The engine's configuration.
+    /// Type configuration for openraft.
     pub(crate) TypeConfig:
         D = Payload,
         R = Outcomes,
@@ -46,7 +46,6 @@ openraft::declare_raft_types!(
         AsyncRuntime = openraft::TokioRuntime,
 );
 
-/// The engine.
 pub(crate) type Raft = openraft::Raft<TypeConfig>;
 
 /// A batch of encoded commands, wiped when the last holder drops it.
@@ -59,13 +58,12 @@ struct Batch {
 }
 
 impl Payload {
-    /// The encoded batch.
     pub(crate) fn batch(&self) -> &[u8] {
         &self.0.bytes
     }
 
-    /// Returns true if the log was given the batch. The engine reports "not proposed" and
-    /// "truncated later" with the same error, but only the former is final.
+    /// Returns true if the batch was passed to the log. openraft uses the same error for "not
+    /// proposed" and "truncated later", but only the first is a definite failure.
     pub(crate) fn is_written(&self) -> bool {
         self.0.written.load(Ordering::Acquire)
     }
@@ -97,20 +95,20 @@ impl waxseal_raft_store::Payload for Payload {
     }
 
     fn decode(bytes: &[u8]) -> Result<Payload, PayloadError> {
-        // The commands are decoded, and their format is checked, when they are applied.
+        // Commands are decoded and their format is checked when they are applied.
         Ok(Payload::from(Wiped::new(bytes.to_vec())))
     }
 }
 
-/// Identity that this manager sends with each call to another.
+/// The identity that this manager sends with every call to another manager.
 #[derive(Debug)]
 pub(crate) struct Identity {
     pub(crate) cluster_id: String,
     pub(crate) node_id: String,
     pub(crate) raft_id: RaftId,
-    /// Address for other managers, `host:port`.
+    /// Address advertised to other managers, as `host:port`.
     pub(crate) addr: String,
-    /// Random number of this start, which also differs between copies of a disk.
+    /// Random number generated at startup, so it differs even between copies of a disk.
     pub(crate) process: u64,
     /// 0 until the state is loaded.
     incarnation: AtomicU64,
@@ -119,7 +117,7 @@ pub(crate) struct Identity {
 impl Identity {
     pub(crate) fn new(owner: &Owner, addr: &str) -> Identity {
         let mut process = [0; 8];
-        // Without random bytes it stays 0, which means unknown.
+        // If this fails, the number stays 0, which means unknown.
         let _ = getrandom::fill(&mut process);
         Identity {
             cluster_id: owner.cluster_id.clone(),
@@ -131,17 +129,17 @@ impl Identity {
         }
     }
 
-    /// Incarnation of the cluster, as far as known.
+    /// Returns the latest known incarnation of the cluster.
     pub(crate) fn incarnation(&self) -> u64 {
         self.incarnation.load(Ordering::Relaxed)
     }
 
-    /// Records an incarnation, which only increases.
+    /// Records an incarnation. The stored value never decreases.
     pub(crate) fn learn_incarnation(&self, incarnation: u64) {
         self.incarnation.fetch_max(incarnation, Ordering::Relaxed);
     }
 
-    /// This manager as the membership has it.
+    /// Returns this manager's membership entry.
     pub(crate) fn member(&self) -> Member {
         Member {
             node_id: self.node_id.clone(),
@@ -149,7 +147,7 @@ impl Identity {
         }
     }
 
-    /// The header of a call to a member.
+    /// Builds the header for a call to member `to`.
     pub(crate) fn header(&self, to: RaftId) -> RaftHeader {
         RaftHeader {
             cluster_id: self.cluster_id.clone(),

@@ -1,4 +1,4 @@
-//! Outgoing messages of the engine.
+//! Outgoing Raft messages.
 
 use std::{
     future::Future,
@@ -37,17 +37,16 @@ use crate::{
 
 /// Interval between attempts to replicate to an unreachable member.
 const UNREACHABLE_RETRY_INTERVAL: Duration = Duration::from_millis(200);
-/// After a member accepted entries, more are expected within this time.
+/// After a member accepts entries, more are expected within this window.
 const STREAMING_WINDOW: Duration = Duration::from_millis(50);
 /// Timeout for notifying a member of a commit.
 const NOTIFICATION_TIMEOUT: Duration = Duration::from_millis(800);
-/// Size of a snapshot piece; a message of a stream is limited to 256 KiB.
+/// Size of a snapshot piece. Stream messages are limited to 256 KiB.
 const PIECE_BYTES: usize = 192 * 1024;
-/// Number of pieces to read ahead.
 const PIECES_AHEAD: usize = 4;
 /// Timeout for a member to accept a piece of a snapshot.
 const PIECE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Timeout for a member to install a whole snapshot: sync, read, decode.
+/// Timeout for a member to sync, read, and decode a complete snapshot.
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(120);
 
 type RpcError = RPCError<RaftId, Member, RaftError<RaftId>>;
@@ -76,11 +75,11 @@ impl RaftNetworkFactory<TypeConfig> for Network {
 pub(crate) struct Client {
     target: RaftId,
     network: Network,
-    /// Number of entries in an append that timed out.
+    /// Number of entries in the last append, if it timed out.
     unanswered: u64,
-    /// The last entry that the member accepted from this client, and the time.
+    /// The last entry that the member accepted from this client, and when.
     taken: Option<(LogId<RaftId>, Instant)>,
-    /// Cancels a commit notification that was not sent yet.
+    /// Cancels a pending commit notification when dropped.
     note: Option<DropGuard>,
 }
 
@@ -94,13 +93,13 @@ impl RaftNetwork<TypeConfig> for Client {
         if entries == 0 && self.is_streaming(rpc.prev_log_id) && !self.network.commits.are_awaited()
         {
             self.note = Some(self.notify_later(rpc));
-            // The engine may treat it as sent: the logs are known to match, and whatever needs a
-            // sign that the member is alive uses `lease`.
+            // It's safe for openraft to treat this as sent. The logs are known to match, and
+            // liveness checks rely on `lease` instead.
             return Ok(AppendEntriesResponse::Success);
         }
         // This append includes the notification.
         self.note = None;
-        // Over a slow link, fewer entries at a time arrive within the engine's timeout.
+        // On a slow link, send fewer entries at a time so that they arrive before the timeout.
         let before = std::mem::take(&mut self.unanswered);
         if before > 1 && entries >= before {
             return Err(RPCError::PayloadTooLarge(
@@ -179,9 +178,10 @@ impl Client {
         }
     }
 
-    /// Handles a member that lacks an entry. It may have another entry there, or none yet. If it
-    /// had confirmed this entry or a later one, its disk was restored from an older copy. Only then
-    /// may the engine let a follower's log go back (feature `loosen-follower-log-revert`).
+    /// Handles a member that is missing an entry. Normally, it has a different entry at that index,
+    /// or none yet. But if it had already acknowledged this entry or a later one, its disk was
+    /// restored from an older copy. That is the only case in which openraft may let a follower's
+    /// log move backward (feature `loosen-follower-log-revert`).
     fn detect_old_disk(&self, lacks: Option<LogId<RaftId>>) {
         let Network {
             lease, conditions, ..
@@ -194,20 +194,20 @@ impl Client {
         }
     }
 
-    /// Returns true if entries follow each other closely and the member just accepted the one at
-    /// `prev`. An append without entries then asks nothing new.
+    /// Returns true if entries are arriving in quick succession and the member has just accepted
+    /// the entry at `prev`. In that case, an empty append wouldn't verify anything new.
     fn is_streaming(&self, prev: Option<LogId<RaftId>>) -> bool {
         self.taken
             .is_some_and(|(last, at)| prev == Some(last) && at.elapsed() < STREAMING_WINDOW)
     }
 
-    /// Sends an append without entries, unless one with entries is sent soon. Dropping the guard
-    /// cancels it.
+    /// Sends an empty append after a delay, unless the returned guard is dropped first because real
+    /// entries were sent.
     fn notify_later(&self, rpc: AppendEntriesRequest<TypeConfig>) -> DropGuard {
         let client = Client::new(self.target, &self.network);
         let overtaken = CancellationToken::new();
         let note = overtaken.clone().drop_guard();
-        // The guard owns this task until the message is sent, which takes little longer.
+        // The guard can cancel this task until the message is sent. The task exits soon after.
         tokio::spawn(async move {
             let due = client.network.commits.due();
             if overtaken.run_until_cancelled(due).await.is_none() {
@@ -216,9 +216,9 @@ impl Client {
             match timeout(NOTIFICATION_TIMEOUT, client.append(rpc)).await {
                 Ok(Ok(_)) => {}
                 Ok(Err(error)) => {
-                    tracing::debug!(%error, "a follower was not notified of a commit")
+                    tracing::debug!(%error, "failed to notify a follower of a commit")
                 }
-                Err(_) => tracing::debug!("a follower was not notified of a commit in time"),
+                Err(_) => tracing::debug!("timed out notifying a follower of a commit"),
             }
         });
         note
@@ -248,7 +248,7 @@ impl Client {
         snapshot: Snapshot<TypeConfig>,
     ) -> Result<SnapshotResponse<RaftId>, StreamingError<TypeConfig, Fatal<RaftId>>> {
         let SnapshotData::Stored(stored) = *snapshot.snapshot else {
-            let error = io::Error::other("an incomplete snapshot cannot be sent");
+            let error = io::Error::other("cannot send an incomplete snapshot");
             return Err(StreamingError::Network(NetworkError::new(&error)));
         };
         let channel = self.network.peers.channel(self.target, Lane::Log).await;
@@ -266,13 +266,13 @@ impl Client {
         let mut client = channel.raft();
         let calling = client.snapshot(ReceiverStream::new(stream));
         tokio::pin!(calling);
-        // The member may answer before the end, with a refusal.
+        // The member may reject the snapshot before all of it is sent.
         let answer = tokio::select! {
             answer = &mut calling => answer,
             fed = feeding => match fed {
                 Ok(()) => timeout(INSTALL_TIMEOUT, calling)
                     .await
-                    .unwrap_or_else(|_| Err(Status::deadline_exceeded("no answer"))),
+                    .unwrap_or_else(|_| Err(Status::deadline_exceeded("no response"))),
                 Err(status) => Err(status),
             },
         };
@@ -313,7 +313,7 @@ async fn next_chunk(mut reader: SnapshotReader) -> Result<(Chunk, SnapshotReader
     };
     tokio::task::spawn_blocking(reading)
         .await
-        .map_err(|_| Status::aborted("the snapshot was not read"))?
+        .map_err(|_| Status::aborted("failed to read the snapshot"))?
         .map_err(|error| Status::data_loss(error.to_string()))
 }
 
@@ -325,12 +325,12 @@ async fn send(pieces: &mpsc::Sender<SnapshotRequest>, part: Part) -> Result<(), 
             "the member stopped receiving the snapshot",
         )),
         Err(_) => Err(Status::deadline_exceeded(
-            "the member accepted no piece of the snapshot in time",
+            "timed out waiting for the member to accept a piece of the snapshot",
         )),
     }
 }
 
-/// Converts an error. After `Unreachable` the engine pauses; after others it retries at once.
+/// Converts an error. openraft backs off after `Unreachable` and retries others immediately.
 fn failed(status: &Status) -> RpcError {
     match status.code() {
         Code::DeadlineExceeded | Code::Aborted => RPCError::Network(NetworkError::new(status)),

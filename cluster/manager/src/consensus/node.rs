@@ -1,6 +1,6 @@
-//! The consensus engine on its log: start, snapshots, keys, stop.
+//! Runs Raft on top of the log: startup, snapshots, key rotation, and shutdown.
 //!
-//! Leadership and elections are in `election`, members in `membership.rs`.
+//! Leadership and elections are in `election`, and membership changes are in `membership.rs`.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -34,27 +34,24 @@ use crate::{
     health::conditions::{Condition, Conditions},
 };
 
-/// Interval of a leader's heartbeats.
 pub(crate) const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(175);
-/// Heartbeat interval of the engine, which neither sends our heartbeats nor starts elections. It is
-/// also the timeout for a member to accept entries, disk and network included.
+/// The heartbeat interval given to openraft, which doesn't send our heartbeats or start elections.
+/// It also serves as the timeout for a member to accept entries, including disk and network time.
 const APPEND_TIMEOUT_MILLIS: u64 = 800;
-/// Timeout of a vote request, in milliseconds, and the engine's own lease, which must be shorter
-/// than [`PROMISE_DURATION`](crate::election::lease::PROMISE_DURATION).
+/// Timeout for a vote request, in milliseconds. openraft also uses it as its own lease, which must
+/// be shorter than [`PROMISE_DURATION`](crate::election::lease::PROMISE_DURATION).
 const VOTE_TIMEOUT_MILLIS: std::ops::Range<u64> = 850..900;
-/// Timeout for applying the manager's own log at start.
+/// Timeout for applying the manager's own log at startup.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
-/// Interval between checks for that.
 const CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// Timeout for a snapshot.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(60);
-/// Attempts at finishing a key rotation; each ends with a snapshot that covers everything written
-/// so far.
+/// Maximum number of attempts to finish a key rotation. Each attempt takes a snapshot of everything
+/// written so far.
 const RETIRE_ATTEMPTS: usize = 20;
 const RETIRE_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
-/// This manager's part in the Raft group: the openraft engine with its log and snapshots, the
-/// members, the elections. Clones share them.
+/// This manager's Raft node: openraft with its log, snapshots, membership, and elections. Cloning
+/// shares the node.
 #[derive(Clone)]
 pub struct RaftNode {
     pub(crate) raft: Raft,
@@ -70,13 +67,13 @@ pub struct RaftNode {
     pub(crate) leader: watch::Sender<Leader>,
     /// Held while the membership changes.
     pub(crate) membership_lock: Arc<Mutex<()>>,
-    /// Held during a transfer of leadership.
+    /// Held during a leadership transfer.
     pub(crate) transfer_lock: Arc<Mutex<()>>,
     pub(crate) disk_space: DiskSpace,
 }
 
 impl RaftNode {
-    /// Starts the engine; committed entries are applied when this returns. If `forced`, this
+    /// Starts Raft and returns once the committed entries are applied. If `forced` is set, this
     /// manager becomes the only member.
     pub(crate) async fn start(
         me: Identity,
@@ -93,7 +90,7 @@ impl RaftNode {
             election_timeout_min: VOTE_TIMEOUT_MILLIS.start,
             election_timeout_max: VOTE_TIMEOUT_MILLIS.end,
             enable_elect: false,
-            // The log is purged by size, not by the number of entries alone; see `keep_snapshots`.
+            // The log is purged based on size, not only on the entry count. See `keep_snapshots`.
             snapshot_policy: openraft::SnapshotPolicy::Never,
             max_in_snapshot_log_to_keep: u64::MAX,
             replication_lag_threshold: 50,
@@ -126,7 +123,7 @@ impl RaftNode {
         let raft = Raft::new(me.raft_id, config, network, log.clone(), machine)
             .await
             .map_err(|fatal| monitor.start_error(fatal))?;
-        // The engine is ready once its metrics match the log.
+        // Raft is ready once its metrics match the log.
         let initialized = raft.is_initialized().await;
         initialized.map_err(|fatal| monitor.start_error(fatal))?;
         Ok(RaftNode {
@@ -147,8 +144,8 @@ impl RaftNode {
         })
     }
 
-    /// Marks this manager's log as possibly incomplete, so that it asks the others which entries it
-    /// had confirmed. A single manager has no others to ask, and no entries can exist elsewhere.
+    /// Marks the log as possibly incomplete, so that this manager asks the others which entries it
+    /// had acknowledged. A single manager trusts its log, since entries can't exist anywhere else.
     pub(crate) async fn mark_incomplete(&self) -> Result<(), StoreError> {
         match self.is_alone() {
             true => self.log.trust().await,
@@ -159,7 +156,7 @@ impl RaftNode {
         }
     }
 
-    /// Returns once this manager leads and has applied every acknowledged command.
+    /// Waits until this manager is the leader and has applied every acknowledged command.
     pub(crate) async fn catch_up(&self) -> Result<(), StartError> {
         match tokio::time::timeout(CATCH_UP_TIMEOUT, self.lead()).await {
             Ok(result) => result,
@@ -176,7 +173,7 @@ impl RaftNode {
                 reason: "the log has no membership".to_owned(),
             });
         }
-        // The only voter need not wait for other leaders to time out.
+        // The only voter doesn't need to wait for another leader to time out.
         self.raft.trigger().elect().await.map_err(failed)?;
         loop {
             match self.raft.ensure_linearizable().await {
@@ -187,8 +184,8 @@ impl RaftNode {
         }
     }
 
-    /// Reserves disk space for a snapshot and `more` bytes: an engine that cannot write a snapshot
-    /// ends. A snapshot is no larger than the previous one plus the log since then.
+    /// Reserves disk space for a snapshot plus `more` bytes, because Raft shuts down if it can't
+    /// write a snapshot. A snapshot is at most as large as the previous one plus the log since.
     pub(crate) async fn reserve(&self, more: u64) -> Result<(), StoreError> {
         let latest = self.snapshots.latest();
         let index = latest
@@ -205,17 +202,17 @@ impl RaftNode {
             .await
     }
 
-    /// Seals everything written from now on under `new`, which the key file must already hold.
-    /// Returns once no file on disk needs an older key.
+    /// Seals all future writes under `new`, which must already be in the key file. Returns once no
+    /// file on disk needs an older key.
     ///
     /// # Errors
-    /// [`RotateError`] if a write fails; the caller should retry.
+    /// Returns [`RotateError`] if a write fails. The caller should retry.
     pub fn rotate_dek(&self, new: Dek) -> BoxFuture<'_, Result<(), RotateError>> {
         Box::pin(async move {
-            // A log that cannot begin a segment fails.
+            // The log fails if it has no space to start a new segment.
             let segment = LogLimits::default().segment_bytes;
             self.reserve(segment.into()).await?;
-            // Releases the space that the snapshot does not need.
+            // Release the space that the snapshot doesn't need.
             self.reserve(0).await?;
             self.log.rotate_dek(new).await?;
             self.retire_deks().await
@@ -250,12 +247,12 @@ impl RaftNode {
         Err(RotateError::InUse)
     }
 
-    /// The leader, as known to this manager.
+    /// Subscribes to this manager's view of the current leader.
     pub fn leader(&self) -> watch::Receiver<Leader> {
         self.leader.subscribe()
     }
 
-    /// Number of log entries that are not applied yet.
+    /// Returns the number of log entries that haven't been applied yet.
     pub fn lag(&self) -> u64 {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow();
@@ -263,12 +260,11 @@ impl RaftNode {
         metrics.last_log_index.unwrap_or(0).saturating_sub(applied)
     }
 
-    /// The last entry of this manager's log.
     pub(crate) fn last_log(&self) -> Option<LogId<RaftId>> {
         self.raft.data_metrics().borrow().last_log
     }
 
-    /// Returns true if the disk has space for any command.
+    /// Returns true if the disk has space for a command of the maximum size.
     pub(crate) fn has_room(&self) -> bool {
         self.log.can_accept(MAX_COMMAND_BYTES).is_ok()
     }
@@ -291,24 +287,24 @@ impl RaftNode {
         })
     }
 
-    /// Stops the engine and syncs the log; nothing writes to the directory afterwards.
+    /// Stops Raft and syncs the log. Nothing writes to the directory afterward.
     pub(crate) async fn stop(&self) {
         self.monitor.stopped.cancel();
         if let Err(error) = self.raft.shutdown().await {
-            tracing::warn!(%error, "the Raft engine did not stop cleanly");
+            tracing::warn!(%error, "Raft did not stop cleanly");
         }
-        // The engine does not wait for a snapshot that is being written.
+        // openraft doesn't wait for a snapshot that is being written.
         self.monitor.work.close();
         self.monitor.work.wait().await;
         if let Err(error) = self.log.close().await {
-            tracing::warn!(%error, "the log was not closed cleanly; the next start reads its tail");
+            tracing::warn!(%error, "the log was not closed cleanly; its tail will be read at the next start");
         }
     }
 }
 
-/// Prevents a manager with peers from resuming as the leader that its disk names: the disk may be
-/// an old copy, and the others may have elected another leader since. Returns true if there are
-/// peers.
+/// Prevents a manager with peers from resuming as leader just because its disk lists it as one. The
+/// disk may be an old copy, and the peers may have elected another leader since. Returns true if
+/// there are peers.
 async fn resume_as_follower(
     me: &Identity,
     log: &mut LogStore<TypeConfig>,
@@ -328,9 +324,9 @@ async fn resume_as_follower(
     Ok(others)
 }
 
-/// Makes this manager the only member, by an entry after the end of its log and as the leader of a
-/// new term. All earlier entries are kept and committed with it. If interrupted between vote and
-/// entry, only the term has changed. Returns false, and changes nothing, if the log is empty.
+/// Makes this manager the only member by appending a membership entry as the leader of a new term.
+/// All earlier entries are kept and committed with it. If this is interrupted between the vote and
+/// the entry, only the term changes. Returns false without changing anything if the log is empty.
 async fn force_alone(
     me: &Identity,
     log: &mut LogStore<TypeConfig>,
@@ -340,7 +336,7 @@ async fn force_alone(
     let (applied, _) = machine.applied_state().await?;
     let mut last = log.get_log_state().await?.last_log_id;
     if last < applied {
-        // A snapshot was installed, and the log that it covers is not purged yet.
+        // A snapshot was installed, but the log that it covers hasn't been purged yet.
         if let Some(applied) = applied {
             log.purge(applied).await?;
         }

@@ -1,7 +1,7 @@
 //! Connections to the other managers.
 //!
-//! There is one for each member and purpose, made on first use and again after it ended. The
-//! manager at the other end must be the node that the membership names.
+//! There is one connection per member and purpose. It is opened on first use and reopened after it
+//! closes. The manager at the other end must be the node listed in the membership.
 
 use std::{
     collections::BTreeMap,
@@ -19,17 +19,17 @@ use waxseal_wire::{Credentials, ManagerChannel};
 
 use crate::consensus::RaftId;
 
-/// Interval between dials after a failure; calls in between get the same error.
+/// Minimum interval between dials after a failure. Calls in between get the same error.
 const REDIAL_INTERVAL: Duration = Duration::from_millis(100);
-/// Interval between attempts to replace a channel after this manager's certificate changed.
+/// Interval between attempts to replace a channel after this manager's certificate changes.
 const RENEWAL_RETRY_INTERVAL: Duration = Duration::from_secs(2);
-/// Timeout of a dial. A lost first packet is resent only after a second, so a new dial is faster.
+/// Dial timeout. A lost first packet is only resent after a second, so dialing again is faster.
 const DIAL_TIMEOUT: Duration = Duration::from_millis(900);
 
 /// Purpose of a connection. Large or slow messages must not delay the others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Lane {
-    /// Heartbeats, votes and probes.
+    /// Heartbeats, votes, and probes.
     Control,
     /// Log entries and snapshots.
     Log,
@@ -37,35 +37,24 @@ pub(crate) enum Lane {
 
 const LANES: usize = 2;
 
-/// Reason why there is no connection to a manager.
+/// An error connecting to a manager.
 #[derive(Clone, Debug, thiserror::Error)]
 pub(crate) enum PeerError {
-    /// No member has this id.
-    #[error("no member of the Raft group has the id {0:x}")]
+    #[error("no member of the Raft group has the ID {0:x}")]
     Unknown(RaftId),
-    /// The manager is unreachable.
     #[error("{0}")]
     Unreachable(String),
     /// The manager's certificate was revoked or superseded.
     #[error(
-        "the manager at {addr} has a certificate that is no longer accepted; `waxseal cert ls` \
-         says why"
+        "the certificate of the manager at {addr} is no longer accepted; run `waxseal cert ls` to \
+         see why"
     )]
-    Refused {
-        /// The address.
-        addr: String,
-    },
-    /// Another node answers at this address.
-    #[error("another node answers at {addr} ({node_id})")]
-    OtherNode {
-        /// The address.
-        addr: String,
-        /// The node that answers.
-        node_id: String,
-    },
+    Refused { addr: String },
+    #[error("a different node responded at {addr} ({node_id})")]
+    OtherNode { addr: String, node_id: String },
 }
 
-/// Connections to all members. Clones share them.
+/// Connections to all members. Cloning shares the connections.
 #[derive(Clone)]
 pub(crate) struct Peers(Arc<PeerTable>);
 
@@ -86,19 +75,19 @@ struct Peer {
 
 #[derive(Default)]
 struct Addr {
-    /// Address in the membership.
+    /// The address listed in the membership.
     member: String,
-    /// Newer address, reported by the manager or an operator.
+    /// A newer address, reported by the manager or an operator.
     moved: Option<String>,
 }
 
 #[derive(Default)]
 struct Slot {
     channel: Option<ManagerChannel>,
-    /// Serial of this manager's certificate that the channel was made with.
+    /// Serial number of this manager's certificate at the time the channel was opened.
     serial: Option<Serial>,
     failed: Option<(Instant, PeerError)>,
-    /// Time of the last attempt to make a channel with a newer certificate.
+    /// Time of the last attempt to reconnect with a newer certificate.
     renewing: Option<Instant>,
 }
 
@@ -117,7 +106,7 @@ impl Peers {
         }))
     }
 
-    /// Restricts calls to managers whose certificate is still valid, as `is_accepted` says.
+    /// Restricts calls to managers whose certificate passes `is_accepted`.
     pub(crate) fn set_certificate_check(
         &self,
         is_accepted: impl Fn(&NodeIdentity) -> bool + Send + Sync + 'static,
@@ -126,7 +115,7 @@ impl Peers {
         let _ = self.0.is_accepted.set(Box::new(is_accepted));
     }
 
-    /// Checked for each call: the certificate may have been revoked since the channel was made.
+    /// Runs on every call, because the certificate may have been revoked since the channel opened.
     fn is_accepted(&self, channel: &ManagerChannel) -> bool {
         let is_accepted = self.0.is_accepted.get();
         is_accepted.is_none_or(|is_accepted| channel.server().is_none_or(is_accepted))
@@ -156,7 +145,7 @@ impl Peers {
         }
     }
 
-    /// Known addresses of the members.
+    /// Returns the members with their latest known addresses.
     pub(crate) fn members(&self) -> Vec<(RaftId, Member)> {
         let table = self.table();
         let member = |(raft_id, peer): (&RaftId, &Arc<Peer>)| {
@@ -169,12 +158,11 @@ impl Peers {
         table.iter().map(member).collect()
     }
 
-    /// Drops all members but these.
     pub(crate) fn retain(&self, members: &[RaftId]) {
         self.table().retain(|raft_id, _| members.contains(raft_id));
     }
 
-    /// Dials a member at a new address until the membership names another one.
+    /// Uses a new address for a member until its address in the membership changes.
     pub(crate) fn moved(&self, raft_id: RaftId, addr: &str) {
         if let Some(peer) = self.peer(raft_id) {
             let mut known = peer.addr();
@@ -187,10 +175,10 @@ impl Peers {
         }
     }
 
-    /// The connection to a member; dials if there is none.
+    /// Returns the connection to a member, dialing if necessary.
     ///
     /// # Errors
-    /// [`PeerError`], after at most a second.
+    /// Returns [`PeerError`] within one second.
     pub(crate) async fn channel(
         &self,
         raft_id: RaftId,
@@ -215,7 +203,7 @@ impl Peers {
             .as_ref()
             .filter(|(at, _)| at.elapsed() < REDIAL_INTERVAL)
         {
-            tracing::trace!(since = ?at.elapsed(), "not dialled again yet");
+            tracing::trace!(since = ?at.elapsed(), "waiting before dialing again");
             return Err(error.clone());
         }
         let addr = peer.addr().current().to_owned();
@@ -236,8 +224,8 @@ impl Peers {
         }
     }
 
-    /// Replaces a channel that uses an older certificate of this manager, which members soon
-    /// refuse. Open calls end on the old channel.
+    /// Replaces a channel that uses this manager's previous certificate, which members will soon
+    /// reject. Calls in progress finish on the old channel.
     async fn renew(self, peer: Arc<Peer>, lane: Lane) {
         let serial = self.own_serial();
         let addr = peer.addr().current().to_owned();
@@ -249,7 +237,7 @@ impl Peers {
                     ..Slot::default()
                 };
             }
-            Err(error) => tracing::debug!(%error, "not connected with the new certificate yet"),
+            Err(error) => tracing::debug!(%error, "could not connect with the new certificate yet"),
         }
     }
 
@@ -257,10 +245,10 @@ impl Peers {
         self.0.live.identity().map(|identity| identity.serial)
     }
 
-    /// Dials an address that the membership does not have, or not yet.
+    /// Dials an address that may not be in the membership.
     ///
     /// # Errors
-    /// [`PeerError::Unreachable`], after at most a second.
+    /// Returns [`PeerError::Unreachable`] within one second.
     pub(crate) async fn dial(&self, addr: &str) -> Result<ManagerChannel, PeerError> {
         self.dial_as(addr, None).await
     }
@@ -276,7 +264,7 @@ impl Peers {
             Ok(Err(error)) => return Err(PeerError::Unreachable(connection_error_text(&error))),
             Err(_) => {
                 let text = format!(
-                    "{addr} did not answer within {} ms",
+                    "{addr} did not respond within {} ms",
                     DIAL_TIMEOUT.as_millis()
                 );
                 return Err(PeerError::Unreachable(text));
@@ -300,8 +288,8 @@ impl Peers {
         })
     }
 
-    /// Closes the connections to a member that does not answer: the network may need long to report
-    /// that they are dead.
+    /// Closes the connections to an unresponsive member, because the network can take a long time
+    /// to report that they are dead.
     pub(crate) fn suspect(&self, raft_id: RaftId) {
         if let Some(peer) = self.peer(raft_id) {
             for lane in &peer.lanes {

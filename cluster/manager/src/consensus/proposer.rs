@@ -1,4 +1,4 @@
-//! The only path for writes: waiting commands are batched into one log entry.
+//! The single write path, which batches queued commands into log entries.
 
 use std::{
     collections::VecDeque,
@@ -25,18 +25,18 @@ use crate::{
     health::timings::Timings,
 };
 
-/// Largest number of commands in one entry.
+/// Maximum number of commands in one entry.
 const MAX_BATCH_COMMANDS: usize = 256;
-/// Largest number of waiting commands; further callers wait for a place in the queue.
+/// Maximum number of queued commands. Additional callers wait for space in the queue.
 const MAX_WAITING_COMMANDS: usize = 4 * MAX_BATCH_COMMANDS;
 
-/// Timeout for the outcome of a command whose leader lost its role: the next leader may commit it.
+/// How long to wait for a command's outcome after losing leadership. The next leader may commit it.
 const OUTCOME_TIMEOUT: Duration = Duration::from_secs(5);
-/// Timeout for a quorum to store an entry. Below the timeout of managers that forward commands.
+/// Timeout for a quorum to store an entry. Shorter than the timeout for forwarded commands.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
-/// Reason for refusing commands behind an entry that a quorum has not stored in that time.
-const NO_QUORUM_STORES: &str = "most managers cannot store changes, perhaps because their disks are \
-    full; `waxseal status` says which, and changes are accepted again once there is space";
+/// Error for commands queued behind an entry that exceeded the commit timeout.
+const NO_QUORUM_STORES: &str = "a majority of managers cannot store changes, possibly because their disks are full; run \
+     `waxseal status` to see which ones, then free up space to resume changes";
 
 /// An encoded command and the channel for its outcome.
 struct Proposal {
@@ -44,22 +44,21 @@ struct Proposal {
     reply: Reply,
 }
 
-/// Reason why a command has no outcome. The caller gets the command back where it may retry.
+/// The reason why a command has no outcome. Variants that allow a retry return the command.
 #[derive(Debug)]
 pub(crate) enum Rejected {
-    /// The command certainly has no effect: this manager does not lead.
+    /// The command definitely had no effect, because this manager isn't the leader.
     NotProposed(Wiped),
-    /// The command has no effect yet: this manager's disk is full, and another manager is asked to
-    /// lead.
+    /// The command has had no effect so far. This manager's disk is full, and another manager is
+    /// being asked to take over as leader.
     NoRoom {
-        /// The command.
         command: Wiped,
-        /// Text that says what is full, with a remedy.
+        /// A message that describes what is full and how to fix it.
         reason: String,
     },
     /// The command may have taken effect, or may do so later.
     Unknown(Wiped),
-    /// The command has no effect, whichever manager proposes it.
+    /// The command had no effect and would fail on any other manager too.
     Failed(ProposeError),
 }
 
@@ -81,7 +80,7 @@ pub(crate) struct Proposer {
 }
 
 impl Proposer {
-    /// Creates a proposer and its loop, which ends when all proposers are dropped.
+    /// Creates a proposer and its batching loop, which exits when all proposers are dropped.
     pub(crate) fn new(
         raft: Raft,
         log: LogStore<TypeConfig>,
@@ -103,7 +102,7 @@ impl Proposer {
         (Proposer { queue }, writer.run(waiting))
     }
 
-    /// A proposer that refuses everything.
+    /// Creates a proposer that rejects every command.
     #[cfg(test)]
     pub(crate) fn ended() -> Proposer {
         let (queue, _) = mpsc::channel(1);
@@ -122,7 +121,7 @@ impl Proposer {
     }
 }
 
-/// Turns batches into entries while this manager leads.
+/// Turns batches into log entries while this manager is the leader.
 struct Writer {
     raft: Raft,
     log: LogStore<TypeConfig>,
@@ -130,7 +129,7 @@ struct Writer {
     disk_space: DiskSpace,
     tasks: TaskTracker,
     timings: Arc<Timings>,
-    /// True while an entry waits for a quorum that cannot store it. Later ones would wait behind it.
+    /// True while an entry is waiting for a quorum that can't store it, blocking later entries.
     is_stalled: Arc<AtomicBool>,
 }
 
@@ -161,16 +160,16 @@ impl Writer {
             let batch = take_batch(&mut queue);
             let had_company = batch.replies.len() > 1;
             self.write(batch, &leadership).await;
-            // Clients that were just answered may have more commands: the next batch includes those
-            // that are ready now, and waits for no others.
+            // Clients that just got a response may have more commands. Yield so that the next batch
+            // includes the commands that are ready now, but don't wait for others.
             if had_company {
                 tokio::task::yield_now().await;
             }
         }
     }
 
-    /// Writes a batch and answers its callers. If the leadership ends first, a task awaits the
-    /// outcome while later batches proceed.
+    /// Writes a batch and responds to its callers. If leadership is lost first, a separate task
+    /// waits for the outcome while later batches proceed.
     async fn write(&mut self, batch: Batch, leadership: &Leader) {
         if self.is_stalled.load(Ordering::Relaxed) {
             let reason = NO_QUORUM_STORES.to_owned();
@@ -207,7 +206,7 @@ impl Writer {
         tokio::select! {
             biased;
             written = &mut writing => {
-                // Callers check whether the entry went to a file that was removed.
+                // Lets callers detect that the entry was written to a deleted file.
                 let _ = self.log.check_place();
                 batch.answer(written);
             }
@@ -253,7 +252,7 @@ impl Writer {
 }
 
 type Reply = oneshot::Sender<Result<Applied, Rejected>>;
-/// Outcomes; or an error of the engine, and whether the log was given the entry.
+/// The outcomes, or a Raft error along with whether the entry was passed to the log.
 type Written = Result<Outcomes, (Option<ProposeError>, bool)>;
 
 /// The commands of one entry, with the channels for their outcomes.
@@ -268,7 +267,7 @@ impl Batch {
             Ok(outcomes) => {
                 for (reply, outcome) in self.replies.into_iter().zip(outcomes) {
                     let failed = |refusal: Refusal| Rejected::Failed(refusal.into());
-                    // The caller may be gone; the command took effect all the same.
+                    // The command took effect even if the caller is gone.
                     let _ = reply.send(outcome.map_err(failed));
                 }
             }

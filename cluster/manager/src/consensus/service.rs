@@ -1,4 +1,4 @@
-//! Incoming messages of the engine, which only managers may send.
+//! Handles incoming Raft messages, which only managers may send.
 
 mod admission;
 
@@ -40,17 +40,17 @@ use crate::{
     health::conditions::Condition,
 };
 
-/// Number of appends that the engine processes at once, over all senders. The engine's own queue is
-/// unbounded, and senders time out and retry while the disk is slow.
+/// Maximum number of concurrent appends across all senders. openraft's own queue is unbounded, and
+/// senders time out and retry when the disk is slow.
 const MAX_APPENDS: usize = 2;
 /// Timeout for the next piece of a snapshot.
 const PIECE_TIMEOUT: Duration = Duration::from_secs(15);
-/// Largest number of leaders that a snapshot's sender may name.
+/// Maximum number of leaders that the sender of a snapshot may list.
 const MAX_LEADERS: usize = 256;
-/// Largest length of an address: a DNS name with a port.
+/// Maximum length of an address, enough for a DNS name and a port.
 const MAX_ADDR: usize = 260;
 
-/// Serves `Raft`.
+/// The `Raft` gRPC service.
 pub(crate) struct RaftService {
     core: Arc<Core>,
     raft_node: RaftNode,
@@ -83,7 +83,7 @@ impl RaftService {
         self.raft_node.raft.server_metrics().borrow().vote
     }
 
-    /// Records a leader's heartbeat, unless the leader was replaced.
+    /// Records a leader's heartbeat, unless that leader has been replaced.
     fn record_heartbeat(&self, vote: &Vote<RaftId>) -> Result<(), Status> {
         let raft_node = &self.raft_node;
         if raft_node
@@ -96,7 +96,7 @@ impl RaftService {
     }
 
     fn refusal(&self, why: NoVote) -> VoteResponse {
-        tracing::debug!(?why, "vote refused");
+        tracing::debug!(?why, "vote rejected");
         let last = self.raft_node.last_log();
         // The candidate's next term must be one in which this manager can vote.
         let former = Vote::new(self.raft_node.lease.former_term(), 0);
@@ -119,7 +119,7 @@ impl RaftService {
         let vote = rpc.vote;
         let own = self.own_vote();
         if own > vote && own.leader_id != vote.leader_id {
-            // The engine would answer the same; a former leader should learn it at once.
+            // openraft would respond the same way, but a deposed leader should find out right away.
             return Ok(codec::appended_out(AppendEntriesResponse::HigherVote(own)));
         }
         self.check_same_log(&rpc)?;
@@ -128,8 +128,8 @@ impl RaftService {
         let place = Arc::clone(&self.appends).acquire_owned().await;
         let place = place.map_err(|_| stopped())?;
         let raft = self.raft_node.raft.clone();
-        // Continues if the caller times out: the engine has the entries anyway, and the permit is
-        // held until it is done.
+        // Keep going if the caller times out. openraft already has the entries, and the permit must
+        // be held until it finishes.
         let appending = self.tasks.spawn(async move {
             let answer = raft.append_entries(rpc).await;
             drop(place);
@@ -140,9 +140,9 @@ impl RaftService {
         if matches!(answer, AppendEntriesResponse::HigherVote(_)) {
             self.raft_node.lease.forget_leader(&vote);
         }
-        // Entries that went to a removed file are lost at a restart. The leader may rely on them
-        // only if the others are no quorum without this manager, as after a first manager joined
-        // one that had lost its log.
+        // Entries written to a deleted file are lost on restart. The leader may rely on them only
+        // if the other managers can't form a quorum without this one, for example after a second
+        // manager joins a manager that had lost its log.
         let raft_node = &self.raft_node;
         let can_do_without = |quorum: &Quorum<'_>| quorum.is_reached(|id| *id != quorum.me);
         if raft_node.with_quorum(can_do_without) {
@@ -151,9 +151,9 @@ impl RaftService {
         Ok(codec::appended_out(answer))
     }
 
-    /// Refuses a leader whose entries differ from those that this manager knows to be committed.
-    /// Those were acknowledged, and the leader was elected by a disk that had lost them; following
-    /// it would lose them here as well.
+    /// Rejects a leader whose entries conflict with entries that this manager knows are committed.
+    /// Such a leader was elected by a manager whose disk had lost acknowledged entries, and
+    /// following it would lose them here too.
     fn check_same_log(&self, rpc: &AppendEntriesRequest<TypeConfig>) -> Result<(), Status> {
         let raft_node = &self.raft_node;
         let entries = rpc.entries.iter().map(|entry| entry.log_id);
@@ -175,22 +175,22 @@ impl RaftService {
         }
         raft_node.lease.forget_leader(vote);
         Err(Status::failed_precondition(
-            "this manager holds acknowledged entries that the leader does not have",
+            "this manager has acknowledged entries that the leader does not have",
         ))
     }
 
-    /// Refuses entries that the disk has no space for, which would end the engine. The leader
-    /// retries, and each attempt checks for space.
+    /// Rejects entries that don't fit on the disk, since a failed write would stop Raft. The leader
+    /// retries, and each attempt checks for space again.
     fn check_disk_space(&self, rpc: &AppendEntriesRequest<TypeConfig>) -> Result<(), Status> {
         let bytes = rpc.entries.iter().map(|entry| match &entry.payload {
             EntryPayload::Normal(payload) => payload.batch().len(),
             EntryPayload::Blank | EntryPayload::Membership(_) => 0,
         });
-        // Raft's own small entries use a reserve.
+        // Raft's own small entries use reserved space.
         match bytes.sum() {
             0 => Ok(()),
             bytes => self.raft_node.log.can_accept(bytes).map_err(|full| {
-                tracing::debug!(%full, "no disk space for entries of the leader");
+                tracing::debug!(%full, "not enough disk space for the leader's entries");
                 Status::resource_exhausted(full.to_string())
             }),
         }
@@ -213,7 +213,7 @@ impl RaftService {
             Err(why) => return Ok(self.refusal(why)),
         };
         let raft = raft_node.raft.clone();
-        // Completes even if the caller is gone: until then no former leader is followed.
+        // Finish even if the caller is gone. Until then, no previous leader is followed.
         let voting = self.tasks.spawn(async move {
             let answer = raft.vote(VoteRequest::new(vote, last)).await;
             match &answer {
@@ -266,7 +266,9 @@ impl RaftService {
         let raft_node = &self.raft_node;
         let _place = Arc::clone(&self.snapshots)
             .try_acquire_owned()
-            .map_err(|_| Status::resource_exhausted("another snapshot is being received"))?;
+            .map_err(|_| {
+                Status::resource_exhausted("another snapshot is already being received")
+            })?;
         let leaders = begin.leaders.iter().copied().take(MAX_LEADERS);
         let leaders: Vec<_> = leaders.map(codec::log_id_in).collect();
         let (vote, meta) = codec::begin_in(begin)?;
@@ -288,7 +290,7 @@ impl RaftService {
             let part = timeout(PIECE_TIMEOUT, parts.next())
                 .await
                 .map_err(|_| {
-                    Status::deadline_exceeded("the rest of the snapshot did not arrive in time")
+                    Status::deadline_exceeded("timed out waiting for the rest of the snapshot")
                 })?
                 .ok_or_else(|| Status::aborted("the snapshot is incomplete"))??;
             match part.part {
@@ -296,7 +298,7 @@ impl RaftService {
                 Some(Part::End(true)) => break,
                 _ => {
                     return Err(Status::invalid_argument(
-                        "this is not a piece of a snapshot",
+                        "the message is not a snapshot piece",
                     ));
                 }
             }
@@ -380,8 +382,8 @@ impl raft_server::Raft for RaftService {
         let (metadata, extensions, mut parts) = request.into_parts();
         let first = timeout(PIECE_TIMEOUT, parts.next())
             .await
-            .map_err(|_| Status::deadline_exceeded("the snapshot did not arrive in time"))?
-            .ok_or_else(|| Status::aborted("the snapshot did not begin"))??;
+            .map_err(|_| Status::deadline_exceeded("timed out waiting for the snapshot"))?
+            .ok_or_else(|| Status::aborted("the snapshot stream is empty"))??;
         let Some(Part::Begin(begin)) = first.part else {
             return Err(Status::invalid_argument(
                 "the snapshot does not start with its metadata",
@@ -404,25 +406,25 @@ impl raft_server::Raft for RaftService {
         check_speaker(campaign.header.as_ref(), campaign.vote.as_ref())?;
         let vote = codec::vote_in(campaign.vote)?;
         let raft_node = &self.raft_node;
-        // Only the current leader may transfer its role.
+        // Only the current leader may transfer leadership.
         if raft_node.lease.leader(Instant::now()) != Some(vote) {
-            return Err(Status::failed_precondition("another manager leads"));
+            return Err(Status::failed_precondition("another manager is the leader"));
         }
         if !raft_node.has_room() {
             return Err(Status::resource_exhausted(
-                "this manager's disk is full as well",
+                "this manager's disk is also full",
             ));
         }
         if campaign.ask {
             return match raft_node.lease.has_former_log() {
                 true => Ok(Response::new(CampaignResponse {})),
                 false => Err(Status::failed_precondition(
-                    "this manager does not know yet whether its log is complete",
+                    "this manager has not yet verified that its log is complete",
                 )),
             };
         }
         raft_node.stand(true).await.map_err(|why| {
-            Status::failed_precondition(format!("this manager cannot stand for election ({why:?})"))
+            Status::failed_precondition(format!("this manager cannot run for election ({why:?})"))
         })?;
         Ok(Response::new(CampaignResponse {}))
     }
@@ -439,7 +441,7 @@ impl raft_server::Raft for RaftService {
         if !probe.addr.is_empty() && probe.addr.len() <= MAX_ADDR {
             let arrival = arrival(probe.header, identity, probe.addr, host);
             let (raft_node, core) = (raft_node.clone(), Arc::clone(&self.core));
-            // Completes even if the caller is gone, which asks again.
+            // Finish even if the caller is gone, because it will retry.
             let placing = self.tasks.spawn(async move {
                 raft_node.check_holder(&core, &arrival).await?;
                 raft_node.peers.moved(arrival.raft_id, &arrival.addr);
@@ -515,7 +517,7 @@ fn arrival(
     }
 }
 
-/// Writes a piece on a blocking thread.
+/// Writes a snapshot piece on a blocking thread.
 async fn write(draft: SnapshotDraft, chunk: Wiped) -> Result<(), Status> {
     let writing = move || {
         let written = draft.write(&chunk);
@@ -536,7 +538,7 @@ fn addr_of(text: &str) -> Result<String, Status> {
     match is_address {
         true => Ok(text.to_owned()),
         false => Err(Status::invalid_argument(format!(
-            "{} is not the address of a manager, host:port",
+            "{} is not a valid manager address (expected host:port)",
             peer_text(text)
         ))),
     }

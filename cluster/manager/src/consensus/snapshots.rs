@@ -1,4 +1,4 @@
-//! Schedule of snapshots, and purging of the log that they cover.
+//! Schedules snapshots and purges the log entries that they cover.
 
 use std::{sync::Arc, time::Duration};
 
@@ -19,29 +19,27 @@ use crate::{
     context::Core,
 };
 
-/// Interval between checks whether a snapshot is due.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// The data of a removed secret or config, or of a pruned version, remains in the log and in the newest snapshot. This
-/// long after a removal both are rewritten without it, together with all that were removed
-/// meanwhile.
+/// The data of a removed secret or config, or of a pruned version, stays in the log and the latest
+/// snapshot. Both are rewritten this long after a removal, which also erases anything else removed
+/// in the meantime.
 const ERASE_AFTER: Duration = Duration::from_secs(60);
 
-/// Longest time from the announcement of a removal until the engine reports its entry as applied.
+/// Maximum delay between publishing a removal and openraft reporting its entry as applied.
 const MAX_ANNOUNCEMENT_LEAD: Duration = CHECK_INTERVAL;
 
-/// Removed payloads that are still on disk.
+/// Tracks removed payloads that are still on disk.
 #[derive(Debug, Default)]
 struct Erasure {
-    /// Time of the first removal.
+    /// Time of the first removal that hasn't been erased yet.
     removed: Option<Instant>,
-    /// Payloads removed before this time are gone, or will be with the snapshot under way.
+    /// Payloads removed before this time are erased, or will be by the snapshot in progress.
     covered: Option<Instant>,
-    /// The log up to here is purged as soon as a snapshot covers it.
+    /// The log is purged up to this entry as soon as a snapshot covers it.
     upto: Option<LogId<RaftId>>,
 }
 
 impl Erasure {
-    /// Records the latest removal.
     fn note(&mut self, latest: Option<Instant>) {
         if self.removed.is_none() && latest > self.covered {
             self.removed = latest;
@@ -52,7 +50,7 @@ impl Erasure {
         self.removed.is_some_and(|at| now - at >= ERASE_AFTER)
     }
 
-    /// Records that a snapshot was begun without the payloads removed up to the entry `applied`.
+    /// Records the start of a snapshot that omits the payloads removed up to entry `applied`.
     fn begin(&mut self, applied: Option<LogId<RaftId>>, now: Instant) {
         *self = Erasure {
             removed: None,
@@ -63,8 +61,8 @@ impl Erasure {
 }
 
 impl RaftNode {
-    /// Takes snapshots and purges the log that they cover, by size and by the number of entries in
-    /// the cluster's settings, until the manager stops.
+    /// Takes snapshots and purges the log that they cover until the manager stops. Snapshots are
+    /// triggered by log size and by the entry count in the cluster's settings.
     pub(crate) async fn keep_snapshots(
         self,
         core: Arc<Core>,
@@ -74,8 +72,8 @@ impl RaftNode {
         let (removals, removed) = watch::channel(None);
         tokio::select! {
             () = self.take_snapshots(core, removed, stopped) => {}
-            // This also runs while a snapshot waits for the disk: missed changes count as a
-            // removal.
+            // Keep watching while a snapshot waits for the disk, because missed changes are treated
+            // as a removal.
             () = watch_removals(changes, removals) => {}
         }
     }
@@ -104,7 +102,7 @@ impl RaftNode {
                 let keeping = move || snapshots.keep_older(older);
                 match self.monitor.blocking(keeping).await {
                     Ok(()) => kept = Some(older),
-                    Err(error) => tracing::warn!(%error, "an older snapshot could not be removed"),
+                    Err(error) => tracing::warn!(%error, "failed to remove an older snapshot"),
                 }
             }
             let (taken, purged, applied) = {
@@ -114,8 +112,9 @@ impl RaftNode {
             };
             let now = Instant::now();
             let taken_index = taken.map(|id| id.index);
-            // A snapshot may no longer be due once the current one is written. The first is due at
-            // once, so that a copy of the directory made during writes can be opened.
+            // Another snapshot may not be due once the current one is written. The first snapshot
+            // is due immediately, so that a copy of the directory taken during writes can be
+            // opened.
             let usage = self.log.usage_since(taken_index);
             let is_first = taken.is_none() && usage.entries > 0;
             let is_due = policy.is_due(usage) || is_first || erasure.is_due(now);
@@ -124,9 +123,10 @@ impl RaftNode {
                     Ok(()) => {
                         waits = false;
                         if erasure.is_due(now) {
-                            // Later entries go to a new segment, so that the old one can be purged.
+                            // Start a new segment for later entries so that the old one can be
+                            // purged.
                             if let Err(error) = self.log.begin_segment().await {
-                                tracing::debug!(%error, "no new log segment could be created yet");
+                                tracing::debug!(%error, "could not create a new log segment yet");
                                 continue;
                             }
                             erasure.begin(applied, now);
@@ -138,7 +138,7 @@ impl RaftNode {
                     Err(error) if !waits => {
                         tracing::warn!(
                             %error,
-                            "a snapshot is due, but the disk has no space for it"
+                            "a snapshot is due, but there is not enough disk space"
                         );
                         waits = true;
                     }
@@ -162,7 +162,7 @@ impl RaftNode {
     }
 }
 
-/// Publishes the time of the last removal of a payload, or possible removal. Never ends by itself.
+/// Publishes the last time that a payload was, or may have been, removed. Never returns.
 async fn watch_removals(
     mut changes: broadcast::Receiver<ChangeRecord>,
     removals: watch::Sender<Option<Instant>>,
@@ -178,8 +178,8 @@ async fn watch_removals(
     }
 }
 
-/// The snapshot policy, and the number of older snapshots to keep (`--snapshot-interval`,
-/// `--max-snapshots`). Clients send zero entries for "not set".
+/// Returns the snapshot policy and the number of older snapshots to keep (`--snapshot-interval`,
+/// `--max-snapshots`). Clients send an entry count of zero to mean "not set".
 fn snapshot_settings(raft: Option<&RaftConfig>) -> (SnapshotPolicy, usize) {
     let mut policy = SnapshotPolicy::default();
     let Some(raft) = raft else {
@@ -206,7 +206,7 @@ mod tests {
         let at = |secs| begun + Duration::from_secs(secs);
         erasure.note(None);
         assert!(!erasure.is_due(at(100)), "nothing was removed");
-        // 1. After a burst, its last removal is seen later.
+        // 1. The last removal of a burst is reported again after the snapshot, and is ignored.
         for latest in [0, 1, 1] {
             erasure.note(Some(at(latest)));
         }
@@ -214,10 +214,10 @@ mod tests {
         erasure.begin(None, at(60));
         erasure.note(Some(at(1)));
         assert!(!erasure.is_due(at(1_000)));
-        // 2. The next removal has a deadline of its own.
+        // 2. The next removal gets its own deadline.
         erasure.note(Some(at(70)));
         assert!(!erasure.is_due(at(129)) && erasure.is_due(at(130)));
-        // 3. A removal that was announced while the snapshot began may not be covered by it.
+        // 3. A snapshot may not cover a removal that was announced just as the snapshot started.
         let late = at(130) - MAX_ANNOUNCEMENT_LEAD / 2;
         erasure.note(Some(late));
         erasure.begin(None, at(130));

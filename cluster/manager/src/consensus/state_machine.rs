@@ -1,6 +1,6 @@
-//! The engine's state machine and its snapshots.
+//! The Raft state machine and its snapshots.
 
-#![allow(clippy::result_large_err, reason = "the error is the engine's")]
+#![allow(clippy::result_large_err, reason = "openraft defines the error type")]
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -28,12 +28,12 @@ use crate::{
     error::{ApplyError, Failure, RestoreError, TooOld},
 };
 
-/// Interval between attempts at a first snapshot on a full disk.
+/// Retry interval for the first snapshot when the disk is full.
 const FULL_DISK_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 type StorageResult<T> = Result<T, StorageError<RaftId>>;
 
-/// The cluster's state with the engine's position in it.
+/// The cluster state and the log position that it reflects.
 pub(crate) struct StateMachine {
     state: Arc<RwLock<State>>,
     vault: Arc<dyn Vault>,
@@ -41,11 +41,11 @@ pub(crate) struct StateMachine {
     changes: broadcast::Sender<ChangeRecord>,
     snapshots: SnapshotStore,
     monitor: Monitor,
-    /// Newest feature level that this binary supports.
+    /// Highest feature level that this binary supports.
     feature_level: u32,
 }
 
-/// Position in the log up to which entries are applied.
+/// The last applied entry and the membership as of that entry.
 #[derive(Clone, Debug, Default)]
 struct Position {
     last_applied: Option<LogId<RaftId>>,
@@ -53,11 +53,11 @@ struct Position {
 }
 
 impl StateMachine {
-    /// Loads the state of the newest snapshot, or an empty one. Blocks.
+    /// Loads the state from the latest snapshot, or starts empty if there is no snapshot. Blocks.
     ///
     /// # Errors
-    /// If the snapshot cannot be read, has a newer format, or is from a cluster with a newer
-    /// feature level.
+    /// Fails if the snapshot is unreadable, has a newer format, or comes from a cluster with a
+    /// higher feature level.
     pub(crate) fn open(
         snapshots: SnapshotStore,
         vault: Arc<dyn Vault>,
@@ -81,7 +81,6 @@ impl StateMachine {
         })
     }
 
-    /// The state, shared with its readers.
     pub(crate) fn state(&self) -> Arc<RwLock<State>> {
         Arc::clone(&self.state)
     }
@@ -98,7 +97,7 @@ impl StateMachine {
                 Vec::new()
             }
             EntryPayload::Normal(payload) => {
-                // If the state machine panics, the engine waits for ever.
+                // Catch panics, because openraft would otherwise wait forever.
                 catch_unwind(AssertUnwindSafe(|| self.apply_batch(payload.batch(), news)))
                     .unwrap_or(Err(ApplyError::Panicked))
                     .map_err(|error| self.not_applied(entry.log_id, error))?
@@ -108,7 +107,7 @@ impl StateMachine {
         Ok(outcomes)
     }
 
-    /// Applies an entry's commands, with the write lock held for one at a time.
+    /// Applies an entry's commands, taking the write lock separately for each one.
     fn apply_batch(
         &self,
         batch: &[u8],
@@ -148,8 +147,7 @@ impl StateMachine {
             outcome
         };
         match &outcome {
-            // Applying or skipping an unknown command would make this replica differ from the
-            // others.
+            // Either applying or skipping an unknown command would make this replica diverge.
             Err(refusal @ Refusal::TooNew { .. }) => {
                 return Err(ApplyError::Refused(refusal.clone()));
             }
@@ -173,8 +171,8 @@ fn check_level(state: &State, binary: u32) -> Result<(), TooOld> {
     }
 }
 
-/// Writes the state of a backup as the snapshot that a new log begins with, whose only member is this
-/// manager.
+/// Writes a backup's state as the first snapshot of a new log, with this manager as the only
+/// member.
 pub(crate) fn write_first_snapshot(
     snapshots: &SnapshotStore,
     state: &State,
@@ -205,7 +203,7 @@ fn write_snapshot(
     snapshots.install(meta, SnapshotData::Draft(draft))
 }
 
-/// Reads a snapshot chunk by chunk: at most one chunk and one object of its plaintext are in memory
+/// Reads a snapshot in chunks, so that at most one chunk and one object of plaintext are in memory
 /// at a time.
 fn restore(
     snapshot: &StoredSnapshot,
@@ -221,7 +219,7 @@ fn restore(
         restorer.add(&rest[..whole])?;
         rest.drain(..whole);
     }
-    // A remainder is not a field; the restorer reports it.
+    // Any leftover bytes aren't a valid field, which the restorer reports as an error.
     restorer.add(&rest)?;
     let meta = snapshot.meta();
     let position = Position {
@@ -233,8 +231,8 @@ fn restore(
     Ok((state, position))
 }
 
-/// Number of bytes in `bytes` that form complete fields. A snapshot is one message, which can be
-/// split between any two fields.
+/// Returns the length of the prefix of `bytes` that consists of complete fields. A snapshot is a
+/// single message that can be split between any two fields.
 fn whole_fields(bytes: &[u8]) -> usize {
     let mut left = bytes;
     while let Some(after) = after_field(left) {
@@ -243,7 +241,7 @@ fn whole_fields(bytes: &[u8]) -> usize {
     bytes.len() - left.len()
 }
 
-/// The bytes after the first field; `None` if it is incomplete or not a field.
+/// Returns the bytes after the first field, or `None` if that field is incomplete or invalid.
 fn after_field(mut bytes: &[u8]) -> Option<&[u8]> {
     let (_, wire_type) = prost::encoding::decode_key(&mut bytes).ok()?;
     let length = match wire_type {
@@ -280,8 +278,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             .into_iter()
             .map(|entry| self.apply_entry(entry, &mut news))
             .collect();
-        // Published together, before the callers get their answers: waking a follower for each
-        // command costs more than the command.
+        // Publish the changes together, before the callers get their responses. Waking a subscriber
+        // for each command would cost more than the command itself.
         for record in news {
             // There may be no receivers.
             let _ = self.changes.send(record);
@@ -292,7 +290,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     async fn get_snapshot_builder(&mut self) -> Builder {
         Builder {
             monitor: self.monitor.clone(),
-            // Objects are shared, so the copy is small and writers do not wait for the disk.
+            // Objects are shared, so the copy is cheap, and writers don't wait for the disk.
             state: Arc::new(self.state.read().freeze()),
             position: self.position.clone(),
             snapshots: self.snapshots.clone(),
@@ -333,7 +331,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         };
         self.position = position;
         if self.monitor.is_live() {
-            // Of all changes, only these matter to the managers themselves.
+            // Only changes to the cluster object matter to the managers themselves.
             let _ = self.changes.send(ChangeRecord {
                 time: time::OffsetDateTime::UNIX_EPOCH,
                 changes: vec![Change::Cluster { old, new }],
@@ -350,7 +348,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 }
 
-/// Writes a snapshot of the state at the time when the builder was made.
+/// Writes a snapshot of the state as it was when the builder was created.
 pub(crate) struct Builder {
     state: Arc<FrozenState>,
     position: Position,
@@ -381,8 +379,8 @@ impl Builder {
 }
 
 impl RaftSnapshotBuilder<TypeConfig> for Builder {
-    /// On a full disk the previous snapshot remains the newest: an error would end the engine. If
-    /// there is none, this waits for space.
+    /// Returns the previous snapshot if the disk is full, because an error would stop Raft. If
+    /// there is no previous snapshot, waits for disk space.
     async fn build_snapshot(&mut self) -> StorageResult<Snapshot<TypeConfig>> {
         loop {
             let error = match self.write().await {
@@ -392,7 +390,7 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
             if !error.is_full() || self.monitor.stopped.is_cancelled() {
                 return Err(write_error(&self.monitor, error));
             }
-            tracing::warn!(%error, "no space for a snapshot; the log is not purged");
+            tracing::warn!(%error, "not enough disk space for a snapshot; the log will not be purged");
             if let Some(before) = self.snapshots.latest() {
                 return Ok(before.to_openraft());
             }
@@ -486,7 +484,7 @@ mod tests {
         let monitor = Monitor::default();
         let mut machine = opened(&disk, &monitor);
         *machine.state.write() = World::with_secret(&[1; 200_000]).state;
-        // Without an earlier snapshot, it waits.
+        // If there is no earlier snapshot, the builder waits for disk space.
         disk.set_capacity(Some(disk.used()));
         let mut builder = machine.get_snapshot_builder().await;
         let waiting = tokio::time::timeout(FULL_DISK_RETRY_INTERVAL / 2, builder.build_snapshot());
@@ -514,7 +512,7 @@ mod tests {
         let disk = Arc::new(DangerSimDisk::new(1));
         let monitor = Monitor::default();
         let mut machine = opened(&disk, &monitor);
-        // A batch with a newer format.
+        // Apply a batch in a newer format.
         assert!(machine.apply([entry(5, vec![2, 0, 0])]).await.is_err());
         let failure = monitor.failure("the engine's words");
         assert!(matches!(

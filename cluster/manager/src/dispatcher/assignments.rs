@@ -11,7 +11,7 @@ use waxseal_wire::{
     swarmkit::assignment::Item,
 };
 
-/// Tasks for a node: those that the scheduler assigned to it.
+/// Returns the tasks that the scheduler has assigned to a node.
 pub(super) struct NodeAssignments<'a> {
     pub(super) state: &'a State,
     pub(super) node_id: &'a str,
@@ -57,7 +57,7 @@ impl AssignmentSource for NodeAssignments<'_> {
             })
     }
 
-    /// A version of a secret or config with its data; `None` if it was removed.
+    /// Returns a version of a secret or config with its data, or `None` if it was removed.
     fn load(&self, payload: &PayloadRef<'_, u64>) -> Option<Item> {
         let (state, object_id) = (self.state, payload.source_id);
         let (kind, id) = payload.key.clone();
@@ -92,8 +92,8 @@ impl AssignmentSource for NodeAssignments<'_> {
     }
 }
 
-/// Returns true if the node knows the task, which does not run yet. A worker fails such a task if
-/// COMPLETE has it without its secrets and configs.
+/// Returns true if the node has received the task but isn't running it yet. A worker fails such a
+/// task if a COMPLETE message includes it without its secrets and configs.
 fn is_starting(task: &Task) -> bool {
     let observed = observed_state(task);
     observed > TaskState::Assigned && observed < TaskState::Running
@@ -119,7 +119,7 @@ mod tests {
         }
     }
 
-    /// Changes in each message: `+t1` for an update of task t1, `-s1` for a removal.
+    /// Formats the changes in each message: `+t1` is an update of task t1, and `-s1` is a removal.
     fn shown(messages: &[AssignmentsMessage]) -> Vec<Vec<String>> {
         let show = |change: &AssignmentChange| {
             let id = match change.assignment.as_ref().unwrap().item.as_ref().unwrap() {
@@ -145,7 +145,7 @@ mod tests {
         }
     }
 
-    /// A payload so large that nothing else fits in COMPLETE beside it.
+    /// Returns a payload so large that nothing else fits in the COMPLETE message with it.
     fn large() -> Vec<u8> {
         vec![7; 400_000]
     }
@@ -156,7 +156,7 @@ mod tests {
             let mut world = World::with_secret(&large());
             world.create_task("svc1", running, "w1", TaskState::Running);
             world.create_task("svc1", starting, "w1", TaskState::Preparing);
-            // It would fill the rest of COMPLETE if it were tried.
+            // These would fill the rest of the COMPLETE message if they were added first.
             for n in 0..8 {
                 let (secret, service) = (format!("a{n}"), format!("b{n}"));
                 world.create_secret(&secret, &large());

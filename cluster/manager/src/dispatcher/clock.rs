@@ -1,8 +1,8 @@
-//! Clocks of nodes, as far as their manager can tell.
+//! Estimates the clock offset of each node.
 //!
-//! Our nodes send their time when they open a session. Docker Engines do not; only the timestamps
-//! of their tasks' steps are known. These arrive late, never early, so the one furthest ahead is
-//! the best estimate.
+//! Waxseal nodes send their time when they open a session. Docker Engines don't, so the only source
+//! is the timestamps of their task status changes. These can arrive late but never early, so the
+//! timestamp that is furthest ahead is the best estimate.
 
 use parking_lot::Mutex;
 
@@ -15,23 +15,23 @@ use waxseal_cluster::{
 };
 use waxseal_wire::announced_time;
 
-/// Smallest change that is recorded, in milliseconds.
+/// Minimum change in a clock offset that is worth recording, in milliseconds.
 const NEWS: i64 = 5_000;
 
-/// The clock of a node, as seen in one session.
+/// A node's clock as observed during one session.
 #[derive(Debug, Default)]
 pub(crate) struct SessionClock(Mutex<Estimate>);
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Estimate {
-    /// True if the node sent its time, so that no estimate is needed.
+    /// True if the node sent its time, so no estimate is needed.
     is_told: bool,
-    /// Milliseconds ahead of this manager, by the best estimate so far.
+    /// Best estimate so far of how far the node is ahead of this manager, in milliseconds.
     guessed: Option<i64>,
 }
 
 impl SessionClock {
-    /// The clock that a node of ours sends when it opens the session, if it changed.
+    /// Returns the clock offset that a Waxseal node reported when opening the session, if changed.
     pub(super) fn reported<T>(
         &self,
         request: &Request<T>,
@@ -43,7 +43,7 @@ impl SessionClock {
         news(node, millis(theirs - now), now)
     }
 
-    /// The estimate from a Docker Engine's reports, if it changed.
+    /// Estimates a Docker Engine's clock offset from its reports. Returns it only if it changed.
     pub(super) fn guess(
         &self,
         state: &State,
@@ -68,8 +68,8 @@ impl SessionClock {
     }
 }
 
-/// Time of a task's step, if the step is new: a node reports the known ones again when a session
-/// begins.
+/// Returns the timestamp of a task's status if its state is new. A node repeats known statuses when
+/// a session starts.
 fn fresh_step(state: &State, report: &TaskReport) -> Option<OffsetDateTime> {
     let status = report.status.as_ref()?;
     let known = state.task(&report.task_id)?;
@@ -150,10 +150,10 @@ mod tests {
             let clock = clock.guess(&world.state, "w1", &[report], now());
             clock.map(|clock| clock.ahead_millis)
         };
-        // A known step says when it happened, not what time it is now.
+        // A state that is already known shows when it was reached, not the current time.
         assert_eq!(guess(step(TaskState::Assigned, -900)), None);
         assert_eq!(guess(step(TaskState::Running, -20)), Some(-20_000));
-        // A step that arrives later is no better.
+        // A report that took longer to arrive doesn't improve the estimate.
         assert_eq!(guess(step(TaskState::Running, -60)), None);
         assert_eq!(guess(step(TaskState::Running, 7)), Some(7_000));
         let reported = SessionClock::default();

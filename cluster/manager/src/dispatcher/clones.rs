@@ -1,9 +1,9 @@
-//! Detection of several processes with the identity of one node.
+//! Detects multiple processes that share one node's identity.
 //!
-//! A restarted node asks for a session just like a copy of its disk on another host. The process
-//! that holds the session tells them apart: if it ended, its session closes or misses a heartbeat.
-//! While it sends heartbeats, another process gets no session, so that neither stops the tasks of
-//! the other.
+//! A restarted node requests a session exactly as a copy of its disk on another host would. The two
+//! cases differ in the process that holds the current session: if it has exited, its session closes
+//! or misses a heartbeat. As long as it sends heartbeats, no other process gets a session, so that
+//! neither stops the other's tasks.
 
 use std::time::Duration;
 
@@ -19,15 +19,15 @@ use super::{
 };
 use crate::ca::clones::{self, Sighting, held_elsewhere};
 
-/// Timeout for detecting that the process with the session is gone; nodes wait for 5 s.
+/// Timeout for detecting that the session holder is gone. Nodes wait 5 s for a response.
 const HOLDER_TIMEOUT: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 impl Dispatcher {
-    /// Allows a caller to open the node's session, unless another host has it.
+    /// Checks that no other host holds the node's session.
     ///
     /// # Errors
-    /// `AlreadyExists`; the caller retries, and succeeds once the other host is gone.
+    /// Returns `AlreadyExists`. The caller retries and succeeds once the other host is gone.
     pub(super) async fn check_only_holder(
         &self,
         identity: &NodeIdentity,
@@ -53,7 +53,7 @@ impl Dispatcher {
                     node_id: identity.node_id.clone(),
                     serial: identity.serial.as_bytes().to_vec(),
                     addr: asker.address.to_string(),
-                    what: "it asked for a session that another host has",
+                    what: "it requested a session that another host holds",
                 };
                 clones::note(&self.core, sighting).await;
             }
@@ -80,8 +80,8 @@ impl Dispatcher {
         }
     }
 
-    /// Records a host that asks for a session with a replaced certificate. Our nodes and Docker
-    /// Engines use their latest one; a disk copied before the renewal does not have it.
+    /// Records a host that requests a session with a superseded certificate. Waxseal nodes and
+    /// Docker Engines use their latest certificate, but a disk copied before the renewal lacks it.
     pub(super) fn note_replaced<T>(&self, request: &Request<T>) {
         let Ok(peer) = Peer::of(request) else {
             return;
@@ -103,7 +103,7 @@ impl Dispatcher {
             node_id: identity.node_id.clone(),
             serial: identity.serial.as_bytes().to_vec(),
             addr: peer.address.ip().to_canonical().to_string(),
-            what: "it presented a certificate that was replaced",
+            what: "it presented a certificate that has been replaced",
         };
         let core = self.core.clone();
         self.tasks

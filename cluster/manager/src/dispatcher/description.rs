@@ -1,4 +1,4 @@
-//! A node's description of itself, limited and made safe to print.
+//! Limits the size of a node's self-reported description and makes it safe to print.
 
 use std::collections::BTreeMap;
 
@@ -8,15 +8,15 @@ use waxseal_cluster::objects::{
 };
 use waxseal_wire::clean_name;
 
-/// Largest size of a node description, as received and as stored; a Docker Engine's has about 2
-/// KiB.
+/// Maximum size of a node description, both as received and as stored. A Docker Engine's
+/// description is about 2 KiB.
 const MAX_DESCRIPTION_BYTES: usize = 64 * 1024;
 
-/// The description to store: control characters in all names are escaped, as clients and events
-/// print them unchanged.
+/// Prepares a description for storage. Escapes control characters in all names, because clients and
+/// events print them verbatim.
 ///
 /// # Errors
-/// `InvalidArgument` if it is too large.
+/// Returns `InvalidArgument` if the description is too large.
 pub(super) fn kept(
     description: Option<NodeDescription>,
 ) -> Result<Option<NodeDescription>, Status> {
@@ -35,7 +35,7 @@ pub(super) fn kept(
     if let Some(engine) = &mut description.engine {
         clean_engine(engine);
     }
-    // Escapes are longer than the characters that they replace.
+    // Check again, because escaping makes the text longer.
     check_size(&description)?;
     Ok(Some(description))
 }
@@ -70,7 +70,8 @@ fn check_size(description: &NodeDescription) -> Result<(), Status> {
     let bytes = prost::Message::encoded_len(description);
     if bytes > MAX_DESCRIPTION_BYTES {
         return Err(Status::invalid_argument(format!(
-            "the node description has {bytes} bytes, more than {MAX_DESCRIPTION_BYTES}"
+            "the node description is {bytes} bytes, which exceeds the limit of \
+             {MAX_DESCRIPTION_BYTES}"
         )));
     }
     Ok(())

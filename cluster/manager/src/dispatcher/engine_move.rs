@@ -1,8 +1,8 @@
-//! Sends a Docker Engine to the gate of its host, with its containers running.
+//! Moves a Docker Engine to the gate on its host while its containers keep running.
 //!
-//! An engine follows a list of managers, but only to those whose root it trusts. So it first gets the
-//! gate's root beside the cluster's, for which it connects again, then the gate as its only manager, and
-//! then the end of its session.
+//! An engine follows the list of managers that it is sent, but only if it trusts their root. So it
+//! first receives the gate's root in addition to the cluster's, which makes it reconnect. It then
+//! receives the gate as its only manager, and finally its session is closed.
 
 use std::{ops::ControlFlow, time::Duration};
 
@@ -13,13 +13,13 @@ use waxseal_wire::swarmkit::{Peer, SessionMessage, WeightedPeer};
 use super::session::{Session, ToNode};
 use crate::context::Core;
 
-/// Time in which an engine connects again because of another root. The session that lives longer has
-/// begun with it.
+/// Time for an engine to reconnect after a root change. A session that lasts longer than this must
+/// have started with the new root.
 const ROOT_PAUSE: Duration = Duration::from_secs(2);
-/// Time for an engine to take its new list of managers.
+/// Time for an engine to apply its new list of managers.
 const MANAGERS_PAUSE: Duration = Duration::from_millis(500);
 
-/// The root certificates for a node: the cluster's, and that of a gate which it moves to.
+/// Returns the roots for a node: the cluster's root, plus the gate's if the node is moving.
 pub(super) fn roots(node: &Node, cluster: &Cluster) -> Vec<u8> {
     let root = cluster.root_ca.as_ref();
     let mut roots = root.map(|root| root.ca_cert.clone()).unwrap_or_default();
@@ -29,18 +29,18 @@ pub(super) fn roots(node: &Node, cluster: &Cluster) -> Vec<u8> {
     roots
 }
 
-/// The gate that a node moves to, once it is known.
+/// Returns the node's pending move once the gate's root is known.
 fn ready(node: &Node) -> Option<&EngineMove> {
     let gate = node.engine_move.as_ref();
     gate.filter(|gate| !gate.gate_root.is_empty())
 }
 
-/// The gate that the node of a session moves to now.
+/// Returns the pending move of a session's node, if it is ready.
 pub(super) fn of(core: &Core, session: &Session) -> Option<EngineMove> {
     core.read(|state| ready(state.node(&session.node_id)?).cloned())
 }
 
-/// Sends the node away, which ends its session here.
+/// Redirects the node to the gate, which ends its session with this manager.
 pub(super) async fn send(
     gate: EngineMove,
     core: &Core,
@@ -71,6 +71,6 @@ pub(super) async fn send(
     if sender.send(Ok(Box::new(message))).await.is_ok() {
         sleep(MANAGERS_PAUSE).await;
     }
-    tracing::info!(node = %session.node_id, "a Docker Engine moves behind the daemon of its host");
+    tracing::info!(node = %session.node_id, "moving a Docker Engine behind the Waxseal daemon on its host");
     ControlFlow::Continue(())
 }

@@ -1,7 +1,7 @@
-//! Messages of a session: the node itself, the managers and the root CA.
+//! Session messages, which carry the node object, the list of managers, and the root CA.
 //!
-//! A node that receives a new root opens a new session. So that a whole fleet does not reconnect at
-//! the same moment, nodes get the root in turn: the next one when another is back.
+//! A node that receives a new root opens a new session. To keep a whole fleet from reconnecting at
+//! the same moment, nodes take turns. The next node gets the root when another has reconnected.
 
 use std::{
     hash::{BuildHasher, RandomState},
@@ -32,11 +32,11 @@ use crate::context::Core;
 
 /// Weight of each manager in the list (swarmkit's default).
 const MANAGER_WEIGHT: i64 = 10;
-/// Timeout for a node to return; the next one then gets its turn.
+/// How long to wait for a node to reconnect before the next node gets its turn.
 const ROOT_TURN_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Time in which a manager gives the port of the engines' gossip to an engine on its host, which
-/// tries it once, with the first message.
+/// Time for a manager to release the gossip port to a Docker Engine on the same host. The engine
+/// tries the port only once, when it gets the first message.
 const PORT_PAUSE: Duration = Duration::from_millis(1200);
 
 /// A node's turn to receive a new root, and its deadline.
@@ -45,8 +45,8 @@ struct Turn {
     until: Instant,
 }
 
-/// Hashes of the last message, to detect changes: the message itself would be most of the memory of
-/// an idle session.
+/// Hashes of the last message, used to detect changes. Keeping the message itself would account for
+/// most of an idle session's memory.
 struct LastMessage {
     hasher: RandomState,
     last: Option<Hashes>,
@@ -57,19 +57,18 @@ struct LastMessage {
 struct Hashes {
     /// Hash of the message without its root.
     content: u64,
-    /// Hash of the root.
     root: u64,
     issuers: Vec<Vec<u8>>,
 }
 
-/// Decision about a message. Boxed, as the waiting task keeps space for it for ever.
+/// What to do with a message. Boxed, because the idle task would otherwise always hold the space.
 #[derive(Debug, PartialEq)]
 enum Verdict {
     /// Nothing has changed.
     Same,
-    /// Send it.
+    /// Send the message.
     Send(Box<SessionMessage>),
-    /// Send it, if anything else has changed, without the new root, which has to wait.
+    /// The new root has to wait. If anything else changed, send the message without the root.
     Later(Option<Box<SessionMessage>>),
 }
 
@@ -82,14 +81,14 @@ impl LastMessage {
         }
     }
 
-    /// Checks the current state; `None` once the node is gone.
+    /// Decides what to send for the current state. Returns `None` if the node was removed.
     fn next_message(&mut self, core: &Core, session: &Session, has_turn: bool) -> Option<Verdict> {
         let message = session_message(core, session, &mut self.networks)?;
         Some(self.decide(message, has_turn))
     }
 
-    /// Decides on the message for the current state. A new root, and the issuers below it, are sent
-    /// only during the node's turn.
+    /// Decides whether to send `message`. A new root and its intermediate issuers are only sent
+    /// during the node's turn.
     fn decide(&mut self, mut message: SessionMessage, has_turn: bool) -> Verdict {
         let root_ca = std::mem::take(&mut message.root_ca);
         let root = self.hasher.hash_one(&root_ca);
@@ -113,7 +112,7 @@ impl LastMessage {
     }
 }
 
-/// Runs the stream of a session until either side ends it.
+/// Runs a session's stream until either side closes it.
 pub(super) async fn run_session(
     core: Arc<Core>,
     sessions: Arc<Sessions>,
@@ -122,7 +121,7 @@ pub(super) async fn run_session(
 ) {
     let ended = session.ended.clone();
     let mut turn = None;
-    // Boxed: the future that runs it would otherwise hold it twice, for the whole session.
+    // Boxed, because the enclosing future would otherwise store it twice for the entire session.
     let messages = Box::pin(send_session(
         &core,
         &session,
@@ -133,20 +132,20 @@ pub(super) async fn run_session(
     match ended.run_until_cancelled(messages).await {
         Some(ControlFlow::Break(())) => {
             session.leave();
-            // The turn lasts until the node is back, which ends this session.
+            // The turn lasts until the node reconnects, which ends this session.
             if let Some(Turn { until, .. }) = &turn {
                 let _ = timeout_at(*until, ended.cancelled()).await;
             }
             return;
         }
-        // The node was removed, possibly before the session was in the table.
+        // The node was removed, possibly before the session was added to the table.
         Some(ControlFlow::Continue(())) => sessions.close(&session.node_id),
         None => {}
     }
     let _ = sender.try_send(Err(Status::aborted("node must disconnect")));
 }
 
-/// Sends the messages of a session. Returns `Continue` when the node was removed, `Break` when it
+/// Sends a session's messages. Returns `Continue` if the node was removed, or `Break` if it
 /// disconnected.
 async fn send_session(
     core: &Core,
@@ -198,7 +197,7 @@ async fn send_session(
     ControlFlow::Continue(())
 }
 
-/// Returns true for a Docker Engine on the host of a manager.
+/// Returns true if the node is a Docker Engine on the same host as a manager.
 fn is_beside_a_manager(core: &Core, session: &Session) -> bool {
     let is_engine = core.read(|state| {
         let node = state.node(&session.node_id);
@@ -212,7 +211,7 @@ fn is_beside_a_manager(core: &Core, session: &Session) -> bool {
         })
 }
 
-/// Waits for a turn; `None` if there are no more.
+/// Waits for a turn. Returns `None` if the semaphore is closed.
 async fn next_turn(turns: Arc<Semaphore>) -> Option<Turn> {
     let place = turns.acquire_owned().await.ok()?;
     Some(Turn {
@@ -221,10 +220,10 @@ async fn next_turn(turns: Arc<Semaphore>) -> Option<Turn> {
     })
 }
 
-/// The session message for the current state; `None` once the node is gone.
+/// Builds the session message for the current state, or returns `None` if the node was removed.
 ///
-/// The node's status and versions are left out: a worker uses only its spec, role and certificate,
-/// and each of its own reports would wake it.
+/// The node's status and versions are omitted. A worker only uses its spec, role, and certificate,
+/// and would otherwise be woken by each of its own reports.
 fn session_message(
     core: &Core,
     session: &Session,
@@ -268,8 +267,8 @@ fn session_message(
     })
 }
 
-/// All managers with equal weight, so that nodes spread over them; a node detects unreachable ones
-/// itself. Never empty, as the node could not reconnect otherwise.
+/// Returns all managers with equal weight, so that nodes spread across them. Nodes detect
+/// unreachable managers on their own. The list is never empty, or the node couldn't reconnect.
 fn weighted_managers(core: &Core) -> Vec<WeightedPeer> {
     let weighted = |node_id: String, addr: String| WeightedPeer {
         peer: Some(Peer { node_id, addr }),
@@ -332,7 +331,7 @@ mod tests {
             ..message("t", "B")
         };
         assert_eq!(last_message.decide(pinned, false), Verdict::Later(None));
-        // The rotation was aborted: the node knows this root.
+        // The rotation was aborted, and the node already has this root.
         assert_eq!(last_message.decide(message("t", "A"), false), Verdict::Same);
         let second = message("t", "B");
         assert_eq!(last_message.decide(second.clone(), true), send(&second));

@@ -1,4 +1,4 @@
-//! The dispatcher: sessions of nodes, their assignments and their reports.
+//! The dispatcher, which handles node sessions, assignments, and status reports.
 
 mod assignments;
 mod clock;

@@ -1,8 +1,9 @@
-//! What a session tells its Docker Engine about overlay networks: its addresses and the keys.
+//! Sends overlay network addresses and keys to the Docker Engine of a session.
 //!
-//! An engine follows one change of the keys at a time, so a node that missed some gets each in a
-//! message of its own. It sets up the routing mesh while it still takes in the message about it,
-//! and sometimes misses its own address then; any later message about the node mends that.
+//! An engine can only apply one key change at a time, so a node that missed several gets each in a
+//! separate message. An engine also sets up the routing mesh while it is still processing the
+//! message that describes it, and sometimes misses its own address. Any later message about the
+//! node fixes that.
 
 use std::{
     sync::atomic::{AtomicU64, Ordering},
@@ -19,41 +20,41 @@ use waxseal_cluster::{
 };
 use waxseal_wire::swarmkit::{EncryptionKey, SessionMessage};
 
-/// Time that engines need to take the routing mesh down before they can set up another one.
+/// Time that an engine needs to tear down the routing mesh before it can set up a new one.
 const MESH_PAUSE: Duration = Duration::from_secs(3);
-/// Time after which the message about a new routing mesh is repeated.
+/// Delay before the message about a new routing mesh is repeated.
 const REPEAT_AFTER: Duration = Duration::from_secs(5);
-/// A label by which the repeated message differs, as engines ignore equal ones. Only the node
-/// itself sees it.
+/// Label that makes the repeated message unique, since engines ignore identical messages. Only the
+/// node itself sees it.
 const REPEAT_LABEL: &str = "waxseal.message";
 
-/// Progress of one session stream.
+/// Tracks the network state sent on one session stream.
 #[derive(Debug, Default)]
 pub(super) struct NetworkNews {
-    /// The node's process has begun since its last session. If it is an engine, it takes any keys.
+    /// True if the node's process restarted since its last session. A new engine accepts any keys.
     is_new_process: bool,
-    /// Time of the newest gossip key in the last message, and in the one before.
+    /// Time of the newest gossip key in the last message built (`offered`) and sent (`sent`).
     offered: u64,
     sent: u64,
-    /// The id of the ingress network in the last message.
+    /// ID of the ingress network in the last message.
     mesh: Option<String>,
     mesh_pause: Option<Instant>,
     repeat_at: Option<Instant>,
     repeats: u32,
 }
 
-/// The keys that a node received and has not confirmed by a heartbeat; 0 for none.
+/// Time of the keys sent to a node but not yet confirmed by a heartbeat, or 0 if there are none.
 #[derive(Debug, Default)]
 pub(super) struct UnconfirmedKeys(AtomicU64);
 
 impl UnconfirmedKeys {
-    /// Takes the time of the newest key, to be recorded.
+    /// Takes the time of the newest key so that it can be recorded.
     pub(super) fn take(&self) -> Option<u64> {
         let time = self.0.swap(0, Ordering::AcqRel);
         (time != 0).then_some(time)
     }
 
-    /// Keeps the time for the next heartbeat, unless there is a newer one.
+    /// Puts the time back for the next heartbeat, unless a newer time has been set.
     pub(super) fn put_back(&self, time: u64) {
         let _ = self
             .0
@@ -69,14 +70,14 @@ impl NetworkNews {
         }
     }
 
-    /// Fills in the parts of a message that concern networks. Nodes without an engine get none.
+    /// Fills in the network fields of a message. Does nothing for nodes without a Docker Engine.
     pub(super) fn complete(&mut self, state: &State, node: &Node, message: &mut SessionMessage) {
         if !runs_containers(node) {
             return;
         }
         let mut attachments = state.attachments_of_node(node);
         if let Err(fault) = check_outgoing_networks(&attachments) {
-            tracing::error!(node = %node.id, %fault, "networks not sent: the node would fail on them");
+            tracing::error!(node = %node.id, %fault, "not sending networks that the node would fail to process");
             attachments.clear();
         }
         self.pause_mesh(&mut attachments);
@@ -98,10 +99,10 @@ impl NetworkNews {
         }
     }
 
-    /// The keys for the next message: one step after the last ones.
+    /// Returns the keys for the next message, one rotation after the last keys sent.
     fn next_keys<'a>(&self, keys: &'a NetworkKeys, node: &Node) -> Option<KeySet<'a>> {
         let last = match self.sent {
-            // A daemon that has restarted may have an engine that runs on, with the keys on record.
+            // The engine behind a restarted daemon may still be running with the recorded keys.
             0 if self.is_new_process && !is_ours(node) => 0,
             0 => node.network_keys_seen,
             sent => sent,
@@ -112,7 +113,7 @@ impl NetworkNews {
         }
     }
 
-    /// Leaves the ingress network out for a while after another one was taken away.
+    /// Omits a new ingress network for a while after the previous one was removed.
     fn pause_mesh(&mut self, attachments: &mut Vec<NetworkAttachment>) {
         let now = Instant::now();
         let id = |attachment: &NetworkAttachment| {
@@ -134,7 +135,7 @@ impl NetworkNews {
         }
     }
 
-    /// Notes that the message reached the stream. Returns true if the next keys can follow at once.
+    /// Records that the message was sent. Returns true if the next keys can follow immediately.
     pub(super) fn note_sent(&mut self, unconfirmed: &UnconfirmedKeys) -> bool {
         let is_step = self.sent != self.offered;
         self.sent = self.offered;
@@ -144,7 +145,7 @@ impl NetworkNews {
         is_step
     }
 
-    /// The time of the next message if nothing changes before.
+    /// Returns when the next message is due if nothing changes before then.
     pub(super) fn wake_at(&self) -> Option<Instant> {
         [self.mesh_pause, self.repeat_at]
             .into_iter()
@@ -152,7 +153,7 @@ impl NetworkNews {
             .min()
     }
 
-    /// Notes that the time of [`NetworkNews::wake_at`] has come.
+    /// Handles the deadline returned by [`NetworkNews::wake_at`].
     pub(super) fn wake(&mut self) {
         let is_over = |at: &mut Instant| *at <= Instant::now();
         self.mesh_pause.take_if(is_over);
@@ -202,7 +203,7 @@ mod tests {
         }]
     }
 
-    /// Number of attachments that are sent of these.
+    /// Returns how many of these attachments are sent.
     fn sent(news: &mut NetworkNews, mut attachments: Vec<NetworkAttachment>) -> usize {
         news.pause_mesh(&mut attachments);
         attachments.len()
@@ -213,7 +214,7 @@ mod tests {
         news.wake();
     }
 
-    /// The times of the key sets that a new process of a node gets, which had the first set.
+    /// Returns the Lamport times of the key sets sent to a restarted node that had the first set.
     fn keys_of_new_process(node: &Node) -> Vec<u64> {
         let key = |lamport_time| NetworkKey {
             lamport_time,

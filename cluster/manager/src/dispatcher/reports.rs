@@ -1,5 +1,4 @@
-//! The reports of one node on the status of its tasks, collected so that few Raft commands carry
-//! them.
+//! Batches a node's task status reports into as few Raft commands as possible.
 
 use std::{
     collections::{BTreeMap, HashSet},
@@ -20,18 +19,18 @@ use waxseal_wire::{clean_name, clean_text};
 
 use crate::error::ProposeError;
 
-/// Largest size of the reports in one command, so that it fits into an entry with others; a single
-/// report is far smaller.
+/// Maximum size of the reports in one command, chosen so that the command can share an entry with
+/// others. A single report is much smaller.
 const COMMAND_BYTES: usize = MAX_BATCH_BYTES / 2;
 
 type Written = Result<(), ProposeError>;
 type Caller = oneshot::Sender<Written>;
-/// The latest report of each task.
+/// The latest report for each task.
 type Latest = BTreeMap<String, TaskReport>;
 
-/// The reports with news about the node's own tasks, with texts truncated and control characters
-/// escaped. Others are dropped: an error would end the session, and reports without effect do not
-/// belong in the log.
+/// Returns the reports that change the status of the node's own tasks, with text truncated and
+/// control characters escaped. Other reports are dropped silently, because an error would end the
+/// session and no-op reports don't belong in the log.
 pub(super) fn news(
     state: &State,
     node_id: &str,
@@ -42,7 +41,7 @@ pub(super) fn news(
         bound_task_status(status);
         drop_repeated_ports(status);
         clean_task_status(status);
-        // Escapes are longer than the characters that they replace.
+        // Truncate again, because escaping makes the text longer.
         bound_task_status(status);
         let task = state.task(&report.task_id)?;
         (task.node_id == node_id && !says_so_already(task, status)).then_some(report)
@@ -50,7 +49,7 @@ pub(super) fn news(
     reports.filter_map(is_news).collect()
 }
 
-/// Events and clients print these unchanged.
+/// Escapes the fields that events and clients print verbatim.
 fn clean_task_status(status: &mut TaskStatus) {
     clean_text(&mut status.message);
     clean_text(&mut status.err);
@@ -63,7 +62,7 @@ fn clean_task_status(status: &mut TaskStatus) {
     }
 }
 
-/// Engines name each port of their host twice: for IPv4 and for IPv6.
+/// Removes duplicate ports. Engines list each host port twice, for IPv4 and for IPv6.
 fn drop_repeated_ports(status: &mut TaskStatus) {
     let Some(status) = &mut status.port_status else {
         return;
@@ -74,7 +73,7 @@ fn drop_repeated_ports(status: &mut TaskStatus) {
 
 fn says_so_already(task: &Task, status: &TaskStatus) -> bool {
     task.status.as_ref().is_some_and(|known| {
-        // Source and time of the status are not the node's to decide.
+        // Ignore when and by whom the status was applied, since the node doesn't set that.
         let known = TaskStatus {
             applied_at: status.applied_at,
             applied_by: status.applied_by.clone(),
@@ -84,12 +83,12 @@ fn says_so_already(task: &Task, status: &TaskStatus) -> bool {
     })
 }
 
-/// Collects reports. Each caller returns when its own reports have taken effect, or with the error.
-/// After an error nothing is kept: the node reports again.
+/// A queue of reports. Each caller waits until its own reports are applied or the write fails.
+/// Nothing is kept after a failure, because the node reports again.
 ///
-/// For each task only the most advanced state waits, so that there are never more reports than
-/// tasks. A separate task writes them, as a caller may be cancelled while others wait for the same
-/// command.
+/// Only the most advanced state of each task is queued, so there are never more reports than tasks.
+/// A separate Tokio task does the writing, because one caller may be canceled while others wait for
+/// the same command.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Reports(Arc<Mutex<Queue>>);
 
@@ -97,14 +96,14 @@ pub(crate) struct Reports(Arc<Mutex<Queue>>);
 struct Queue {
     waiting: Latest,
     callers: Vec<Caller>,
-    /// True while a task writes; it checks the queue once more before it ends.
+    /// True while the writer is running. It checks the queue once more before it exits.
     writing: bool,
     last_command: Option<Instant>,
 }
 
 impl Reports {
-    /// Adds reports and waits until they are written, at least `pause` after the node's previous
-    /// command.
+    /// Queues reports and waits until they are written, which happens at least `pause` after the
+    /// node's previous command.
     pub(crate) async fn add<F>(
         &self,
         reports: Vec<TaskReport>,
@@ -127,7 +126,7 @@ impl Reports {
         if starts {
             tasks.spawn(self.clone().write_waiting(pause, write));
         }
-        // The writer ended without an answer: the manager stops.
+        // If the writer exits without responding, the manager is stopping.
         written.await.unwrap_or(Err(ProposeError::Stopped))
     }
 
@@ -150,7 +149,7 @@ impl Reports {
                 }
             }
             for caller in callers {
-                // The caller may be gone; its reports are written all the same.
+                // The reports are written even if the caller is gone.
                 let _ = caller.send(written.clone());
             }
         }
@@ -163,7 +162,7 @@ impl Reports {
         }
     }
 
-    /// The reports to write next, and their callers; `None` if no one waits, which ends the writer.
+    /// Takes the next reports and their callers. Returns `None` to stop the writer if no one waits.
     fn take(&self) -> Option<(Latest, Vec<Caller>)> {
         let mut queue = self.0.lock();
         if queue.callers.is_empty() {
@@ -239,7 +238,7 @@ mod tests {
 
     type Shown = (Vec<TaskReport>, oneshot::Sender<Written>);
 
-    /// A writer that shows each command to the test, which answers it.
+    /// A writer that passes each command to the test, which supplies the result.
     struct Writer {
         tasks: TaskTracker,
         commands: mpsc::UnboundedSender<Shown>,

@@ -42,12 +42,12 @@ use super::{
 };
 use crate::{authorize, context::Core, error::propose_status};
 
-/// Largest number of messages that wait in one stream, for a node that does not read.
+/// Maximum number of messages queued on a stream whose node isn't reading.
 const STREAM_BACKLOG: usize = 2;
-/// Least interval between two assignment messages to a node, so that changes close together share a
-/// message. swarmkit waits for 100 ms after the latest change.
+/// Minimum interval between assignment messages to a node, so that changes in quick succession
+/// share a message. swarmkit waits 100 ms after the latest change.
 const ASSIGNMENT_INTERVAL: Duration = Duration::from_millis(20);
-/// Least interval between two commands with reports of one node.
+/// Minimum interval between commands that carry one node's reports.
 const REPORT_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Serves sessions and assignments.
@@ -64,8 +64,9 @@ impl Dispatcher {
             .ok_or_else(|| Status::invalid_argument("session invalid"))
     }
 
-    /// Address of a node: the source of its call. A manager calls itself over a local address, and
-    /// its advertised one is used instead; a copy of its disk on another host gets its own.
+    /// Returns a node's address, which is the source of its call. A manager calls itself on a local
+    /// address, so its advertised address is used instead. A copy of its disk on another host still
+    /// gets its own address.
     fn shown_address(&self, node_id: &str, caller: SocketAddr) -> IpAddr {
         let advertised: Option<SocketAddr> = self.core.advertise_addr.parse().ok();
         match advertised {
@@ -78,7 +79,7 @@ impl Dispatcher {
         .to_canonical()
     }
 
-    /// The certificate's serial for the node's record, once all managers support that field.
+    /// Returns the certificate serial for the node's record, if all managers support that field.
     fn session_serial(&self, identity: &NodeIdentity) -> Vec<u8> {
         match self.core.read(reclaim::are_on_record) {
             true => identity.serial.as_bytes().to_vec(),
@@ -86,7 +87,7 @@ impl Dispatcher {
         }
     }
 
-    /// The node's clock, if the node sent it and it changed, once all managers support that field.
+    /// Returns the node's reported clock if it changed and all managers support that field.
     fn clock_told<T>(&self, session: &Session, request: &Request<T>) -> Option<NodeClock> {
         let now = self.core.clock.now();
         self.core.read(|state| {
@@ -96,7 +97,7 @@ impl Dispatcher {
         })
     }
 
-    /// Records the estimate of a Docker Engine's clock from its reports, in the background.
+    /// Estimates a Docker Engine's clock from its reports and records it in the background.
     fn guess_clock(&self, session: &Session, reports: &[TaskReport]) {
         let now = self.core.clock.now();
         let clock = self.core.read(|state| {
@@ -114,13 +115,13 @@ impl Dispatcher {
         let noting = self.core.propose_as("dispatcher", observe(observed));
         self.tasks.spawn(async move {
             if let Err(error) = noting.await {
-                tracing::debug!(%error, "a node's clock is not on record");
+                tracing::debug!(%error, "failed to record a node's clock");
             }
         });
     }
 
-    /// Records that a node has the network keys that its session stream sent, in the background.
-    /// Only a heartbeat after them shows that: a stream may take a message and lose it.
+    /// Records in the background that a node has the network keys sent on its session stream. Only
+    /// a later heartbeat proves that, because a stream can accept a message and then lose it.
     fn confirm_keys(&self, session: &Arc<Session>) {
         let Some(time) = session.keys.take() else {
             return;
@@ -142,7 +143,7 @@ impl Dispatcher {
         self.tasks.spawn(async move {
             if let Err(error) = noting.await {
                 session.keys.put_back(time);
-                tracing::debug!(%error, "a node's network keys are not on record");
+                tracing::debug!(%error, "failed to record a node's network keys");
             }
         });
     }
@@ -173,7 +174,7 @@ impl dispatcher_server::Dispatcher for Dispatcher {
         let caller = Caller::of(&request)?.address;
         let address = self.shown_address(&identity.node_id, caller);
         let description = description::kept(request.get_mut().description.take())?;
-        // 2. Check that no other host has the session, and limit how often it is opened.
+        // 2. Check that no other host holds the session, and rate-limit new sessions.
         let asker = Asker {
             node_id: &identity.node_id,
             shown_id: &request.get_ref().session_id,
@@ -182,7 +183,8 @@ impl dispatcher_server::Dispatcher for Dispatcher {
             certificate: serial_of(identity.serial.as_bytes()),
         };
         self.check_only_holder(&identity, asker).await?;
-        let fresh = random_id(getrandom::fill).map_err(|_| Status::internal("no random bytes"))?;
+        let fresh = random_id(getrandom::fill)
+            .map_err(|_| Status::internal("failed to get random bytes"))?;
         let session = self
             .sessions
             .open(asker, fresh, self.period())
@@ -191,7 +193,7 @@ impl dispatcher_server::Dispatcher for Dispatcher {
         let opening = Opening {
             session: Some(session),
         };
-        // 3. Record the session before the first message.
+        // 3. Record the session before sending the first message.
         let observed = NodeObservation {
             node_id: identity.node_id.clone(),
             description: description.map(Into::into),
@@ -209,7 +211,7 @@ impl dispatcher_server::Dispatcher for Dispatcher {
             .propose_as("dispatcher", observe(observed))
             .await
             .map_err(|error| propose_status(&error))?;
-        // 4. Run the stream until either side ends it.
+        // 4. Run the stream until either side closes it.
         let (sender, receiver) = mpsc::channel(STREAM_BACKLOG);
         let core = Arc::clone(&self.core);
         let sessions = Arc::clone(&self.sessions);
@@ -241,7 +243,7 @@ impl dispatcher_server::Dispatcher for Dispatcher {
         let session = self.session(&identity.node_id, &request.session_id)?;
         if request.too_many {
             return Err(Status::resource_exhausted(format!(
-                "more than {} statuses or {} ports in one call; send fewer at once",
+                "more than {} statuses or {} ports in one call; send fewer per call",
                 limits::STATUS_UPDATES,
                 limits::STATUS_PORTS
             )));
@@ -301,20 +303,20 @@ fn stream_of<T: Send + 'static>(
     Box::pin(messages.map(|message| message.map(|message| *message)))
 }
 
-/// Returns true if the address is this host's: sockets can be bound to no other.
+/// Returns true if the address is local. Sockets can only be bound to local addresses.
 fn is_of_this_host(address: IpAddr) -> bool {
     UdpSocket::bind((address.to_canonical(), 0)).is_ok()
 }
 
-/// A session without a stream yet. Dropping it ends the session: the caller is gone, or its node
-/// could not be recorded. The session stays in the table, as the node was heard.
+/// A session that has no stream yet. If the caller disconnects or the node can't be recorded,
+/// dropping this ends the session. It stays in the table, because the node did make contact.
 struct Opening {
     session: Option<Arc<Session>>,
 }
 
 impl Opening {
     fn done(mut self) -> Arc<Session> {
-        let session = self.session.take().expect("taken here only");
+        let session = self.session.take().expect("the session is only taken here");
         session.note_recorded();
         session
     }
@@ -328,11 +330,11 @@ impl Drop for Opening {
     }
 }
 
-/// Wakes the sessions that a change concerns.
+/// Wakes the sessions that a change affects.
 pub(crate) fn notify(sessions: &Sessions, change: &Change) {
     match change {
         Change::Cluster { old, new } => {
-            // What a task is sent with depends on the feature level.
+            // The data sent with a task depends on the feature level.
             let levels = [old, new].map(|of| of.as_ref().map(|cluster| cluster.feature_level));
             for session in sessions.all() {
                 session.node_changed.notify_one();
@@ -367,7 +369,7 @@ pub(crate) fn notify(sessions: &Sessions, change: &Change) {
     }
 }
 
-/// Wakes every session after changes were lost: anything may have changed.
+/// Wakes every session after changes were missed, since anything may have changed.
 pub(crate) fn notify_all(sessions: &Sessions) {
     for session in sessions.all() {
         session.node_changed.notify_one();
@@ -392,12 +394,12 @@ async fn run_assignments(
     }
     let reason = match session.ended.is_cancelled() {
         true => "node must disconnect",
-        false => "another stream of assignments has taken over",
+        false => "another assignment stream has taken over",
     };
     let _ = sender.try_send(Err(Status::aborted(reason)));
 }
 
-/// Returns when the node disconnected.
+/// Sends assignments until the node disconnects.
 async fn send_assignments(
     core: &Core,
     node_id: &str,
@@ -424,10 +426,10 @@ async fn send_assignments(
     }
 }
 
-/// `period` plus or minus [`PERIOD_SPREAD`], to spread the heartbeats of many nodes.
+/// Returns `period` plus or minus [`PERIOD_SPREAD`], to spread out the nodes' heartbeats.
 fn jittered(period: Duration) -> Duration {
     let mut random = [0u8; 2];
-    // Without random bytes all nodes use the same period, which is only less even.
+    // If this fails, all nodes use the same period, which only makes the load less even.
     let _ = getrandom::fill(&mut random);
     let part = f64::from(u16::from_be_bytes(random)) / f64::from(u16::MAX);
     period.mul_f64(1.0 + PERIOD_SPREAD * (2.0 * part - 1.0))

@@ -1,4 +1,4 @@
-//! Sessions of nodes with this manager.
+//! Node sessions on this manager.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -22,50 +22,48 @@ use waxseal_cluster::{
 use super::{clock::SessionClock, networks::UnconfirmedKeys, reports::Reports};
 use crate::leader::attendance::{Attendance, signed};
 
-/// Largest number of calls of one kind by one node within [`RATE_WINDOW`] (swarmkit's limit).
+/// Maximum number of calls of one kind per node within [`RATE_WINDOW`] (swarmkit's limit).
 pub(crate) const RATE_LIMIT: usize = 3;
-/// Largest number of registrations by one node: a rotation of the root needs two, for the
-/// certificate and for the root, and another rotation may follow at once.
+/// Maximum number of registrations per node in the same window. A root rotation needs two, for the
+/// certificate and for the root, and another rotation may follow immediately.
 const REGISTRATIONS: usize = 2 * RATE_LIMIT;
 const RATE_WINDOW: Duration = Duration::from_secs(8);
-/// Number of nodes that may reconnect at once because of a new root. As many handshakes are
-/// accepted from members at once, even with few file descriptors.
+/// Number of nodes that may reconnect concurrently because of a new root. The server accepts this
+/// many concurrent handshakes from members, even when file descriptors are scarce.
 const ROOT_TURNS: usize = 256;
-/// Tenths of the period after which a silent node has missed a heartbeat.
+/// How long a node can be silent before its heartbeat is overdue, in tenths of the period.
 const OVERDUE_TENTHS: u32 = 15;
-/// Longest time that a process with a new address waits for a heartbeat of another one: two
-/// heartbeats with the usual period.
+/// Maximum time that a process with a new address waits for a heartbeat from the session holder.
+/// This is two heartbeats at the usual period.
 const MOVED_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Sender of a stream's messages. Boxed: a channel allocates space for 32 at once.
+/// Sends a stream's messages. They are boxed because a channel allocates 32 slots at a time.
 pub(super) type ToNode<T> = mpsc::Sender<Result<Box<T>, Status>>;
 
-/// The session of a node.
 #[derive(Debug)]
 pub(crate) struct Session {
     pub(crate) id: String,
     pub(crate) node_id: String,
-    /// Address of the node.
     pub(crate) address: IpAddr,
-    /// Remote address of the connection that opened it.
+    /// Remote address of the connection that opened the session.
     caller: SocketAddr,
-    /// The certificate that opened it.
+    /// The certificate that opened the session.
     certificate: Option<SerialKey>,
-    /// Signals that the content of the session stream may have changed.
+    /// Notified when the content of the session stream may have changed.
     pub(crate) node_changed: Notify,
-    /// Signals that the node's tasks may have changed. Each stream has its own receiver, so that
-    /// none misses a change.
+    /// Signals that the node's tasks may have changed. Each stream has its own receiver, so no
+    /// stream misses a change.
     tasks_changed: watch::Sender<()>,
     assignments: Mutex<RecentStreams>,
-    /// Ends every stream of the session.
+    /// Cancels all of the session's streams.
     pub(crate) ended: CancellationToken,
-    /// Reports of the node that are not written yet.
+    /// The node's reports that haven't been written yet.
     pub(crate) reports: Reports,
     pub(crate) clock: SessionClock,
-    /// The node showed no earlier session: its process is new.
+    /// True if the node presented no earlier session ID, which means that its process is new.
     pub(super) is_new_process: bool,
     pub(super) keys: UnconfirmedKeys,
-    /// True once the node's record has the session.
+    /// True once the session is in the node's record.
     recorded: AtomicBool,
     /// True once the node has closed the session stream.
     left: AtomicBool,
@@ -73,51 +71,51 @@ pub(crate) struct Session {
     attendance: Arc<Attendance>,
 }
 
-/// The last heartbeat of a node; times are those of [`Attendance::now`].
+/// A node's last heartbeat. Times come from [`Attendance::now`].
 #[derive(Clone, Copy, Debug)]
 struct Beat {
     last: Duration,
     period: Duration,
-    /// Time when another process first asked for a session of the node.
+    /// Time when another process first requested a session for this node.
     contested: Option<Duration>,
 }
 
-/// State of the process with the node's session, when another one asks for it.
+/// State of the process that holds a node's session when another process requests it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Holder {
-    /// It closed the session, or missed a heartbeat.
+    /// The holder closed the session or missed a heartbeat.
     Gone,
-    /// It was not heard since the other process asked.
+    /// The holder hasn't sent a heartbeat since the request.
     PausedLeader,
-    /// It was heard since then, so there are two processes.
+    /// The holder has sent a heartbeat since the request, so there are two processes.
     Alive,
 }
 
 /// The assignment streams of a session.
 #[derive(Debug, Default)]
 struct RecentStreams {
-    /// Ends the latest stream.
+    /// Cancels the latest stream.
     latest: CancellationToken,
     /// Start times of the recent streams.
     recent: VecDeque<Instant>,
 }
 
-/// The session opened too many assignment streams; each starts with all payloads.
+/// The session opened too many assignment streams. Each new stream resends all payloads.
 #[derive(Debug, thiserror::Error)]
-#[error("too many streams of assignments; open no more than {RATE_LIMIT} in {} s", RATE_WINDOW.as_secs())]
+#[error("too many assignment streams; open at most {RATE_LIMIT} in {} s", RATE_WINDOW.as_secs())]
 pub(crate) struct TooManyStreams;
 
 /// Signals for an assignment stream.
 #[derive(Debug)]
 pub(crate) struct StreamSignals {
-    /// Signals that the node's tasks may have changed since the stream began.
+    /// Signals that the node's tasks may have changed since the stream started.
     pub(crate) tasks_changed: watch::Receiver<()>,
-    /// Cancelled when another stream takes over or the session ends.
+    /// Canceled when another stream takes over or the session ends.
     pub(crate) over: CancellationToken,
 }
 
 impl Session {
-    /// Begins an assignment stream, and ends the previous one.
+    /// Starts an assignment stream and cancels the previous one.
     pub(crate) fn begin_assignments(&self) -> Result<StreamSignals, TooManyStreams> {
         let mut turns = self.assignments.lock();
         if !note_call(&mut turns.recent, Instant::now(), RATE_LIMIT) {
@@ -136,14 +134,14 @@ impl Session {
         self.tasks_changed.send_replace(());
     }
 
-    /// Records a heartbeat; the next one is due within `period`.
+    /// Records a heartbeat. The next one is due within `period`.
     pub(crate) fn beat(&self, period: Duration) {
         let mut beat = self.beat.lock();
         beat.last = self.attendance.now();
         beat.period = period;
     }
 
-    /// Marks the session as present in the node's record.
+    /// Marks the session as stored in the node's record.
     pub(super) fn note_recorded(&self) {
         self.recorded.store(true, Ordering::Release);
     }
@@ -157,13 +155,13 @@ impl Session {
         !self.left.load(Ordering::Acquire) && !self.ended.is_cancelled()
     }
 
-    /// Handles a request for a session by another process, or by the same one from another address.
+    /// Handles a session request from another process, or from the same process at a new address.
     pub(super) fn contest(&self, asker: &Asker<'_>) -> Holder {
         let now = self.attendance.now();
         let mut beat = self.beat.lock();
         let contested = *beat.contested.get_or_insert(now);
         let overdue = beat.period * OVERDUE_TENTHS / 10;
-        // A caller that knows the id is usually the same process, whose connection was lost.
+        // A caller that has the session ID is usually the same process after a lost connection.
         let has_moved = self.id == asker.shown_id && now.saturating_sub(contested) > MOVED_TIMEOUT;
         if !self.is_open() || now.saturating_sub(beat.last) > overdue {
             Holder::Gone
@@ -176,14 +174,14 @@ impl Session {
         }
     }
 
-    /// Returns true while the process with this session sends heartbeats.
+    /// Returns true while the session holder is sending heartbeats.
     pub(crate) fn is_alive(&self) -> bool {
         let beat = *self.beat.lock();
         let age = self.attendance.now().saturating_sub(beat.last);
         self.is_open() && age <= beat.period * OVERDUE_TENTHS / 10
     }
 
-    /// The heartbeat, as the plan for nodes needs it.
+    /// Returns the heartbeat status for the node plan.
     pub(crate) fn heartbeat(&self) -> Heartbeat {
         let beat = *self.beat.lock();
         let age = self.attendance.now().saturating_sub(beat.last);
@@ -191,7 +189,7 @@ impl Session {
             age: signed(age),
             period: signed(beat.period),
             interrupted: self.attendance.was_interrupted_since(beat.last),
-            // Before the session is recorded, the plan would overwrite the record.
+            // Until the session is recorded, the plan would overwrite the record.
             open: self.is_open() && self.recorded.load(Ordering::Acquire),
         }
     }
@@ -207,22 +205,21 @@ impl Session {
 #[derive(Debug)]
 pub(crate) struct Sessions {
     table: Mutex<Table>,
-    /// Turns for nodes that receive a new root.
+    /// Limits how many nodes receive a new root at the same time.
     pub(super) root_turns: Arc<Semaphore>,
-    /// Ends all sessions, including those opened later.
+    /// Cancels all sessions, including any that are opened later.
     stopped: CancellationToken,
     attendance: Arc<Attendance>,
 }
 
-/// A caller that asks for a session.
+/// A caller that is requesting a session.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Asker<'a> {
     pub(crate) node_id: &'a str,
-    /// Id of its last session, which only the process that held it knows.
+    /// ID of the caller's last session, which is known only to the process that held it.
     pub(crate) shown_id: &'a str,
-    /// Address of the node.
     pub(crate) address: IpAddr,
-    /// Remote address of its connection.
+    /// Remote address of the caller's connection.
     pub(crate) caller: SocketAddr,
     pub(crate) certificate: Option<SerialKey>,
 }
@@ -241,7 +238,7 @@ pub(crate) struct TooManyRegistrations {
 }
 
 impl Sessions {
-    /// Creates an empty table; `stopped` ends each session.
+    /// Creates an empty table. Canceling `stopped` ends every session.
     pub(crate) fn new(stopped: CancellationToken, attendance: Arc<Attendance>) -> Sessions {
         Sessions {
             attendance,
@@ -251,8 +248,8 @@ impl Sessions {
         }
     }
 
-    /// Opens a session and ends the node's previous one. The id that the node sends is kept if it
-    /// is the current one.
+    /// Opens a session and ends the node's previous one. If the node presents its current session
+    /// ID, the new session reuses it.
     pub(crate) fn open(
         &self,
         asker: Asker<'_>,
@@ -311,14 +308,14 @@ impl Sessions {
         Ok(session)
     }
 
-    /// The node's session, if it has this id and has not ended.
+    /// Returns the node's session if it has this ID and hasn't ended.
     pub(crate) fn current(&self, node_id: &str, session_id: &str) -> Option<Arc<Session>> {
         let session = self.of_node(node_id)?;
         (session.id == session_id && !session.ended.is_cancelled()).then_some(session)
     }
 
-    /// The node's session, if it may belong to a process other than the caller. A virtual machine
-    /// that was copied while it ran also knows the session's id, but has another address.
+    /// Returns the node's session if it may belong to a process other than the caller. A copy of a
+    /// running virtual machine also has the session ID, but its address is different.
     pub(super) fn held_by_other(&self, asker: Asker<'_>) -> Option<Arc<Session>> {
         let session = self.of_node(asker.node_id)?;
         let is_known = session.id == asker.shown_id && session.address == asker.address;
@@ -326,17 +323,15 @@ impl Sessions {
         (!is_its && session.is_open()).then_some(session)
     }
 
-    /// The node's session.
     pub(crate) fn of_node(&self, node_id: &str) -> Option<Arc<Session>> {
         self.table.lock().sessions.get(node_id).cloned()
     }
 
-    /// Every session.
     pub(crate) fn all(&self) -> Vec<Arc<Session>> {
         self.table.lock().sessions.values().cloned().collect()
     }
 
-    /// Number of nodes with a session.
+    /// Returns the number of nodes that have a session.
     pub(crate) fn count(&self) -> usize {
         let table = self.table.lock();
         let sessions = table.sessions.values();
@@ -345,7 +340,7 @@ impl Sessions {
             .count()
     }
 
-    /// Ends this session, and removes it if it is still the node's current one.
+    /// Ends a session and removes it if it is still the node's current session.
     fn end(&self, session: &Arc<Session>) {
         session.ended.cancel();
         let mut table = self.table.lock();
@@ -355,8 +350,8 @@ impl Sessions {
         }
     }
 
-    /// Ends the session of a node that was marked down, which has to register again. If the node
-    /// sent a heartbeat or opened a session since then, that session stays.
+    /// Ends the session of a node that was marked down, so that the node has to register again.
+    /// Does nothing if the node has since sent a heartbeat or opened a new session.
     pub(crate) fn end_silent(&self, node_id: &str) {
         let Some(session) = self.of_node(node_id) else {
             return;
@@ -366,7 +361,7 @@ impl Sessions {
         }
     }
 
-    /// Ends the session that was opened with a certificate which is no longer accepted.
+    /// Ends the node's session if it was opened with this certificate, which is no longer accepted.
     pub(crate) fn refuse(&self, certificate: &Record) {
         let session = self.of_node(&certificate.node_id);
         let is_its = |session: &Arc<Session>| session.certificate == Some(certificate.serial);
@@ -375,7 +370,7 @@ impl Sessions {
         }
     }
 
-    /// Ends a node's session, but keeps the time of its last heartbeat.
+    /// Ends a node's session but keeps the time of its last heartbeat.
     pub(crate) fn interrupt(&self, node_id: &str) {
         if let Some(session) = self.of_node(node_id) {
             session.ended.cancel();
@@ -392,7 +387,7 @@ impl Sessions {
     }
 }
 
-/// Returns true, and records the call, if it is within `limit` per [`RATE_WINDOW`].
+/// Records a call and returns true if it is within `limit` calls per [`RATE_WINDOW`].
 pub(crate) fn note_call(recent: &mut VecDeque<Instant>, now: Instant, limit: usize) -> bool {
     while recent
         .front()

@@ -1,8 +1,8 @@
-//! Candidacy: when a manager stands for election.
+//! Decides when a manager runs for election.
 //!
-//! The engine's clock is not used, as it stops while the disk syncs. A manager stands after its
-//! leader has been silent for longer than the promise to it lasts, and only if a quorum would vote
-//! for it. So a manager that is cut off in one direction never deposes a working leader.
+//! openraft's timer isn't used, because it stalls while the disk syncs. A manager runs only after
+//! its promise to a silent leader has expired, and only if a quorum would vote for it. That way, a
+//! manager that is partitioned in one direction never deposes a working leader.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -38,25 +38,22 @@ use crate::{
     health::conditions::Condition,
 };
 
-/// Interval between checks whether to stand.
 const CHECK_INTERVAL: Duration = Duration::from_millis(20);
-/// Random delay, so that managers that lost their leader do not stand at the same moment.
+/// Maximum random delay, so that managers that lose their leader don't all run at the same moment.
 const MAX_JITTER: Duration = Duration::from_millis(250);
-/// A manager with a full disk lets others stand first for this long.
+/// How long a manager with a full disk waits so that others can run first.
 const FULL_DISK_DELAY: Duration = Duration::from_secs(3);
-/// Interval between polls that were lost, plus as much jitter.
+/// Delay after losing a poll (pre-vote). Up to the same amount of jitter is added.
 const POLL_RETRY_INTERVAL: Duration = Duration::from_millis(100);
-/// Timeout of a poll.
 const POLL_TIMEOUT: Duration = Duration::from_millis(400);
-/// Timeout of an election.
 const ELECTION_TIMEOUT: Duration = Duration::from_millis(700);
-/// Timeout for a member to report which entries this manager had, if a quorum did. Such a member
-/// votes for no one during this time anyway.
+/// How long to wait for the remaining members to report which entries this manager had, once a
+/// quorum has responded. Those members wouldn't vote for anyone during this time anyway.
 const ASK_TIMEOUT: Duration = PROMISE_DURATION;
 const ASK_RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 impl RaftNode {
-    /// Stands for election while there is no leader, until `stopped`.
+    /// Runs for election whenever there is no leader, until `stopped` is canceled.
     pub(crate) async fn keep_electing(self, stopped: CancellationToken) {
         let electing = async {
             let mut jitter = random(MAX_JITTER);
@@ -65,8 +62,8 @@ impl RaftNode {
             loop {
                 time::sleep(CHECK_INTERVAL).await;
                 let now = Instant::now();
-                // A vote for another manager gives it time to lead. A manager that has just
-                // transferred its leadership has heard no leader for as long as it led.
+                // After voting for another manager, give it time to take over. A manager that has
+                // just transferred leadership hasn't received a heartbeat since it became leader.
                 let vote = self.vote();
                 if vote != voted.0 {
                     let for_other = vote.leader_id.node_id != self.me.raft_id;
@@ -77,7 +74,8 @@ impl RaftNode {
                     continue;
                 };
                 if others.is_empty() {
-                    // The only voter. At the start, `RaftNode::catch_up` triggers the election.
+                    // This is the only voter. At startup, `RaftNode::catch_up` triggers the
+                    // election.
                     if now >= not_before {
                         not_before = now + ELECTION_TIMEOUT;
                         let _ = self.raft.trigger().elect().await;
@@ -87,16 +85,16 @@ impl RaftNode {
                 if now < due.max(not_before) || !self.lease.has_former_log() {
                     continue;
                 }
-                // Another host has this membership.
+                // Another host holds this membership.
                 if self.hosts.refusal().is_some() {
                     continue;
                 }
-                // The manager's vote for itself would be lost at a restart, or would create a
-                // second swarm.
+                // This manager's vote for itself would be lost on restart or would create a second
+                // swarm.
                 if self.has_lost_files() || self.is_left_behind() {
                     continue;
                 }
-                // Managers whose disk has space go first.
+                // Managers with free disk space go first.
                 if now < due + FULL_DISK_DELAY && !self.has_room() {
                     continue;
                 }
@@ -115,7 +113,7 @@ impl RaftNode {
         self.raft.server_metrics().borrow().vote
     }
 
-    /// The other voters, if this manager is a voter and does not lead.
+    /// Returns the other voters if this manager is a voter and isn't the leader.
     fn candidates_peers(&self) -> Option<Vec<RaftId>> {
         let view = self.raft.server_metrics();
         let view = view.borrow();
@@ -137,8 +135,8 @@ impl RaftNode {
             .iter()
             .map(|voter| self.poll_one(*voter, &vote, last))
             .collect();
-        // Once a quorum has answered, the rest are not awaited. A manager that has just started
-        // waits for all, as one of them may have re-created the swarm without it.
+        // Stop waiting once a quorum has responded. A manager that has just started waits for all
+        // responses, because one of the others may have re-created the swarm without it.
         let hears_all = !self.lease.had_leader();
         let mut granted = Vec::new();
         let has_quorum = |granted: &[RaftId]| {
@@ -203,13 +201,13 @@ impl RaftNode {
         }
     }
 
-    /// Asks the others which entries this manager had in its log. It votes only after that, and as
-    /// if it still had them.
+    /// Asks the other managers which entries this manager's log used to have. It doesn't vote until
+    /// it has the responses, and then votes as if it still had those entries.
     pub(crate) async fn ask_former_log(self, stopped: CancellationToken) {
         let asking = async {
             let mut answers: BTreeMap<RaftId, ProbeResponse> = BTreeMap::new();
-            // No leader is elected without a quorum either, and a host that was restored from an
-            // old copy usually starts before its network.
+            // Keep trying. No leader can be elected without a quorum anyway, and a host restored
+            // from an old copy usually starts before its network does.
             while !self.has_enough_answers(&answers) {
                 let is_unverified = self.is_unverified();
                 let voters = self.with_quorum(|quorum| {
@@ -232,7 +230,7 @@ impl RaftNode {
                 let received = voters.iter().copied().zip(join_all(asked).await);
                 answers.extend(received.filter_map(|(voter, answer)| Some((voter, answer?))));
                 if self.hosts.was_refused_since(begun) {
-                    // While another host has this membership, this one neither votes nor stands.
+                    // Don't vote or run for election while another host holds this membership.
                     answers.clear();
                     time::sleep(REFUSED_RETRY_INTERVAL).await;
                 }
@@ -247,7 +245,7 @@ impl RaftNode {
                 let term = answer.vote.map_or(0, |vote| vote.term);
                 former_log.term = former_log.term.max(term);
             }
-            // Entries that the others committed since then are not lost ones.
+            // Entries that the others have committed since then aren't treated as lost.
             if had > self.last_log() {
                 let upto = had.map_or(0, |had| had.index);
                 self.conditions.begin(Condition::RolledBack(upto));
@@ -255,7 +253,7 @@ impl RaftNode {
             self.lease.set_former_log(former_log);
             self.conditions
                 .end(|condition| *condition == Condition::Unverified);
-            // After a restart the manager must ask again, until it has all these entries.
+            // Until the log has all of these entries, the check must be repeated after a restart.
             while self.last_log() < former_log.log {
                 time::sleep(ASK_RETRY_INTERVAL).await;
             }
@@ -273,9 +271,10 @@ impl RaftNode {
             .has(|condition| *condition == Condition::Unverified)
     }
 
-    /// Returns true if no other member can know of more entries that this manager had. On its own
-    /// disk a quorum that includes itself is enough. On a copy its own log does not count: it needs
-    /// a member that has a leader, or all other members.
+    /// Returns true if no other member can have evidence of more entries that this manager had. On
+    /// the original disk, a quorum that includes this manager is enough. On a copy, its own log
+    /// can't be trusted, so it needs a response from a member that has a leader, or from all
+    /// members.
     fn has_enough_answers(&self, answers: &BTreeMap<RaftId, ProbeResponse>) -> bool {
         let is_unverified = self.is_unverified();
         self.with_quorum(|quorum| match is_unverified {
@@ -306,7 +305,7 @@ impl RaftNode {
         time::timeout(ASK_TIMEOUT, asking).await.ok()
     }
 
-    /// Records whether a member accepts this manager as one of its own swarm.
+    /// Records whether a member accepts this manager as part of its swarm.
     pub(crate) async fn record_reply<T>(
         &self,
         member: RaftId,
@@ -319,7 +318,7 @@ impl RaftNode {
             Err(status) if is_former_refusal(status) => self.conditions.begin(former),
             Err(status) if is_refusal(status) => {
                 self.conditions.record_refusal();
-                // A member that removed this manager only answers its greeting.
+                // A member that has removed this manager responds only to its greeting.
                 let mut hello = channel.hello();
                 let greeting = hello.greet(HelloRequest::default());
                 let ours = self.me.incarnation();
@@ -335,24 +334,22 @@ impl RaftNode {
     }
 
     /// Returns true if the swarm was re-created without this manager while it had no leader. It
-    /// then takes part in no election: the former swarm would resume beside the new one.
+    /// then stays out of elections, or the old swarm would resume alongside the new one.
     pub fn is_left_behind(&self) -> bool {
         *self.leader.borrow() == Leader::None && self.conditions.was_recreated()
     }
 
-    /// Returns true if the other managers refuse this one, which then has no leader.
+    /// Returns true if this manager has no leader and the other managers reject it.
     pub fn is_refused(&self) -> bool {
         *self.leader.borrow() == Leader::None && self.conditions.is_refused()
     }
 
-    /// Returns true if another manager created a swarm of its own while this one continued with a
-    /// leader.
+    /// Returns true if another manager created its own swarm while this one still had a leader.
     pub fn has_parted(&self) -> bool {
         self.conditions.has_parted()
     }
 
-    /// Asks a member for its identity and its knowledge of the log, and reports this manager's
-    /// address.
+    /// Requests a member's identity and view of the log, and reports this manager's address.
     pub(crate) async fn probe(&self, member: RaftId) -> Result<ProbeResponse, PeerError> {
         let channel = self.peers.channel(member, Lane::Control).await?;
         let request = ProbeRequest {
@@ -369,12 +366,14 @@ impl RaftNode {
                 self.hosts.record_refusal(&status);
                 Err(PeerError::Unreachable(status.message().to_owned()))
             }
-            Err(_) => Err(PeerError::Unreachable("it did not answer".to_owned())),
+            Err(_) => Err(PeerError::Unreachable(
+                "the manager did not respond".to_owned(),
+            )),
         }
     }
 }
 
-/// A random duration up to `most`; half of it without random bytes.
+/// Returns a random duration up to `most`, or half of `most` if no random bytes are available.
 fn random(most: Duration) -> Duration {
     let mut byte = [128];
     let _ = getrandom::fill(&mut byte);

@@ -1,10 +1,10 @@
-//! The leader's clock: timestamps of commands, and whether the leader may sign.
+//! The leader's clock, which timestamps commands and determines whether the leader may sign.
 //!
-//! With three or more managers, the others tell which clock is wrong (`lease.rs`), with some delay.
-//! So a leader whose clock jumps against its monotonic one stops writing at once and transfers its
-//! role. With fewer, the log decides: a leader does not sign at a time before the last entry. But
-//! the log may be wrong, if a clock was ahead for a while, so a clock that keeps pace with the
-//! monotonic one is trusted in the end.
+//! With three or more managers, the others reveal which clock is wrong (`lease.rs`), but only after
+//! a delay. So a leader whose wall clock jumps relative to its monotonic clock immediately stops
+//! writing and transfers leadership. With fewer managers, the log is the reference, and a leader
+//! doesn't sign while its clock is behind the last entry. The log can be wrong too, if a clock was
+//! ahead for a while, so a clock that keeps pace with the monotonic clock is eventually trusted.
 
 use std::{
     sync::{
@@ -21,30 +21,30 @@ use waxseal_cluster::{State, date_time};
 
 use crate::election::lease::LeaderLease;
 
-/// A clock that was not set for this long since the manager started is trusted: hosts synchronize
-/// theirs with the network much earlier.
+/// The clock is trusted once it has run this long without being set. Hosts synchronize their clocks
+/// with the network much sooner than that.
 const TRUSTED_AFTER: Duration = Duration::from_secs(2 * 60);
-/// A clock that deviates more than this from the monotonic one was set.
+/// A clock that deviates from the monotonic clock by more than this must have been set.
 const SET_THRESHOLD: time::Duration = time::Duration::MINUTE;
-/// Gap that raises a warning. Certificates expire within it; hosts are seldom off for so long, and
-/// clocks are often set wrong.
+/// Gap between the log and the clock that triggers a warning. Certificates expire within this time.
+/// Hosts are rarely offline for that long, but clocks are often set incorrectly.
 const FAR_AHEAD: time::Duration = time::Duration::days(90);
-/// Time after the manager's start during which that warning is shown.
+/// How long after the manager starts the far-ahead warning is shown.
 const FAR_AHEAD_WARNING_PERIOD: Duration = Duration::from_secs(60 * 60);
 
-/// The clock of a manager that may lead.
+/// The clock of a manager that may become leader.
 pub(crate) struct LeaderClock {
     clock: Arc<dyn Clock>,
     lease: LeaderLease,
     state: Arc<RwLock<State>>,
-    /// The newest recorded time, in seconds, when this manager began to lead or since. Later
-    /// entries with an earlier time do not lower it.
+    /// The latest time recorded since this manager became leader, in seconds. A later entry with an
+    /// earlier time doesn't lower it.
     newest: AtomicI64,
-    /// The clock when this manager started, or when the clock was last seen to have been set.
+    /// The time when this manager started, or when it last noticed that the clock had been set.
     steady_since: Mutex<(OffsetDateTime, Instant)>,
-    /// The clock when this manager started.
+    /// The time when this manager started.
     started: (OffsetDateTime, Instant),
-    /// The newest recorded time when this manager first led.
+    /// The latest recorded time when this manager first became leader.
     last_before: OnceLock<OffsetDateTime>,
 }
 
@@ -70,7 +70,7 @@ impl LeaderClock {
         self.clock.now()
     }
 
-    /// The timestamp for a command that this leader is about to propose.
+    /// Returns the timestamp for a command that this leader is about to propose.
     pub(crate) fn stamp(&self) -> OffsetDateTime {
         let now = self.clock.now();
         self.newest
@@ -78,7 +78,7 @@ impl LeaderClock {
         now
     }
 
-    /// Reads the newest recorded time, before this leadership writes anything.
+    /// Loads the latest recorded time. Must be called before a new leader writes anything.
     pub(crate) fn load_newest(&self) {
         if let Some(last) = self.last_applied() {
             self.last_before.get_or_init(|| last);
@@ -87,12 +87,12 @@ impl LeaderClock {
         }
     }
 
-    /// Returns true if the clock has not jumped since the others last agreed with it.
+    /// Returns true if the clock hasn't jumped since the other managers last agreed with it.
     pub(crate) fn is_steady(&self) -> bool {
         !self.lease.clock_jumped(self.clock.now(), Instant::now())
     }
 
-    /// Warning if the clock is behind the newest recorded time.
+    /// Returns a warning if the clock is behind the latest recorded time.
     pub(crate) fn behind_log_warning(&self) -> Option<String> {
         if self.is_trusted(Instant::now()) {
             return None;
@@ -102,22 +102,22 @@ impl LeaderClock {
         describe_set_back(self.clock.now(), newest)
     }
 
-    /// Warning if the clock was far ahead of the log when this manager started, until other
-    /// managers confirm the time.
+    /// Returns a warning if the clock was far ahead of the log at startup and other managers
+    /// haven't confirmed the time yet.
     pub(crate) fn far_ahead_warning(&self) -> Option<String> {
         let (last, started) = (*self.last_before.get()?, self.started);
         let gap = started.0 - last;
         let is_recent = started.1.elapsed() < FAR_AHEAD_WARNING_PERIOD;
         (gap > FAR_AHEAD && is_recent && !self.lease.is_clock_checked()).then(|| {
             format!(
-                "this host's clock was {} days after the last entry of the log when the manager \
-                 started; set the clock, unless the host was off for so long",
+                "this host's clock was {} days ahead of the last log entry when the manager \
+                 started; correct the clock, unless the host was really offline for that long",
                 gap.whole_days()
             )
         })
     }
 
-    /// Reason why this leader does not sign certificates.
+    /// Returns the reason why this leader can't sign certificates, if any.
     pub(crate) fn signing_blocked(&self) -> Option<String> {
         match self.lease.is_clock_checked() {
             true => None,
@@ -125,7 +125,7 @@ impl LeaderClock {
         }
     }
 
-    /// Returns true if the clock was not set for long enough.
+    /// Returns true if the clock has run long enough without being set.
     fn is_trusted(&self, at: Instant) -> bool {
         let now = self.clock.now();
         let mut since = self.steady_since.lock();
@@ -184,7 +184,7 @@ mod tests {
         clock.advance(-Duration::HOUR);
         let said = keeper.signing_blocked().unwrap();
         assert!(said.contains("2 h 0 min behind"), "{said}");
-        // Entries that it writes meanwhile do not make its clock right.
+        // Entries that the leader writes in the meantime don't make its clock look correct.
         run(&keeper, "late");
         assert!(keeper.signing_blocked().is_some());
         clock.advance(Duration::HOUR * 2);
@@ -230,7 +230,7 @@ mod tests {
         let go_on = || clock.advance(Duration::try_from(half).unwrap());
         go_on();
         assert!(!keeper.is_trusted(start + half));
-        // The clock is set once more, which starts a new period.
+        // Setting the clock again starts a new period.
         clock.advance(Duration::days(-1));
         go_on();
         assert!(!keeper.is_trusted(start + half * 2));

@@ -1,5 +1,4 @@
-//! Commands that the leader's disk has no space for: another manager, whose disk may have some, is
-//! asked to lead.
+//! Handles a full disk on the leader by asking another manager, which may have space, to take over.
 
 use std::{
     sync::Arc,
@@ -9,22 +8,22 @@ use std::{
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-/// After a failed transfer, commands are refused at once for this long.
+/// After a failed transfer, commands are rejected immediately for this long.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Shared by the proposer and the transfer of leadership. Clones share the state.
+/// State shared by the proposer and the leadership transfer. Cloning shares the state.
 #[derive(Clone, Default)]
 pub(crate) struct DiskSpace(Arc<TransferRequests>);
 
 #[derive(Default)]
 struct TransferRequests {
     transfer_requested: Notify,
-    /// Time when no other manager could take over.
+    /// Time of the last transfer that failed to find a successor.
     failed_at: Mutex<Option<Instant>>,
 }
 
 impl DiskSpace {
-    /// Reports that the disk is full. Returns true if a transfer of leadership was requested.
+    /// Reports that the disk is full. Returns true if this requested a leadership transfer.
     pub(crate) fn report_full(&self) -> bool {
         let failed_at = *self.0.failed_at.lock();
         let is_requested = failed_at.is_none_or(|at| at.elapsed() > RETRY_INTERVAL);
@@ -34,7 +33,7 @@ impl DiskSpace {
         is_requested
     }
 
-    /// Completes when a transfer of leadership was requested.
+    /// Waits until a leadership transfer is requested.
     pub(crate) async fn transfer_requested(&self) {
         self.0.transfer_requested.notified().await;
     }

@@ -1,4 +1,4 @@
-//! The leader: who it is, its heartbeats, and when it gives up its role.
+//! Tracks the current leader, sends heartbeats, and decides when to step down.
 
 use std::{
     collections::BTreeSet,
@@ -27,32 +27,32 @@ use crate::{
     election::{Leader, clock::LeaderClock, lease::NoVote},
 };
 
-/// Interval between checks whether a leader still leads.
+/// Interval between checks that the leader still has its role.
 const CHECK_INTERVAL: Duration = Duration::from_millis(25);
-/// The same with a single voter, which no other can depose.
+/// Check interval for a single voter, which no other manager can depose.
 const SINGLE_VOTER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// Timeout for a new leader to confirm that it has applied every acknowledged command; it then
-/// retries.
+/// Timeout for each attempt by a new leader to confirm that it has applied every acknowledged
+/// command.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
-/// Timeout of a heartbeat.
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_millis(500);
-/// After this many lost heartbeats in a row the connection is replaced.
+/// The connection is replaced after this many consecutive lost heartbeats.
 const MAX_LOST_HEARTBEATS: u32 = 2;
-/// An engine that did nothing for this long hangs, usually on its disk, as it checks its clock more
-/// often. Its leader sends no heartbeats.
+/// openraft's timer ticks more often than this, so a longer silence means that it is hung, usually
+/// on the disk. A leader in that state stops sending heartbeats.
 const HANGING_AFTER: Duration = Duration::from_secs(4);
-/// A leader whose median disk write takes longer than this transfers its role.
+/// A leader transfers leadership if its median disk write takes longer than this.
 const SLOW_DISK_THRESHOLD: Duration = Duration::from_millis(500);
 const FITNESS_CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// Interval between such transfers: if no other manager does better, this one may lead again.
+/// Minimum interval between slow-disk transfers. If no other manager does better, this one may
+/// become leader again.
 const SLOW_TRANSFER_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Warning about a leader's clock.
+/// Warning shown when the leader's clock is wrong.
 pub(crate) const CLOCK_WARNING: &str =
-    "this manager's clock is over 5 min off those of the others; set it";
+    "this manager's clock differs from the other managers' clocks by more than 5 min; correct it";
 
 impl RaftNode {
-    /// Publishes the leader, until `stopped`.
+    /// Publishes the current leader until `stopped` is canceled.
     pub(crate) async fn keep_leadership(self, time: Arc<LeaderClock>, stopped: CancellationToken) {
         let mut server = self.raft.server_metrics();
         let mut known_membership = None;
@@ -72,7 +72,7 @@ impl RaftNode {
                 let is_alone = voters.all(|id| id == self.me.raft_id);
                 (leads, is_alone, view.vote.leader_id.term)
             };
-            // A result from another term is void.
+            // Discard results from other terms.
             confirmed = confirmed.filter(|known| *known == term);
             confirming = confirming.filter(|(known, _)| *known == term);
             if !leads || !self.has_lease() || self.has_right_time() != Some(true) {
@@ -96,7 +96,8 @@ impl RaftNode {
                 done = async { (&mut confirming.as_mut()?.1).await.ok() }, if confirming.is_some() => {
                     let term = confirming.take().map(|(term, _)| term);
                     confirmed = term.filter(|_| done == Some(true));
-                    // Every recorded entry is applied, and none of this term exists yet.
+                    // Every recorded entry is applied, and nothing has been written in this term
+                    // yet.
                     time.load_newest();
                 }
                 () = sleep(interval) => {}
@@ -106,8 +107,8 @@ impl RaftNode {
         self.publish(Leader::None);
     }
 
-    /// Returns true if every command acknowledged before the call is applied here and this manager
-    /// still leads.
+    /// Returns true if this manager is still the leader and has applied every command that was
+    /// acknowledged before the call.
     async fn confirm(self) -> bool {
         let confirmed = time::timeout(CONFIRM_TIMEOUT, self.raft.ensure_linearizable()).await;
         matches!(confirmed, Ok(Ok(_)))
@@ -116,13 +117,13 @@ impl RaftNode {
     pub(crate) fn publish(&self, leader: Leader) {
         self.leader.send_if_modified(|known| {
             let leader = match leader {
-                // It was looked up before.
+                // The value was computed before the transfer started.
                 Leader::Me { .. } if self.lease.is_transferring() => Leader::None,
                 leader => leader,
             };
             let is_new = *known != leader;
             if is_new {
-                tracing::info!(?leader, "the leader of the swarm changed");
+                tracing::info!(?leader, "the swarm leader changed");
                 *known = leader;
             }
             is_new
@@ -133,7 +134,7 @@ impl RaftNode {
         vote.committed && vote.leader_id.node_id == self.me.raft_id
     }
 
-    /// Adds the given members, and drops all others.
+    /// Adds the given members and drops all others.
     fn update_members<'a>(&self, members: impl Iterator<Item = (&'a RaftId, &'a Member)>) {
         let mut ids = Vec::new();
         for (raft_id, member) in members {
@@ -162,7 +163,7 @@ impl RaftNode {
         }
     }
 
-    /// The leader's membership, for callers that ask the wrong manager.
+    /// Returns the leader's membership entry, for redirecting callers.
     pub(crate) fn leading_member(&self) -> Option<(RaftId, Member)> {
         let raft_id = match &*self.leader.borrow() {
             Leader::Me { .. } => self.me.raft_id,
@@ -175,8 +176,8 @@ impl RaftNode {
         member.map(|member| (raft_id, member.clone()))
     }
 
-    /// Returns true if this manager leads and no other can have been elected since a quorum last
-    /// answered. Cheap.
+    /// Returns true if this manager is the leader and no other can have been elected since a quorum
+    /// last responded. This check is cheap.
     pub(crate) fn has_lease(&self) -> bool {
         self.with_quorum(|quorum| self.lease.has_lease(quorum, Instant::now()))
     }
@@ -186,8 +187,8 @@ impl RaftNode {
         self.with_quorum(|quorum| self.lease.has_right_time(quorum))
     }
 
-    /// Transfers the leadership if this leader's disk is too slow or full, or its clock is wrong,
-    /// until `stopped`.
+    /// Transfers leadership whenever this leader's disk is too slow or full, or its clock is wrong.
+    /// Runs until `stopped` is canceled.
     pub(crate) async fn transfer_if_unfit(self, stopped: CancellationToken) {
         let keeping = async {
             loop {
@@ -204,22 +205,23 @@ impl RaftNode {
                     .sync_pace()
                     .filter(|pace| leads && *pace > SLOW_DISK_THRESHOLD);
                 if self.has_right_time() == Some(false) {
-                    tracing::error!("{CLOCK_WARNING}; transferring the leadership");
+                    tracing::error!("{CLOCK_WARNING}; transferring leadership");
                 } else if let Some(pace) = pace {
                     tracing::warn!(
                         median_ms = pace.as_millis(),
-                        "the disk of the log is slow; transferring the leadership"
+                        "the Raft log's disk is slow; transferring leadership"
                     );
                 } else if leads && is_full {
-                    tracing::warn!("the disk of the log is full; transferring the leadership");
+                    tracing::warn!("the Raft log's disk is full; transferring leadership");
                 } else {
                     continue;
                 }
                 if let Err(error) = self.transfer_leadership(None).await {
-                    tracing::warn!(%error, "no other manager took over");
+                    tracing::warn!(%error, "no other manager took over as leader");
                     self.disk_space.no_successor();
                 }
-                // Other disks may be as slow; but a clock that most others contradict is wrong.
+                // Back off only for a slow disk, since the other disks may be just as slow. A clock
+                // that most others disagree with is definitely wrong.
                 if pace.is_some() {
                     time::sleep(SLOW_TRANSFER_INTERVAL).await;
                 }
@@ -228,7 +230,7 @@ impl RaftNode {
         stopped.run_until_cancelled(keeping).await;
     }
 
-    /// Members of the Raft group, including learners. Only the leader knows which are reachable.
+    /// Returns the Raft members, including learners. Reachability is only accurate on the leader.
     pub fn members(&self) -> Vec<MemberView> {
         let leader = self.leading_member().map(|(raft_id, _)| raft_id);
         let view = self.raft.server_metrics();
@@ -247,7 +249,7 @@ impl RaftNode {
         membership.nodes().map(view).collect()
     }
 
-    /// Sends heartbeats while this manager leads, until `stopped`.
+    /// Sends heartbeats while this manager is the leader, until `stopped` is canceled.
     pub(crate) async fn send_heartbeats(self, clock: Arc<dyn Clock>, stopped: CancellationToken) {
         let mut server = self.raft.server_metrics();
         let mut metrics = self.raft.metrics();
@@ -258,7 +260,7 @@ impl RaftNode {
         loop {
             tokio::select! {
                 _ = tick.tick() => {}
-                // A new leader sends one at once.
+                // A new leader sends a heartbeat immediately.
                 changed = server.changed() => if changed.is_err() { return },
                 () = stopped.cancelled() => return,
             }
@@ -289,7 +291,7 @@ impl RaftNode {
         }
     }
 
-    /// The heartbeat for all other members, if this manager leads.
+    /// Returns the next heartbeat and its recipients if this manager is the leader.
     fn next_heartbeat(
         &self,
         metrics: &mut tokio::sync::watch::Receiver<openraft::RaftMetrics<RaftId, Member>>,
@@ -336,7 +338,7 @@ impl RaftNode {
             else {
                 lost += 1;
                 if lost >= MAX_LOST_HEARTBEATS {
-                    tracing::debug!(member, "no answer to heartbeats; connecting again");
+                    tracing::debug!(member, "no response to heartbeats; reconnecting");
                     self.peers.suspect(member);
                     return;
                 }
@@ -361,7 +363,7 @@ impl RaftNode {
             } else {
                 self.lease.answered(member);
                 if theirs > sent {
-                    // The engine finds the leader by itself.
+                    // Let openraft discover the new leader on its own.
                     let _ = self.raft.trigger().heartbeat().await;
                 }
             }
@@ -369,18 +371,18 @@ impl RaftNode {
         }
     }
 
-    /// Stands for election at once. `is_transfer` means that the leader asked for it.
+    /// Runs for election immediately. `is_transfer` means that the leader requested it.
     pub(crate) async fn stand(&self, is_transfer: bool) -> Result<(), NoVote> {
         let own = self.raft.server_metrics().borrow().vote;
         let vote = Vote::new(own.leader_id.term + 1, self.me.raft_id);
         self.lease
             .campaign(vote, self.last_log(), is_transfer, Instant::now())?;
         let raft_node = self.clone();
-        // Continues if the caller is gone.
+        // Keep going even if the caller is gone.
         let standing = tokio::spawn(async move {
-            // If the engine ended, there is no election.
+            // If Raft has stopped, there is no election.
             let _ = raft_node.raft.trigger().elect().await;
-            // The engine answers in order, so the vote is on disk by then.
+            // openraft handles requests in order, so the vote is on disk once this returns.
             let own = raft_node.raft.with_raft_state(|state| *state.vote_ref());
             if own.await.is_ok_and(|own| own < vote) {
                 raft_node.lease.end_campaign(&vote);

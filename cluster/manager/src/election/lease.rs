@@ -1,9 +1,9 @@
-//! Heartbeats between managers, votes and the leader's lease.
+//! Heartbeats between managers, votes, and the leader lease.
 //!
-//! They do not depend on the engine, which stops while its disk syncs. A follower that hears its
-//! leader promises not to help elect another one for [`PROMISE_DURATION`]. So a leader that a quorum
-//! has answered within [`LEASE_DURATION`] is the only one. Each manager's server, which receives all
-//! vote requests, keeps the promise in addition to the engine's own rules.
+//! These don't depend on openraft, which stalls while its disk syncs. A follower that hears from
+//! its leader promises not to help elect another leader for [`PROMISE_DURATION`]. So if a quorum
+//! has responded to a leader within [`LEASE_DURATION`], it is the only leader. Each manager's
+//! server receives all vote requests and enforces the promise on top of openraft's own rules.
 
 use std::{
     collections::BTreeMap,
@@ -18,41 +18,41 @@ use time::OffsetDateTime;
 use super::quorum::Quorum;
 use crate::consensus::RaftId;
 
-/// Time after a heartbeat of its leader during which a manager helps to elect no other. The election
-/// timeout is required to be 600 to 1,200 ms.
+/// How long after a heartbeat from its leader a manager won't help elect another leader. The
+/// election timeout must be between 600 and 1,200 ms.
 pub(crate) const PROMISE_DURATION: Duration = Duration::from_millis(1_000);
-/// Time during which a leader relies on the promise, counted from when it sent the heartbeat that
-/// was answered. It is shorter than [`PROMISE_DURATION`] because clocks run at different speeds.
+/// How long a leader relies on the promise, measured from when it sent the acknowledged heartbeat.
+/// Shorter than [`PROMISE_DURATION`] because clocks run at different speeds.
 pub(crate) const LEASE_DURATION: Duration = Duration::from_millis(850);
-/// A member that answered within this time is reachable.
+/// A member is considered reachable if it responded within this window.
 pub(crate) const REACHABLE_WINDOW: Duration = Duration::from_secs(3);
-/// A leader whose clock deviates more than this from its peers' median transfers its role and
-/// proposes nothing.
+/// A leader whose clock is further than this from the median of its peers stops proposing and
+/// transfers leadership.
 pub(crate) const MAX_CLOCK_DEVIATION: time::Duration = time::Duration::minutes(5);
-/// Number of other clocks needed to tell which one is wrong.
+/// Number of other clocks needed to determine which clock is wrong.
 const WITNESSES: usize = 2;
 
-/// Shared by everything that talks to other managers. Clones share the state.
+/// Lease state shared by all code that communicates with other managers. Cloning shares the state.
 #[derive(Clone, Debug)]
 pub(crate) struct LeaderLease(Arc<Mutex<State>>);
 
 #[derive(Debug)]
 struct State {
-    /// The last heartbeat of a leader. At first this is the manager's start, as promises made
-    /// before are not known.
+    /// The last heartbeat from a leader. Initially the manager's start time, because any promises
+    /// made before the restart are unknown.
     last_heartbeat: Heartbeat,
-    /// The vote that the engine is deciding on.
+    /// The vote that openraft is currently deciding on.
     considering: Option<Vote<RaftId>>,
     /// The highest vote that was granted.
     granted: Option<Vote<RaftId>>,
-    /// The vote with which this manager stands for election, until its engine has it.
+    /// The vote with which this manager is running for election, until openraft has stored it.
     campaigning: Option<Vote<RaftId>>,
     leading: Option<ActiveLeader>,
-    /// True if this manager has led or heard a leader since it started.
+    /// True if this manager has been the leader or heard from a leader since it started.
     had_leader: bool,
-    /// Times of the members' last answers.
+    /// Time of each member's last response.
     answered: BTreeMap<RaftId, Instant>,
-    /// Last log entries of the members, as reported by leaders.
+    /// Each member's last log entry, as reported by leaders.
     matched: BTreeMap<RaftId, LogId<RaftId>>,
     /// Last committed entry, as reported by leaders.
     committed: Option<LogId<RaftId>>,
@@ -70,46 +70,46 @@ struct ActiveLeader {
     vote: Vote<RaftId>,
     since: Instant,
     acked: BTreeMap<RaftId, Instant>,
-    /// Difference between the clocks of others and this manager's.
+    /// How far each member's clock is ahead of this manager's.
     ahead: BTreeMap<RaftId, time::Duration>,
-    /// This manager's clock when it was last compared with another, unless it had jumped.
+    /// This manager's time at the last clock comparison that didn't detect a jump.
     compared: Option<(OffsetDateTime, Instant)>,
     jumped: bool,
-    /// Answers to heartbeats sent before this time do not count.
+    /// Responses to heartbeats sent before this time are ignored.
     revoked: Option<Instant>,
     transferring: bool,
 }
 
-/// The log and term that this manager must have had, as other members remember. A disk that was
-/// restored from an older copy lacks them; the manager votes as if it still had them.
+/// The log position and term that this manager must have had, according to the other members. A
+/// disk restored from an older copy lacks them, but the manager votes as if it still had them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct FormerLog {
     pub(crate) log: Option<LogId<RaftId>>,
     pub(crate) term: u64,
 }
 
-/// Reason why a vote is refused.
+/// The reason for rejecting a vote.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum NoVote {
     /// There is a leader.
     HasLeader,
-    /// The others have not yet said which entries this manager had.
+    /// The other managers haven't yet reported which entries this manager had.
     Unverified,
-    /// The candidate lacks entries that this manager had, or its term is old.
+    /// The candidate is missing entries that this manager had, or its term is stale.
     Behind,
-    /// This manager already stands for election, and its engine does not have the vote yet.
+    /// This manager is already running for election, and openraft hasn't stored the vote yet.
     IsCandidate,
 }
 
-/// Held while the engine decides on a vote.
+/// A guard that is held while openraft decides on a vote.
 pub(crate) struct Considering {
     lease: LeaderLease,
     vote: Vote<RaftId>,
 }
 
 impl Considering {
-    /// Records that the engine granted the vote: from now on former leaders are ignored, even
-    /// before the engine's metrics show it.
+    /// Records that openraft granted the vote. Previous leaders are ignored from now on, even
+    /// before openraft's metrics show the vote.
     pub(crate) fn granted(self) {
         let mut state = self.lease.0.lock();
         if state.granted.is_none_or(|other| other < self.vote) {
@@ -146,9 +146,9 @@ impl LeaderLease {
         })))
     }
 
-    /// Records a leader's heartbeat and promises to help elect no other. `own` is the engine's vote.
+    /// Records a leader's heartbeat and promises not to elect another. `own` is openraft's vote.
     ///
-    /// Returns false if the leader was replaced, or another is being elected.
+    /// Returns false if the leader has been replaced or another leader is being elected.
     pub(crate) fn record_heartbeat(
         &self,
         vote: &Vote<RaftId>,
@@ -164,7 +164,7 @@ impl LeaderLease {
                 .is_some_and(|heard| vote < heard)
             || state.considering.is_some_and(|other| *vote < other)
             || state.granted.is_some_and(|other| *vote < other);
-        // From here on the engine's own vote refuses former leaders.
+        // From here on, openraft's own vote is enough to reject previous leaders.
         if state.campaigning.is_some_and(|stands| stands <= *own) {
             state.campaigning = None;
         }
@@ -180,12 +180,12 @@ impl LeaderLease {
         true
     }
 
-    /// Returns true if this manager has led or heard a leader since it started.
+    /// Returns true if this manager has been the leader or heard from a leader since it started.
     pub(crate) fn had_leader(&self) -> bool {
         self.0.lock().had_leader
     }
 
-    /// Forgets a leader that the engine refused.
+    /// Forgets a leader that openraft rejected.
     pub(crate) fn forget_leader(&self, vote: &Vote<RaftId>) {
         let mut state = self.0.lock();
         if state.last_heartbeat.vote.as_ref() == Some(vote) {
@@ -193,23 +193,19 @@ impl LeaderLease {
         }
     }
 
-    /// The leader that was heard within [`PROMISE_DURATION`].
+    /// Returns the leader if it has sent a heartbeat within [`PROMISE_DURATION`].
     pub(crate) fn leader(&self, now: Instant) -> Option<Vote<RaftId>> {
         let state = self.0.lock();
         let is_fresh = now.saturating_duration_since(state.last_heartbeat.at) < PROMISE_DURATION;
         state.last_heartbeat.vote.filter(|_| is_fresh)
     }
 
-    /// Time of the last heartbeat from a leader.
     pub(crate) fn last_heartbeat_at(&self) -> Instant {
         self.0.lock().last_heartbeat.at
     }
 
-    /// Checks that the engine may be asked for a vote. Until the result is dropped, no leader with
-    /// a lower vote is followed.
-    ///
-    /// # Errors
-    /// [`NoVote`].
+    /// Checks that a vote request may be passed to openraft. Until the result is dropped, no leader
+    /// with a lower vote is followed.
     pub(crate) fn consider(
         &self,
         vote: &Vote<RaftId>,
@@ -231,10 +227,7 @@ impl LeaderLease {
         })
     }
 
-    /// Like [`Self::consider`] for some later term, but changes nothing.
-    ///
-    /// # Errors
-    /// [`NoVote`].
+    /// Runs the checks of [`Self::consider`] for a future term without changing anything.
     pub(crate) fn would_vote(
         &self,
         candidate: RaftId,
@@ -246,7 +239,7 @@ impl LeaderLease {
         self.0.lock().may_vote(&vote, last, quorum, now)
     }
 
-    /// The last term that this manager may have voted in.
+    /// Returns the last term in which this manager may have voted.
     pub(crate) fn former_term(&self) -> u64 {
         self.0
             .lock()
@@ -254,11 +247,8 @@ impl LeaderLease {
             .map_or(0, |former_log| former_log.term)
     }
 
-    /// Begins to stand for election: leaders of earlier terms are ignored from now on, however long
-    /// the engine's disk takes. `is_transfer` means that the current leader asked for it.
-    ///
-    /// # Errors
-    /// [`NoVote`].
+    /// Starts running for election. Leaders of earlier terms are ignored from now on, no matter how
+    /// long openraft's disk write takes. `is_transfer` means that the current leader requested it.
     pub(crate) fn campaign(
         &self,
         vote: Vote<RaftId>,
@@ -283,7 +273,7 @@ impl LeaderLease {
         Ok(())
     }
 
-    /// Ends a candidacy that the engine did not accept.
+    /// Ends a candidacy that openraft didn't accept.
     pub(crate) fn end_campaign(&self, vote: &Vote<RaftId>) {
         let mut state = self.0.lock();
         if state.campaigning.as_ref() == Some(vote) {
@@ -291,7 +281,7 @@ impl LeaderLease {
         }
     }
 
-    /// Sets the vote under which this manager leads; `None` if it does not.
+    /// Sets the vote under which this manager is the leader, or `None` if it isn't the leader.
     pub(crate) fn lead(&self, vote: Option<Vote<RaftId>>) {
         let mut state = self.0.lock();
         if state.leading.as_ref().map(|leading| leading.vote) == vote {
@@ -310,8 +300,8 @@ impl LeaderLease {
         });
     }
 
-    /// Records a member's answer to a heartbeat that was sent `at` by the leader under `vote`: a
-    /// promise.
+    /// Records a member's promise, which is its response to a heartbeat sent at time `at` under
+    /// `vote`.
     pub(crate) fn record_ack(&self, member: RaftId, vote: &Vote<RaftId>, at: Instant) {
         let mut state = self.0.lock();
         state.answered.insert(member, Instant::now());
@@ -323,8 +313,7 @@ impl LeaderLease {
         }
     }
 
-    /// Records a member's clock, which said `theirs` when this manager's said `own`, `at` that
-    /// moment.
+    /// Records that a member's clock read `theirs` when ours read `own`, at the instant `at`.
     pub(crate) fn clock(
         &self,
         member: RaftId,
@@ -341,24 +330,23 @@ impl LeaderLease {
         }
     }
 
-    /// Returns true if this leader's clock, which says `now`, has jumped since it was last compared
-    /// with another.
+    /// Returns true if this leader's clock, which reads `now`, has jumped since it was last
+    /// compared with another clock.
     pub(crate) fn clock_jumped(&self, now: OffsetDateTime, at: Instant) -> bool {
         let state = self.0.lock();
         let leading = state.leading.as_ref();
         leading.is_some_and(|leading| leading.has_jumped(now, at))
     }
 
-    /// Returns true if enough members have sent their time to tell which clock is wrong.
+    /// Returns true if enough members have sent their time to determine which clock is wrong.
     pub(crate) fn is_clock_checked(&self) -> bool {
         let state = self.0.lock();
         let leading = state.leading.as_ref();
         leading.is_some_and(|leading| leading.ahead.len() >= WITNESSES)
     }
 
-    /// Returns true if this manager's clock agrees with the others; `None` until a quorum has sent
-    /// its time to this leader. With two clocks nothing tells which is wrong, unless this
-    /// leader's has jumped.
+    /// Returns whether this leader's clock agrees with the others, or `None` until a quorum has
+    /// sent its time. With only two clocks, ours is assumed to be right unless it has jumped.
     pub(crate) fn has_right_time(&self, quorum: &Quorum<'_>) -> Option<bool> {
         let state = self.0.lock();
         let leading = state.leading.as_ref()?;
@@ -375,7 +363,7 @@ impl LeaderLease {
             return Some(true);
         }
         ahead.sort_unstable();
-        // With an even number, the nearer one of the middle two counts.
+        // With an even number of clocks, use the closer of the two middle values.
         let middle = [ahead[(ahead.len() - 1) / 2], ahead[ahead.len() / 2]];
         Some(
             middle
@@ -384,7 +372,7 @@ impl LeaderLease {
         )
     }
 
-    /// Records that a member answered, whatever the answer.
+    /// Records that a member responded, regardless of the response.
     pub(crate) fn answered(&self, member: RaftId) {
         self.0.lock().answered.insert(member, Instant::now());
     }
@@ -399,12 +387,12 @@ impl LeaderLease {
         answered.is_some_and(|at| now.saturating_duration_since(*at) < within)
     }
 
-    /// Returns true if this manager leads and a quorum has promised to elect no other now.
+    /// Returns true if this manager is the leader and a quorum's promises are still in effect.
     pub(crate) fn has_lease(&self, quorum: &Quorum<'_>, now: Instant) -> bool {
         self.0.lock().has_lease(quorum, now)
     }
 
-    /// Releases the lease for a transfer of leadership, or resumes it.
+    /// Suspends the lease for a leadership transfer, or resumes it.
     pub(crate) fn set_transferring(&self, begins: bool) {
         if let Some(leading) = &mut self.0.lock().leading {
             leading.transferring = begins;
@@ -412,7 +400,7 @@ impl LeaderLease {
         }
     }
 
-    /// Time since this manager began to lead.
+    /// Returns how long this manager has been the leader.
     pub(crate) fn leads_for(&self) -> Duration {
         let state = self.0.lock();
         let leading = state.leading.as_ref();
@@ -427,7 +415,7 @@ impl LeaderLease {
             .is_some_and(|leading| leading.transferring)
     }
 
-    /// Records a leader's report on the log.
+    /// Records the log positions that a leader reported.
     pub(crate) fn record_log(
         &self,
         committed: Option<LogId<RaftId>>,
@@ -441,17 +429,16 @@ impl LeaderLease {
         }
     }
 
-    /// Last committed entry, as reported by leaders; `None` if none was heard.
+    /// Returns the last committed entry that a leader has reported, if any.
     pub(crate) fn committed(&self) -> Option<LogId<RaftId>> {
         self.0.lock().committed
     }
 
-    /// Last log entry of a member, as reported by leaders.
+    /// Returns a member's last log entry, as reported by leaders.
     pub(crate) fn matched(&self, raft_id: RaftId) -> Option<LogId<RaftId>> {
         self.0.lock().matched.get(&raft_id).copied()
     }
 
-    /// Drops all members but these.
     pub(crate) fn retain(&self, members: &[RaftId]) {
         let mut state = self.0.lock();
         state.matched.retain(|raft_id, _| members.contains(raft_id));
@@ -460,7 +447,7 @@ impl LeaderLease {
             .retain(|raft_id, _| members.contains(raft_id));
     }
 
-    /// Records which entries this manager had, as the others reported.
+    /// Records which entries this manager used to have, according to the other managers.
     pub(crate) fn set_former_log(&self, former_log: FormerLog) {
         self.0.lock().former_log = Some(former_log);
     }

@@ -10,22 +10,22 @@ pub(crate) mod transfer;
 
 use crate::consensus::RaftId;
 
-/// The leader, as known to a manager.
+/// A manager's view of the current leader.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Leader {
-    /// This manager leads: it has applied every acknowledged command, and a quorum has answered it
-    /// recently.
+    /// This manager is the leader. It has applied every acknowledged command, and a quorum has
+    /// responded to it recently.
     Me {
-        /// Its term.
+        /// The leader's term.
         term: u64,
     },
-    /// Another manager leads, and was heard recently.
+    /// Another manager is the leader and has sent a heartbeat recently.
     Other {
-        /// Its Raft id.
+        /// The leader's Raft ID.
         raft_id: RaftId,
-        /// Its node's id.
+        /// The leader's node ID.
         node_id: String,
-        /// Its address, `host:port`.
+        /// The leader's address, as `host:port`.
         addr: String,
     },
     /// No leader is known.

@@ -1,19 +1,19 @@
-//! Majorities of the voters.
+//! Quorum calculation.
 
 use openraft::Membership;
 use waxseal_raft_store::Member;
 
 use crate::consensus::RaftId;
 
-/// The voters and this manager, to decide on a quorum.
+/// The voters and this manager's ID, used to check for a quorum.
 pub(crate) struct Quorum<'a> {
     pub(crate) membership: &'a Membership<RaftId, Member>,
     pub(crate) me: RaftId,
 }
 
 impl Quorum<'_> {
-    /// Returns true if the voters that agree are a quorum; during a change of membership, one of
-    /// each side.
+    /// Returns true if the voters that agree form a quorum. During a membership change, they must
+    /// be a majority of both the old and the new voters.
     pub(crate) fn is_reached(&self, agrees: impl Fn(&RaftId) -> bool) -> bool {
         let configs = self.membership.get_joint_config();
         !configs.is_empty()

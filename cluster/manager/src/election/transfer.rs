@@ -1,4 +1,4 @@
-//! Transfer of leadership to a manager that answers, has the whole log, and has disk space.
+//! Transfers leadership to a manager that is responsive, has the complete log, and has disk space.
 
 use std::{
     sync::Arc,
@@ -19,23 +19,24 @@ use crate::{
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(6);
 /// Timeout for the successor to catch up.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
-/// Timeout for the successor to answer a request to stand for election.
+/// Timeout for the successor to respond to a request to run for election.
 const REPLY_TIMEOUT: Duration = Duration::from_millis(500);
-/// Timeout for its election, which a quorum must write to disk.
+/// Timeout for the successor's election, which a quorum must write to disk.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(3);
-/// Time for the last commands to reach the engine.
+/// Time for the last commands to reach openraft.
 const LAST_WRITES_DELAY: Duration = Duration::from_millis(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 impl RaftNode {
-    /// Transfers the leadership to `to`, or to the voter with the longest log. Returns once another
-    /// manager leads. A transfer that has begun continues even if its caller is gone.
+    /// Transfers leadership to `to`, or to the voter with the longest log. Returns once another
+    /// manager is the leader. Once started, a transfer continues even if its caller is gone.
     ///
     /// # Errors
-    /// [`MembershipError`]; this manager then still leads, or there is briefly no leader.
+    /// After a [`MembershipError`], this manager is still the leader, or there is briefly no
+    /// leader.
     pub async fn transfer_leadership(&self, to: Option<RaftId>) -> Result<(), MembershipError> {
-        // Transfers run one at a time: the end of one would restore the lease that another has
-        // released.
+        // Run one transfer at a time. Otherwise, finishing one transfer would restore the lease
+        // that another has released.
         let one = Arc::clone(&self.transfer_lock).lock_owned().await;
         let raft_node = self.clone();
         let transfer = tokio::spawn(async move {
@@ -59,14 +60,14 @@ impl RaftNode {
                 within: Duration::ZERO,
             });
         }
-        // This manager's engine refuses other candidates during its own lease, which starts with
-        // its election. Until then this manager leads, and the successor must have heard it.
+        // openraft rejects other candidates during its own lease, which starts at this manager's
+        // election. Remain the leader until it expires. The successor must also hear from us first.
         time::sleep(PROMISE_DURATION.saturating_sub(self.lease.leads_for())).await;
         let successors = self.successors(to)?;
         let begun = Instant::now();
         let transfer = async {
             for successor in successors {
-                // Asked while this manager still leads: a refusal is no reason to stop leading.
+                // Check while we are still the leader, so that a rejection doesn't cost leadership.
                 if self.may_stand(successor, &vote, true).await
                     && self.transfer_to(successor, &vote).await
                 {
@@ -83,8 +84,8 @@ impl RaftNode {
         }))
     }
 
-    /// Possible successors, in order: the named one, or those that answered recently, the longest
-    /// log first.
+    /// Returns the possible successors in order of preference: either `to`, or the voters that
+    /// responded recently, longest log first.
     fn successors(&self, to: Option<RaftId>) -> Result<Vec<RaftId>, MembershipError> {
         let voters = self.members().into_iter().filter(|member| member.voter);
         let voters = voters.map(|member| member.raft_id);
@@ -110,13 +111,13 @@ impl RaftNode {
             .and_then(|known| *known.get(&member)?)
     }
 
-    /// Returns true if the successor, or another candidate, leads.
+    /// Returns true if the successor or another candidate became the leader.
     async fn transfer_to(&self, successor: RaftId, vote: &Vote<RaftId>) -> bool {
         let _paused = PausedLeader::new(self);
-        // 1. The successor must have the whole log, and no more entries may follow: members with a
-        //    longer log do not vote for it.
+        // 1. The successor must have the complete log, and nothing may be appended to it, because
+        //    members with a longer log wouldn't vote for it.
         time::sleep(LAST_WRITES_DELAY).await;
-        // Once the engine answers, its log has everything that it was given before.
+        // Once openraft responds, its log contains everything that was submitted earlier.
         if self.raft.with_raft_state(|_| ()).await.is_err() {
             return false;
         }
@@ -131,11 +132,11 @@ impl RaftNode {
             }
             time::sleep(POLL_INTERVAL).await;
         }
-        // 2. Ask it to stand for election.
+        // 2. Ask the successor to run for election.
         if self.leads_as(vote) && !self.may_stand(successor, vote, false).await {
             return false;
         }
-        // 3. Wait until it, or another winner, leads.
+        // 3. Wait until the successor or another winner is the leader.
         let asked = Instant::now();
         while asked.elapsed() < ELECTION_TIMEOUT {
             let heard = self.lease.leader(Instant::now());
@@ -151,8 +152,8 @@ impl RaftNode {
         self.raft.server_metrics().borrow().vote == *vote
     }
 
-    /// Asks a member to stand for election, or with `ask` only whether it could. Returns true if it
-    /// agrees.
+    /// Asks a member to run for election or, if `ask` is set, only checks whether it could. Returns
+    /// true if the member agrees.
     async fn may_stand(&self, successor: RaftId, vote: &Vote<RaftId>, ask: bool) -> bool {
         let Ok(channel) = self.peers.channel(successor, Lane::Control).await else {
             return false;
@@ -165,7 +166,7 @@ impl RaftNode {
         match time::timeout(REPLY_TIMEOUT, channel.raft().campaign(request)).await {
             Ok(Ok(_)) => true,
             Ok(Err(status)) => {
-                tracing::debug!(%status, successor, "the successor does not stand for election");
+                tracing::debug!(%status, successor, "the successor declined to run for election");
                 false
             }
             Err(_) => {
@@ -176,8 +177,8 @@ impl RaftNode {
     }
 }
 
-/// Pauses this leader: it sends no heartbeats and accepts no commands, and its lease does not cover
-/// what it commits. When dropped, the manager continues to lead, if it still does.
+/// Pauses this leader. It doesn't send heartbeats or accept commands, and its lease doesn't cover
+/// its commits. Dropping this resumes leadership unless another manager has taken over.
 struct PausedLeader<'a>(&'a RaftNode);
 
 impl PausedLeader<'_> {

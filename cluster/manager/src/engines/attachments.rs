@@ -1,7 +1,7 @@
-//! Places of single containers in the cluster's networks.
+//! Attaches standalone containers to the cluster's networks.
 //!
-//! An engine that does not know the network of `docker run --network NAME` asks a manager, and
-//! shows the answer to the user.
+//! When an engine doesn't recognize the network in `docker run --network NAME`, it calls a manager
+//! and shows the response to the user.
 
 use std::{sync::Arc, time::Duration};
 
@@ -29,10 +29,9 @@ use crate::{
 /// How long a request for a fixed address waits for another container on the node to release it. An
 /// engine releases the address in the background, so `docker rm` can return before that.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(3);
-/// Interval between checks during that wait.
 const RELEASE_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Serves swarmkit's `ResourceAllocator`, on any manager.
+/// swarmkit's `ResourceAllocator` gRPC service, which runs on every manager.
 pub(crate) struct ResourceAllocator(pub(crate) Arc<Core>);
 
 #[tonic::async_trait]
@@ -58,8 +57,8 @@ impl resource_allocator_server::ResourceAllocator for ResourceAllocator {
             )));
         }
         asked.target.clone_from(&network.id);
-        let task_id =
-            random_id(getrandom::fill).map_err(|_| Status::internal("no random bytes"))?;
+        let task_id = random_id(getrandom::fill)
+            .map_err(|_| Status::internal("failed to get random bytes"))?;
         let op = AttachContainer {
             task_id: task_id.clone(),
             node_id: identity.node_id.clone(),

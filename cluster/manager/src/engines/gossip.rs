@@ -1,9 +1,9 @@
 //! Introduces Docker Engines to each other.
 //!
-//! Engines find each other by a gossip protocol, and the only addresses that they try by themselves
-//! are those of the managers. So a manager passes the first exchange of a newcomer on to another
-//! engine; after that they talk directly. It sees ciphertext only. An engine repeats this exchange
-//! every minute, which also joins halves of a cluster again that were apart.
+//! Engines discover each other through a gossip protocol, but initially they only try the addresses
+//! of the managers. So a manager forwards a new engine's first exchange to another engine, and
+//! after that the two communicate directly. The manager only sees ciphertext. Engines repeat this
+//! exchange every minute, which also reconnects the halves of a cluster after a partition.
 
 use std::{
     io,
@@ -27,19 +27,19 @@ use waxseal_wire::{GOSSIP_PORT, connect_engine, introduce};
 
 use crate::context::Core;
 
-/// Interval between checks whether this manager is needed and can listen.
+/// Interval between checks of whether this manager needs to listen.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// Interval between attempts to listen while another process has the port.
+/// Interval between attempts to listen while another process is using the port.
 const BUSY_INTERVAL: Duration = Duration::from_secs(10);
-/// Largest number of exchanges at a time.
+/// Maximum number of concurrent exchanges.
 const MAX_EXCHANGES: usize = 64;
-/// Passes the gossip of newcomers on.
+/// Forwards gossip from new engines to existing engines.
 pub(crate) struct Introduction {
     core: Arc<Core>,
     address: IpAddr,
 }
 
-/// Starts listening whenever there are engines in the cluster.
+/// Listens for gossip whenever the cluster has Docker Engines.
 pub(crate) async fn introduce_engines(core: Arc<Core>, stopped: CancellationToken) {
     let Ok(advertised) = core.advertise_addr.parse::<SocketAddr>() else {
         return;
@@ -67,8 +67,8 @@ impl Introduction {
                 Err(error) => {
                     if !was_busy {
                         tracing::info!(address = %self.address, port = GOSSIP_PORT, %error,
-                            "this manager does not introduce Docker Engines to each other; an \
-                             engine that has the port does");
+                            "this manager cannot listen on the gossip port; a Docker Engine that \
+                             holds the port introduces engines to each other instead");
                     }
                     was_busy = true;
                     sleep(BUSY_INTERVAL).await;
@@ -77,7 +77,8 @@ impl Introduction {
         }
     }
 
-    /// An engine on this host needs the port itself, and does the same.
+    /// Returns false if there are no engines, or if an engine on this host needs the port. That
+    /// engine handles the introductions itself.
     fn is_needed(&self) -> bool {
         self.core.read(|state| {
             let mut has_engines = false;
@@ -102,7 +103,7 @@ impl Introduction {
                 },
             };
             let Ok((newcomer, from)) = accepted else {
-                // Too many open files: it may pass.
+                // The error may be temporary, such as too many open files.
                 sleep(CHECK_INTERVAL).await;
                 continue;
             };
@@ -114,7 +115,7 @@ impl Introduction {
                 let _place = place;
                 let exchange = introduction.exchange(newcomer, from.ip().to_canonical());
                 if let Err(error) = exchange.await {
-                    tracing::debug!(%from, %error, "a Docker Engine was not introduced to another");
+                    tracing::debug!(%from, %error, "failed to introduce a Docker Engine to another engine");
                 }
             });
         }
@@ -122,15 +123,16 @@ impl Introduction {
 
     async fn exchange(&self, newcomer: TcpStream, from: IpAddr) -> io::Result<()> {
         let others = self.core.read(|state| others(state, from));
-        let others = others.ok_or_else(|| io::Error::other("it is no node of this cluster"))?;
+        let others =
+            others.ok_or_else(|| io::Error::other("the caller is not a node in this cluster"))?;
         match connect_engine(others).await {
             Some(other) => introduce(newcomer, other).await,
-            None => Err(io::Error::other("no other engine answers yet")),
+            None => Err(io::Error::other("no other engine is responding yet")),
         }
     }
 }
 
-/// Addresses of all Docker Engines in the cluster.
+/// Returns the addresses of all Docker Engines in the cluster.
 fn engines(state: &State) -> impl Iterator<Item = IpAddr> {
     let nodes = state.nodes().filter(|node| is_engine(node));
     nodes.filter_map(|node| address_of(node))
@@ -140,8 +142,8 @@ fn is_engine(node: &Node) -> bool {
     node.description.is_some() && runs_containers(node)
 }
 
-/// The engines other than the one at `from`, in an order that differs for each; `None` if there is
-/// no engine at that address.
+/// Returns the addresses of the engines other than `from`, in a different order for each caller.
+/// Returns `None` if there is no engine at `from`.
 pub(crate) fn others(state: &State, from: IpAddr) -> Option<Vec<IpAddr>> {
     engines(state).find(|address| *address == from)?;
     let is_live = |node: &Node| {
@@ -152,10 +154,10 @@ pub(crate) fn others(state: &State, from: IpAddr) -> Option<Vec<IpAddr>> {
     let others = others.filter_map(|node| Some((address_of(node)?, is_live(node))));
     let mut others: Vec<_> = others.filter(|(address, _)| *address != from).collect();
     others.sort_unstable();
-    // The next one by address, so that not everybody asks the same engine.
+    // Start at the next higher address, so that callers don't all contact the same engine.
     let next = others.partition_point(|(address, _)| *address < from);
     others.rotate_left(next);
-    // Engines whose node is away may answer all the same.
+    // Engines on offline nodes go last, since they may still respond.
     others.sort_by_key(|(_, is_live)| !is_live);
     let mut others: Vec<IpAddr> = others.into_iter().map(|(address, _)| address).collect();
     others.dedup();

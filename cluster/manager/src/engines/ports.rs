@@ -1,6 +1,6 @@
-//! Checks that the managers reach the gossip of every Docker Engine.
+//! Checks that the managers can reach the gossip port of every Docker Engine.
 //!
-//! Where a firewall drops it, tasks start and look healthy, and nothing passes between nodes.
+//! If a firewall blocks the port, tasks start and look healthy, but no traffic flows between nodes.
 
 use std::{collections::BTreeSet, net::IpAddr, sync::Arc, time::Duration};
 
@@ -19,12 +19,11 @@ use waxseal_wire::GOSSIP_PORT;
 
 use crate::{context::Core, engines::gossip, warning::WarningKind};
 
-/// Interval between checks. An engine that has just joined is named at the second one.
+/// Interval between checks. An engine is reported only after it fails two checks in a row.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
-/// Timeout for a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Warnings for the operator about nodes that overlay networks do not reach.
+/// Returns warnings about nodes that overlay networks can't reach.
 pub(crate) fn warnings(core: &Core) -> Vec<(String, WarningKind)> {
     let closed: Vec<String> = core.closed_ports.lock().iter().cloned().collect();
     let without_mesh = core.read(|state| {
@@ -33,16 +32,16 @@ pub(crate) fn warnings(core: &Core) -> Vec<(String, WarningKind)> {
     });
     let closed = (!closed.is_empty()).then(|| {
         format!(
-            "this manager does not reach the Docker Engine of {} on TCP port 7946, so that \
-             containers there may have no connection to other nodes: open TCP and UDP 7946, and \
-             UDP 4789, between all nodes",
+            "this manager cannot reach the Docker Engine on {} at TCP port 7946, so containers \
+             there may be cut off from other nodes: open TCP port 7946 and UDP ports 7946 and \
+             4789 between all nodes",
             closed.join(", ")
         )
     });
     let without_mesh = (!without_mesh.is_empty()).then(|| {
         format!(
-            "the ingress network is full, so that published ports do not answer on {}: remove it \
-             and create it again with a larger subnet (docker network create --ingress)",
+            "the ingress network is full, so published ports do not work on {}: remove the \
+             network and create it again with a larger subnet (docker network create --ingress)",
             without_mesh.join(", ")
         )
     });
@@ -51,7 +50,7 @@ pub(crate) fn warnings(core: &Core) -> Vec<(String, WarningKind)> {
     closed.into_iter().chain(without_mesh).collect()
 }
 
-/// Checks all engines again and again.
+/// Checks all engines periodically.
 pub(crate) async fn check_engine_ports(core: Arc<Core>, stopped: CancellationToken) {
     let checking = async {
         let mut suspects = BTreeSet::new();
@@ -71,7 +70,7 @@ pub(crate) async fn check_engine_ports(core: Arc<Core>, stopped: CancellationTok
     stopped.run_until_cancelled(checking).await;
 }
 
-/// Names and addresses of connected engines that have keys, and so take part in the gossip.
+/// Returns the names and addresses of connected engines that have keys and so take part in gossip.
 fn engines(state: &State) -> Vec<(String, IpAddr)> {
     let is_connected = |node: &Node| {
         let status = node.status.as_ref();

@@ -1,5 +1,5 @@
-//! Answers nodes that have a Docker Engine behind their daemon: they introduce it to the others, and
-//! take over one that was a node of its own.
+//! Handles requests from nodes that run a Docker Engine behind their daemon, to introduce that
+//! engine to the others or to take over an engine that used to be a separate node.
 
 use std::sync::Arc;
 
@@ -15,11 +15,11 @@ use waxseal_wire::{
 
 use crate::{authorize, context::Core, engines::gossip, error::propose_status};
 
-/// Serves `Engines`, on any manager.
+/// The `Engines` gRPC service, which runs on every manager.
 pub(crate) struct Engines(pub(crate) Arc<Core>);
 
 impl Engines {
-    /// Proposes a command of a node, which applies only to an engine that an operator gave it.
+    /// Proposes a command for a node. It only applies to an engine that an operator assigned to it.
     async fn propose(&self, node_id: String, op: Op) -> Result<(), Status> {
         let actor = Actor {
             who: Some(actor::Who::NodeId(node_id)),

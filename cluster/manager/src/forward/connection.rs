@@ -1,4 +1,4 @@
-//! The connection to the leader, which ends when the leader changes.
+//! The connection to the leader, which is closed when the leader changes.
 
 use std::{sync::Arc, time::Duration};
 
@@ -12,21 +12,20 @@ use waxseal_wire::{
 
 use crate::{context::Core, election::Leader};
 
-/// Interval before the second attempt to reach the leader; it doubles each time.
+/// Delay before the second attempt to reach the leader. It doubles after each attempt.
 const FIRST_PAUSE: Duration = Duration::from_millis(50);
-/// Longest interval between attempts.
 const MAX_PAUSE: Duration = Duration::from_secs(1);
 
-/// Timeout of a dial. A lost first packet is resent only after a second, so a new dial is faster.
+/// Dial timeout. A lost first packet is only resent after a second, so dialing again is faster.
 const DIAL_TIMEOUT: Duration = Duration::from_millis(900);
-/// Interval and timeout of probes: the network may have dropped the connection silently, and nodes
-/// wait for 5 s.
+/// Interval and timeout for probes. The network can drop a connection silently, and nodes only wait
+/// 5 s.
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
-/// Interval between checks whether this manager renewed its certificate.
+/// Interval between checks for a renewal of this manager's certificate.
 const RENEWAL_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Keeps one connection to the leader, separate from that of the Raft log: nodes that read slowly
-/// must not hold up consensus.
+/// Maintains a connection to the leader. It is separate from the Raft log connection so that slow
+/// readers can't hold up consensus.
 pub(crate) struct LeaderConnection {
     pub(crate) core: Arc<Core>,
     pub(crate) tls: Arc<LiveTls>,
@@ -36,11 +35,11 @@ pub(crate) struct LeaderConnection {
 }
 
 impl LeaderConnection {
-    /// Follows changes of the leader until the manager stops.
+    /// Follows leader changes until the manager stops.
     pub(crate) async fn follow(mut self) {
         let stopped = self.stopped.clone();
         stopped.run_until_cancelled(self.keep()).await;
-        // Calls to a local leader continue until it has ended; relayed ones end.
+        // Calls to a local leader continue until it shuts down, but relayed calls are canceled.
         self.route.send_if_modified(|route| match route {
             LeaderRoute::Local => false,
             route => {
@@ -67,7 +66,7 @@ impl LeaderConnection {
                         pause = FIRST_PAUSE;
                         continue;
                     }
-                    // The connection ended or could not be made; the leader is the same.
+                    // The connection closed or failed, but the leader hasn't changed.
                     pause = match began.elapsed() > MAX_PAUSE {
                         true => FIRST_PAUSE,
                         false => (pause * 2).min(MAX_PAUSE),
@@ -79,13 +78,13 @@ impl LeaderConnection {
                 }
             }
             if self.leader.changed().await.is_err() {
-                // The engine has ended, so this manager stops.
+                // Raft has stopped, so this manager is shutting down.
                 return std::future::pending().await;
             }
         }
     }
 
-    /// Connects to the leader and stays connected; returns true if the leader may have changed.
+    /// Connects to the leader and stays connected. Returns true if the leader may have changed.
     async fn stay_connected(&mut self, node_id: &str, addr: &str) -> bool {
         self.route.send_replace(LeaderRoute::Unknown);
         let LeaderConnection {
@@ -105,7 +104,7 @@ impl LeaderConnection {
         let incarnation =
             core.read(|state| state.cluster().map_or(0, |cluster| cluster.incarnation));
         let over = CancellationToken::new();
-        // When this ends, all calls on the connection end.
+        // Dropping this guard cancels all calls on the connection.
         let _over = over.clone().drop_guard();
         let changed = loop {
             let Connected { channel, serial } = &connected;
@@ -119,12 +118,11 @@ impl LeaderConnection {
                 changed = leader.changed() => break changed.is_ok(),
                 () = channel.closed() => break false,
                 () = probe_fails(channel, incarnation) => {
-                    tracing::debug!(%addr, "the leader does not answer, or refuses this manager; \
-                                            connecting again");
+                    tracing::debug!(%addr, "the leader is not responding or rejects this manager; reconnecting");
                     break false;
                 }
-                // The leader soon refuses calls under the old certificate. Open calls continue on
-                // the old connection.
+                // The leader will soon reject calls made with the old certificate. Calls in
+                // progress continue on the old connection.
                 next = reconnect(core, tls, *serial, node_id, addr) => connected = next,
             }
         };
@@ -133,7 +131,7 @@ impl LeaderConnection {
     }
 }
 
-/// A connection to the leader, with the serial of this manager's certificate that it was made with.
+/// A connection to the leader and the serial number of the certificate used to open it.
 struct Connected {
     channel: ManagerChannel,
     serial: Option<Serial>,
@@ -143,7 +141,7 @@ fn own_serial(tls: &LiveTls) -> Option<Serial> {
     tls.identity().map(|identity| identity.serial)
 }
 
-/// Makes a new connection once this manager has another certificate.
+/// Waits for this manager's certificate to change, then opens a new connection.
 async fn reconnect(
     core: &Core,
     tls: &Arc<LiveTls>,
@@ -161,7 +159,7 @@ async fn reconnect(
     }
 }
 
-/// Connects to the manager that leads.
+/// Connects to the leader and verifies its identity.
 async fn connect(core: &Core, tls: &Arc<LiveTls>, node_id: &str, addr: &str) -> Option<Connected> {
     let serial = own_serial(tls);
     let dialling = ManagerChannel::dial(addr, Credentials::Member(tls));
@@ -172,7 +170,7 @@ async fn connect(core: &Core, tls: &Arc<LiveTls>, node_id: &str, addr: &str) -> 
             return None;
         }
         Err(_) => {
-            tracing::debug!(%addr, "the leader does not answer");
+            tracing::debug!(%addr, "the leader is not responding");
             return None;
         }
     };
@@ -182,14 +180,14 @@ async fn connect(core: &Core, tls: &Arc<LiveTls>, node_id: &str, addr: &str) -> 
             && server.cluster_id == core.cluster_id
     });
     if !is_leader {
-        tracing::warn!(%addr, "another node answers at the address of the leader");
+        tracing::warn!(%addr, "a different node responded at the leader's address");
         return None;
     }
     Some(Connected { channel, serial })
 }
 
-/// Completes when the other manager does not answer, or refuses the incarnation: a manager that has
-/// just joined may have read an earlier one from its log.
+/// Completes when the leader stops responding or rejects our incarnation. A manager that has just
+/// joined may have read an earlier incarnation from its log.
 async fn probe_fails(channel: &ManagerChannel, incarnation: u64) {
     loop {
         let mut control = channel.control();
@@ -197,7 +195,7 @@ async fn probe_fails(channel: &ManagerChannel, incarnation: u64) {
         match time::timeout(PROBE_INTERVAL, probe).await {
             Err(_) => return,
             Ok(Err(status)) if status.code() == Code::FailedPrecondition => return,
-            // Any other answer shows that the connection works.
+            // Any other response shows that the connection works.
             Ok(_) => time::sleep(PROBE_INTERVAL).await,
         }
     }

@@ -1,4 +1,4 @@
-//! Client for writes and reads, whichever manager leads.
+//! Client for reads and writes that works regardless of which manager is the leader.
 
 use std::{sync::Arc, time::Duration};
 
@@ -43,16 +43,16 @@ use crate::{
 
 type Metrics = openraft::RaftMetrics<RaftId, Member>;
 
-/// Timeout for a leader to be known; the API then answers that there is none.
+/// How long to wait for a leader before the API reports that there is none.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
-/// Interval before a command that was not proposed is tried again.
+/// Delay before retrying a command that wasn't proposed.
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 /// Timeout for this manager to apply the leader's entries.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(5);
-/// Timeout for the leader to carry out a command: longer than its own attempts.
+/// Timeout for the leader to execute a command. Longer than the leader's own timeouts.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(15);
-/// Largest total size of commands that are being sent to the leader. It is below the limit of the
-/// leader's server for one manager ([`waxseal_wire::limits::REQUEST_BYTES_PER_MANAGER`]).
+/// Maximum total size of the commands in flight to the leader. It is below the per-manager limit of
+/// the leader's server ([`waxseal_wire::limits::REQUEST_BYTES_PER_MANAGER`]).
 const MAX_IN_FLIGHT_BYTES: usize = 32 * 1024 * 1024;
 const _: () = assert!(
     MAX_IN_FLIGHT_BYTES < waxseal_wire::limits::REQUEST_BYTES_PER_MANAGER
@@ -72,7 +72,7 @@ pub(crate) struct LeaderClient {
     time: Arc<LeaderClock>,
 }
 
-/// Outcome of one attempt to carry out a command.
+/// Outcome of one attempt to execute a command.
 type Attempt = Result<Applied, Rejected>;
 
 impl LeaderClient {
@@ -95,7 +95,7 @@ impl LeaderClient {
         }
     }
 
-    /// A client whose manager leads but cannot write.
+    /// Creates a client whose manager is the leader but can't write.
     #[cfg(test)]
     pub(crate) fn ended(state: Arc<RwLock<State>>, clock: Arc<dyn Clock>) -> LeaderClient {
         let time = LeaderClock::new(clock, LeaderLease::new(), Arc::clone(&state));
@@ -111,28 +111,27 @@ impl LeaderClient {
         }
     }
 
-    /// Returns true if this manager leads, has applied every acknowledged command, and its clock
-    /// has not jumped.
+    /// Returns true if this manager is the leader, has applied every acknowledged command, and
+    /// hasn't seen its clock jump.
     pub(crate) fn leads(&self) -> bool {
         matches!(*self.leader.borrow(), Leader::Me { .. }) && self.time.is_steady()
     }
 
-    /// Timestamp for a command that is about to be proposed.
+    /// Returns the timestamp for a command that is about to be proposed.
     pub(crate) fn stamp(&self) -> ::time::OffsetDateTime {
         match self.leads() {
             true => self.time.stamp(),
-            // The leader replaces it with its own.
+            // The leader will replace this with its own timestamp.
             false => self.time.now(),
         }
     }
 
-    /// The clock.
     pub(crate) fn time(&self) -> &LeaderClock {
         &self.time
     }
 
-    /// Returns true if this manager leads and its state has every command acknowledged before the
-    /// call: no other manager can have acknowledged any.
+    /// Returns true if this manager is the leader and no other manager can have acknowledged a
+    /// command, so its state includes every command acknowledged before the call.
     pub(crate) fn holds_lease(&self) -> bool {
         self.leads() && self.raft_node.as_ref().is_none_or(RaftNode::has_lease)
     }
@@ -141,7 +140,7 @@ impl LeaderClient {
         Some(self.raft_node.as_ref()?.raft.metrics())
     }
 
-    /// Managers in the newest membership, sorted by node id, with their addresses.
+    /// Returns the managers in the latest membership, sorted by node ID.
     pub(crate) fn managers(&self) -> Vec<Member> {
         let Some(metrics) = self.metrics() else {
             return Vec::new();
@@ -155,7 +154,7 @@ impl LeaderClient {
             .collect()
     }
 
-    /// Completes when the managers differ from `known`.
+    /// Waits until the managers differ from `known`.
     pub(crate) async fn managers_changed(&self, known: &[Member]) {
         let Some(mut metrics) = self.metrics() else {
             return std::future::pending().await;
@@ -167,7 +166,7 @@ impl LeaderClient {
         }
     }
 
-    /// Makes an encoded command durable and applies it, also on this manager.
+    /// Makes an encoded command durable and waits for this manager to apply it too.
     pub(crate) async fn propose(&self, command: Wiped) -> Result<Applied, ProposeError> {
         let attempt = match self.leads() {
             true => self.propose_locally(command).await,
@@ -176,7 +175,7 @@ impl LeaderClient {
         match attempt {
             Ok(applied) => Ok(applied),
             Err(Rejected::Failed(error)) => Err(error),
-            // Rarely needed, and large as a future.
+            // Boxed, because this future is large and rarely needed.
             other => self.propose_until_done(other).await,
         }
     }
@@ -189,16 +188,16 @@ impl LeaderClient {
         self.proposer.propose(command).await
     }
 
-    /// The command with the current time as its timestamp.
+    /// Re-encodes a command with the current time as its timestamp.
     pub(crate) fn stamped(&self, command: &[u8]) -> Result<Wiped, CodecError> {
         let mut command = decode_command(command)?;
         command.time = Some(timestamp(self.stamp()));
         encode_command(&command)
     }
 
-    /// Proposes a command if this manager leads. Success means that the entry is durable.
+    /// Proposes a command if this manager is the leader. Success means that the entry is durable.
     pub(super) async fn propose_locally(&self, command: Wiped) -> Attempt {
-        // The others may not have noticed yet that the clock is wrong.
+        // The other managers may not have noticed yet that the clock is wrong.
         if !self.time.is_steady() {
             return Err(Rejected::NotProposed(command));
         }
@@ -207,7 +206,7 @@ impl LeaderClient {
             _ => self.proposer.propose(command).await,
         };
         match proposed {
-            // An entry that went to a removed file is not acknowledged, but it was applied.
+            // Don't acknowledge an entry written to a deleted file, even though it was applied.
             Ok(applied) => self.check_log().map(|()| applied).map_err(|error| {
                 let reason = format!("this change took effect but may not be durable: {error}");
                 Rejected::Failed(ProposeError::NoSpace { reason })
@@ -219,32 +218,33 @@ impl LeaderClient {
         }
     }
 
-    /// Checks that this manager's writes survive a restart.
+    /// Checks that this manager's writes will survive a restart.
     ///
     /// # Errors
-    /// [`ProposeError::NoSpace`] with the cause; another manager may be able to write.
+    /// Returns [`ProposeError::NoSpace`] with the cause. Another manager may still be able to
+    /// write.
     fn check_log(&self) -> Result<(), ProposeError> {
         let raft_node = self.raft_node.as_ref();
         match raft_node.and_then(|raft_node| raft_node.log.lost_file()) {
             None => Ok(()),
             Some(file) => Err(ProposeError::NoSpace {
                 reason: format!(
-                    "{}; do not restart it before you have run `waxseal status` there",
+                    "{}; run `waxseal status` on that manager before you restart it",
                     LogFull::Removed { file }
                 ),
             }),
         }
     }
 
-    /// Retries until the command took effect, was refused, or its outcome cannot be determined. It
-    /// is proposed again only if the earlier attempt certainly has no effect.
+    /// Retries until the command takes effect, is rejected, or has an undeterminable outcome. The
+    /// command is only proposed again if the previous attempt definitely had no effect.
     fn propose_until_done(&self, first: Attempt) -> BoxFuture<'_, Result<Applied, ProposeError>> {
         Box::pin(async move {
             let mut attempt = first;
             let mut until = Instant::now() + LEADER_TIMEOUT;
             // True if an earlier attempt may have taken effect.
             let mut repeated = false;
-            // The leader's reason for having no disk space, until another manager leads.
+            // The leader's out-of-space error, which is returned unless another manager takes over.
             let mut no_room = None;
             loop {
                 let command = match attempt {
@@ -291,7 +291,8 @@ impl LeaderClient {
                 };
                 attempt = match route {
                     LeaderRoute::Remote(leader) => self.propose_remotely(&leader, command).await,
-                    // The command may have waited, and its timestamp may come from a wrong clock.
+                    // Stamp the command again. It may have waited, or been stamped by a wrong
+                    // clock.
                     _ => match self.stamped(&command) {
                         Ok(command) => self.propose_locally(command).await,
                         Err(error) => return Err(error.into()),
@@ -304,11 +305,11 @@ impl LeaderClient {
         })
     }
 
-    /// The route to the leader, if it is known in time.
+    /// Returns the route to the leader, or `None` if no leader is known by `until`.
     async fn route_until(&self, until: Instant) -> Option<LeaderRoute> {
         let mut route = self.route.clone();
         let is_known = !matches!(*route.borrow(), LeaderRoute::Unknown);
-        // An election that cannot succeed is not awaited.
+        // Don't wait for an election that can't succeed.
         if Instant::now() >= until
             || (!is_known && self.raft_node.as_ref().is_some_and(RaftNode::cannot_elect))
         {
@@ -337,23 +338,20 @@ impl LeaderClient {
         let response = match leader.over.run_until_cancelled(asking).await {
             Some(Ok(Ok(response))) => response.into_inner(),
             Some(Ok(Err(status))) if is_refused_by_server(status.code()) => {
-                tracing::warn!(%status, "the leader refused a command");
+                tracing::warn!(%status, "the leader rejected a command");
                 return Err(Rejected::NotProposed(command));
             }
             _ => return Err(Rejected::Unknown(command)),
         };
         let outcome = wire_result::from_wire(response.outcome, command);
         if let Ok(_) | Err(Rejected::Failed(_)) = outcome {
-            // This manager's state should show the change, or the reason for the refusal.
+            // Wait until the local state shows the change, or the reason for the rejection.
             self.wait_applied(response.version).await;
         }
         outcome
     }
 
-    /// Returns once this manager's state has every command acknowledged before the call.
-    ///
-    /// # Errors
-    /// [`ReadError`].
+    /// Waits until this manager's state includes every command acknowledged before the call.
     pub(crate) async fn linearize(&self) -> Result<(), ReadError> {
         if self.holds_lease() {
             return Ok(());
@@ -385,10 +383,7 @@ impl LeaderClient {
         })
     }
 
-    /// The output of tasks, read through another manager that leads.
-    ///
-    /// # Errors
-    /// [`LogsError`].
+    /// Reads task logs through the leader, which must be another manager.
     pub(crate) async fn logs(
         &self,
         selector: LogSelector,
@@ -401,7 +396,7 @@ impl LeaderClient {
         }
     }
 
-    /// The version of the leader's state, if it answers.
+    /// Returns the version of the leader's state, or `None` if the leader doesn't respond.
     async fn ask_version(&self) -> Option<u64> {
         let LeaderRoute::Remote(leader) = self.route.borrow().clone() else {
             return None;
@@ -421,7 +416,7 @@ impl LeaderClient {
         }
     }
 
-    /// Waits until this manager's state has a version; returns false if it takes too long.
+    /// Waits until this manager's state reaches `version`. Returns false on timeout.
     async fn wait_applied(&self, version: u64) -> bool {
         let has = || self.state().version() >= version;
         if has() {
@@ -447,7 +442,7 @@ impl LeaderClient {
     }
 }
 
-/// Returns true for codes that are sent before a service sees the call, or in its place.
+/// Returns true for status codes that mean the call was rejected before it was processed.
 fn is_refused_by_server(code: Code) -> bool {
     matches!(
         code,

@@ -1,4 +1,4 @@
-//! The output of tasks, for a manager that is not the leader, to which nodes send it.
+//! Reads task logs on a follower. Nodes only send logs to the leader.
 
 use std::time::Duration;
 
@@ -15,25 +15,25 @@ use waxseal_wire::{
 
 use crate::log_broker::{LinesSender, LogLines, TooManyReaders};
 
-/// Reason why the output of tasks cannot be read.
+/// An error reading task logs.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum LogsError {
     /// There are too many readers.
     #[error(transparent)]
     TooManyReaders(#[from] TooManyReaders),
-    /// There is no leader, to which nodes send the output.
+    /// There is no leader to collect the logs from the nodes.
     #[error("the swarm does not have a leader")]
     NoLeader,
-    /// The leader refused.
-    #[error("the leader of the swarm sends no logs: {reason}")]
+    /// The leader rejected the request.
+    #[error("the swarm leader rejected the request for logs: {reason}")]
     Refused {
-        /// Text of the leader's answer.
+        /// The leader's error message.
         reason: String,
     },
 }
 
-/// Subscribes through the leader; the lines end with an error when it loses its role.
+/// Subscribes through the leader. The stream ends with an error if the leader loses its role.
 pub(super) async fn from(
     leader: std::sync::Arc<RemoteLeader>,
     selector: LogSelector,
@@ -65,7 +65,7 @@ pub(super) async fn from(
         let missing_nodes = tokio::select! {
             missing_nodes = pump(answers, &lines) => missing_nodes,
             () = leader.over.cancelled() => None,
-            // Dropping the stream tells the leader, which tells the nodes.
+            // Dropping the stream notifies the leader, which notifies the nodes.
             () = lines.batches.closed() => None,
         };
         if let Some(nodes) = missing_nodes {
@@ -78,8 +78,8 @@ pub(super) async fn from(
 /// Interval between attempts to find a new leader.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Continues followed output after a leader change, until the reader disconnects. When the lines
-/// end, `subscribe` is called with the options that resume them.
+/// Keeps following logs across leader changes until the reader disconnects. Whenever the stream
+/// ends, `subscribe` is called with options that resume it.
 pub(crate) fn across_leaders<S, F>(
     first: LogLines,
     options: LogSubscriptionOptions,
@@ -109,7 +109,7 @@ where
                 match subscribe(position.resume()).await {
                     Ok(lines) => break lines,
                     Err(error) => {
-                        tracing::debug!(%error, "waiting for a leader to continue the logs")
+                        tracing::debug!(%error, "waiting for a leader to resume the log stream")
                     }
                 }
             };
@@ -121,14 +121,14 @@ where
             () = sender.batches.closed() => {}
             () = stopped.cancelled() => {}
         }
-        // This reports the interruption, so the task must own the whole sender until now.
+        // Dropping the sender reports the interruption, so the task must own all of it until now.
         drop(sender);
     });
     receiver
 }
 
 /// Forwards the leader's lines. Returns the nodes whose output is missing, or `None` if the stream
-/// broke off.
+/// was interrupted.
 async fn pump(mut answers: Streaming<LogsResponse>, lines: &LinesSender) -> Option<Vec<String>> {
     while let Some(answer) = answers.message().await.ok()? {
         if !answer.messages.is_empty() {
@@ -186,7 +186,7 @@ mod tests {
         for expected in log.chunks(2) {
             assert_eq!(lines.next().await.unwrap().unwrap(), expected);
         }
-        // The subscription ends with its reader, even if no more lines arrive.
+        // The subscription ends when its reader is dropped, even if no more lines arrive.
         drop(lines);
         new_leader.batches.closed().await;
     }

@@ -1,5 +1,5 @@
-//! Forwarding to the leader: every manager accepts writes and reads; the leader carries out the
-//! writes and tells how recent a state must be for a read.
+//! Forwards requests to the leader. Every manager accepts reads and writes. The leader executes the
+//! writes and reports which state version a read has to wait for.
 
 mod connection;
 mod leader_client;

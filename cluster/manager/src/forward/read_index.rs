@@ -1,38 +1,38 @@
-//! The version that a state must have for a linearizable read.
+//! Determines the state version that a linearizable read has to wait for.
 
 use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
-/// Reason why a read might miss acknowledged commands.
+/// The reason why a read might miss acknowledged commands.
 #[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ReadError {
-    /// There was no leader in time.
+    /// No leader was found in time.
     #[error("the swarm does not have a leader")]
     NoLeader,
     /// This manager is too far behind the leader.
-    #[error("this manager has not caught up with the leader; try again, or ask another manager")]
+    #[error("this manager has not caught up with the leader; try again, or use another manager")]
     Behind,
 }
 
 /// Lets concurrent readers share one request to the leader.
 #[derive(Debug, Default)]
 pub(crate) struct SharedRequests {
-    /// The next request, not sent yet.
+    /// The next request, which hasn't been sent yet.
     next: Mutex<Option<Arc<SharedRequest>>>,
-    /// Held while a request is sent.
+    /// Held while a request is in flight.
     asking: tokio::sync::Mutex<()>,
 }
 
-/// One request and its answer, a version.
+/// A request and the version that it returned.
 #[derive(Debug, Default)]
 struct SharedRequest {
     answer: OnceLock<Option<u64>>,
 }
 
 impl SharedRequests {
-    /// The answer to a request that was sent after this call began; `None` if there was none.
-    /// Cancel-safe: if the sending reader is cancelled, a waiting one sends the request.
+    /// Returns the response to a request sent after this call began, or `None` if that request
+    /// failed. Cancel-safe: if the sending reader is canceled, a waiting reader sends the request.
     pub(crate) async fn ask(&self, question: impl Future<Output = Option<u64>>) -> Option<u64> {
         let round = Arc::clone(self.next().get_or_insert_default());
         let _asking = self.asking.lock().await;

@@ -1,4 +1,4 @@
-//! Verification of callers whose calls are relayed by another manager.
+//! Verifies callers whose calls are relayed by another manager.
 
 use std::sync::Arc;
 
@@ -22,13 +22,13 @@ impl CallerVerifier for RelayedCallerVerifier {
     ) -> Result<Option<NodeIdentity>, Status> {
         let RelayedCallerVerifier { core, tls } = self;
         let now = core.clock.now();
-        // 1. The relaying node must be a manager by its record, not only by its certificate.
+        // 1. The relaying node must be a manager according to its record, not just its certificate.
         core.read(|state| {
             authorize::check_manager(state, &core.cluster_id, now, relayer)?;
             authorize::check_incarnation(state, claim.incarnation)
         })?;
-        // 2. The caller's certificate is verified as in a handshake. The server and the services
-        //    check its role and bans in the node table, as for any caller.
+        // 2. Verify the caller's certificate as in a handshake. The server and the services check
+        //    its role and any bans against the node table, as they do for any caller.
         if claim.chain.is_empty() {
             return Ok(None);
         }
@@ -132,7 +132,7 @@ mod tests {
         let desk = Desk::new();
         let mut world = World::new();
         let worker = desk.credentials(CLUSTER, "w1", Role::Worker);
-        // Certificates whose role differs from the record, or without a record.
+        // Certificates whose role doesn't match the node record, or that have no record.
         let posing = desk.credentials(CLUSTER, "w1", Role::Manager);
         let nobody = desk.credentials(CLUSTER, "nobody", Role::Manager);
         let manager = desk.credentials(CLUSTER, "m1", Role::Manager);
@@ -145,7 +145,7 @@ mod tests {
         assert_eq!(verify(&verifier, &posing, None), refused);
         assert_eq!(verify(&verifier, &nobody, None), Err(Code::NotFound));
         assert_eq!(verify(&verifier, &manager, None), Ok(None));
-        // Demoted and removed managers may not relay, whatever their certificates say.
+        // Demoted and removed managers can't relay, regardless of their certificates.
         let demoted = desk.credentials(CLUSTER, "m2", Role::Manager);
         assert_eq!(verify(&verifier, &demoted, None), Ok(None));
         let run = |op| {
@@ -157,7 +157,7 @@ mod tests {
                 .apply(waxseal_cluster::objects::Command::new(test, now, op))
                 .unwrap();
         };
-        // Another manager that stays, so that this one can be removed.
+        // Add a second manager, so that this one can be removed.
         run(Op::ObserveNodes(ObserveNodes {
             nodes: vec![NodeObservation {
                 node_id: "m1".into(),
@@ -205,7 +205,7 @@ mod tests {
             verify(&verifier, &manager, Some(&elsewhere)),
             Err(Code::PermissionDenied)
         );
-        // The relaying manager gets a newer certificate, so that only the caller's is too old.
+        // Renew the relaying manager's certificate, so that only the caller's expires.
         desk.clock.advance(time::Duration::days(89));
         let manager = desk.credentials(CLUSTER, "m1", Role::Manager);
         assert!(verify(&verifier, &manager, Some(&own)).is_ok());

@@ -1,4 +1,4 @@
-//! The service through which managers call the leader.
+//! The service that managers use to call the leader.
 
 use std::{pin::Pin, sync::Arc};
 
@@ -21,7 +21,7 @@ use crate::{
     log_broker::IncompleteLogs,
 };
 
-/// Serves `Control`.
+/// The `Control` gRPC service.
 pub(crate) struct ControlService {
     pub(crate) core: Arc<Core>,
     pub(crate) raft_node: RaftNode,
@@ -29,7 +29,7 @@ pub(crate) struct ControlService {
 }
 
 impl ControlService {
-    /// Refuses callers that are not managers now, or are of another incarnation.
+    /// Rejects callers that aren't currently managers or that belong to another incarnation.
     fn check<T>(&self, request: &Request<T>, incarnation: u64) -> Result<(), Status> {
         authorize::manager(&self.core, request)?;
         self.core
@@ -38,7 +38,7 @@ impl ControlService {
 }
 
 fn not_leading() -> Status {
-    Status::unavailable("this manager does not lead the swarm")
+    Status::unavailable("this manager is not the swarm leader")
 }
 
 #[tonic::async_trait]
@@ -55,7 +55,7 @@ impl control_server::Control for ControlService {
         let encoded = self.core.leader_client.stamped(&encoded).map_err(|error| {
             Status::failed_precondition(format!("the command cannot be proposed: {error}"))
         })?;
-        // Notified before and after: the caller applies the command before it answers.
+        // Notify both before and after, because the caller applies the command before it responds.
         self.raft_node.commits.awaited();
         let outcome = self.core.leader_client.propose_locally(encoded).await;
         self.raft_node.commits.awaited();
@@ -70,7 +70,7 @@ impl control_server::Control for ControlService {
         request: Request<ReadIndexRequest>,
     ) -> Result<Response<ReadIndexResponse>, Status> {
         self.check(&request, request.get_ref().incarnation)?;
-        // Checked first: everything that the lease covers is applied by now.
+        // Check the lease first, so that everything it covers is applied when the version is read.
         if !self.core.leader_client.holds_lease() {
             return Err(not_leading());
         }
@@ -113,7 +113,7 @@ impl control_server::Control for ControlService {
             .linearize()
             .await
             .map_err(|error| Status::unavailable(error.to_string()))?;
-        // Checked again: the caller may have been demoted meanwhile.
+        // Check again, because the caller may have been demoted in the meantime.
         self.check(&request, 0)?;
         let sealing = Peer::of(&request)?.sealing()?;
         let (mut unlock_key, version) = self.core.read(|state| {

@@ -1,4 +1,4 @@
-//! Encoding of a command's outcome for the manager that forwarded the command.
+//! Encodes a command's outcome for the manager that forwarded it.
 
 use waxseal_cluster::{Applied, CodecError, Refusal, Wiped};
 use waxseal_wire::waxseal::{
@@ -7,7 +7,7 @@ use waxseal_wire::waxseal::{
 
 use crate::{consensus::proposer::Rejected, error::ProposeError};
 
-/// Kinds of objects that refusals can name.
+/// Object kinds that can appear in a rejection.
 const KINDS: [&str; 9] = [
     "cluster",
     "node",
@@ -49,7 +49,7 @@ pub(crate) fn to_wire(outcome: Result<Applied, Rejected>) -> Outcome {
     Outcome::Failure(Failure { kind, text })
 }
 
-/// Decodes the leader's answer to `command`. An answer that is not valid leaves the outcome unknown.
+/// Decodes the leader's response to `command`. An invalid response leaves the outcome unknown.
 pub(crate) fn from_wire(outcome: Option<Outcome>, command: Wiped) -> Result<Applied, Rejected> {
     let failure = match outcome {
         Some(Outcome::Applied(applied)) => {
@@ -74,12 +74,13 @@ pub(crate) fn from_wire(outcome: Option<Outcome>, command: Wiped) -> Result<Appl
             command,
             reason: failure.text,
         },
-        // This manager encoded it, so it was a valid command.
+        // This manager encoded the command, so it was valid when it was sent.
         Kind::Malformed => Rejected::Failed(CodecError::Malformed { what: "command" }.into()),
     })
 }
 
-/// Refusals that clients tell apart by more than their text have messages of their own.
+/// Encodes a rejection. Kinds that clients distinguish by more than their text get their own
+/// message.
 fn why(refusal: Refusal, text: String) -> Why {
     let object = |kind: &str, name| Object {
         kind: kind.to_owned(),
@@ -172,7 +173,7 @@ mod tests {
             },
         ] {
             let found = refusal_of(received(Rejected::Failed(refusal.clone().into())));
-            // Clients get one status for these.
+            // Clients get the same status for both of these.
             let expected = match refusal {
                 Refusal::InUse { .. } | Refusal::OnlyLabels => {
                     Refusal::invalid(refusal.to_string())

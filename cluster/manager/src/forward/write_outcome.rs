@@ -1,9 +1,9 @@
-//! Outcome of a command whose proposer got no answer.
+//! Determines the outcome of a command whose proposer never got a response.
 
 use waxseal_cluster::{State, decode_command, objects::command::Op, version_of};
 
-/// Outcome of a command, judged from a state that has every acknowledged command and everything
-/// that an earlier leader may have left behind.
+/// A command's outcome, inferred from a state that includes every acknowledged command and anything
+/// that a previous leader left behind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum WriteOutcome {
     /// The command took effect.
@@ -11,14 +11,14 @@ pub(crate) enum WriteOutcome {
         /// Version of the state at that time.
         version: u64,
     },
-    /// The command had no effect; it can be proposed again.
+    /// The command had no effect and can be proposed again.
     NotYet,
-    /// The state does not tell.
+    /// The outcome can't be determined from the state.
     Unclear,
 }
 
-/// Judges an encoded command. A created object is recognized by its id, which is used once; an
-/// update by the version that it was made for.
+/// Infers the outcome of an encoded command. A create is recognized by the object's unique ID, and
+/// an update by its expected version.
 pub(crate) fn resolve(state: &State, command: &[u8]) -> WriteOutcome {
     let Ok(Some(op)) = decode_command(command).map(|command| command.op) else {
         return WriteOutcome::Unclear;
@@ -26,7 +26,7 @@ pub(crate) fn resolve(state: &State, command: &[u8]) -> WriteOutcome {
     let done = WriteOutcome::Done {
         version: state.version(),
     };
-    // The versions of the objects that still exist.
+    // Look up an object's version, if the object still exists.
     let secret = |id: &str| Some(version_of(state.secret(id)?.meta.as_ref()));
     let config = |id: &str| Some(version_of(state.config(id)?.meta.as_ref()));
     let service = |id: &str| Some(version_of(state.service(id)?.meta.as_ref()));
@@ -34,7 +34,7 @@ pub(crate) fn resolve(state: &State, command: &[u8]) -> WriteOutcome {
     let created = |found: Option<u64>| found.map_or(WriteOutcome::NotYet, |_| done);
     let removed = |found: Option<u64>| found.map_or(done, |_| WriteOutcome::NotYet);
     let updated = |found: Option<u64>, expected: u64| match found {
-        // Of several equal updates one is applied; the others are out of sequence.
+        // Only one of several identical updates is applied. The others are out of sequence.
         Some(version) if expected != 0 && version == expected => WriteOutcome::NotYet,
         _ => WriteOutcome::Unclear,
     };

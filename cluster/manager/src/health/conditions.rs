@@ -1,7 +1,7 @@
-//! Problems with the managers' logs and disks, known to all managers.
+//! Shares problems with the managers' logs and disks among all managers.
 //!
-//! Each manager reports its own when it answers the leader or a candidate; the leader sends them to
-//! the others with its heartbeats. So an operator sees them on any manager.
+//! Each manager reports its own conditions when it responds to the leader or a candidate, and the
+//! leader passes them on in its heartbeats. That way, an operator can see them on any manager.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,35 +15,36 @@ use waxseal_wire::waxseal::{RaftCondition, raft_condition::Kind};
 
 use crate::consensus::RaftId;
 
-/// Largest number of conditions accepted from one member.
+/// Maximum number of conditions accepted from one member.
 const MAX_PER_MEMBER: usize = 8;
-/// Largest number of conditions accepted from a leader.
+/// Maximum number of conditions accepted from a leader.
 const MAX_CONDITIONS: usize = 128;
 
-/// Conditions not repeated within this time are over: leaders send heartbeats, and managers without
-/// one ask for votes, several times a second.
+/// A condition expires unless it is repeated within this time. Leaders send heartbeats, and
+/// managers without a leader request votes, several times per second.
 const CONDITION_LIFETIME: Duration = Duration::from_secs(10);
 
 /// A problem with a member's log or disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Condition {
-    /// It lacks entries that it had confirmed, up to this index.
+    /// The member is missing entries up to this index that it had acknowledged.
     RolledBack(u64),
-    /// Its directory is a copy that may lack confirmed entries; the members have not answered yet.
+    /// The directory is a copy that may lack acknowledged entries, and the others haven't
+    /// responded.
     Unverified,
-    /// It has committed entries, up to this index, that the others lack.
+    /// The member has committed entries up to this index that the others are missing.
     Diverged(u64),
-    /// Its disk has no space for commands.
+    /// The disk has no space for commands.
     DiskFull,
-    /// It cannot create new files.
+    /// New files can't be created.
     DiskFails,
-    /// Files of its log were removed or replaced while it ran.
+    /// Log files were removed or replaced while the member was running.
     LogRemoved,
-    /// This member reported that the swarm was re-created there, with `--force-new-cluster`.
+    /// The given member reported that it re-created the swarm with `--force-new-cluster`.
     Recreated(RaftId),
 }
 
-/// Shared by everything that detects or reports conditions. Clones share the state.
+/// The known conditions of all members. Cloning shares the state.
 #[derive(Clone, Debug)]
 pub(crate) struct Conditions(Arc<Mutex<Known>>);
 
@@ -51,14 +52,14 @@ pub(crate) struct Conditions(Arc<Mutex<Known>>);
 struct Known {
     me: RaftId,
     of: BTreeMap<RaftId, BTreeSet<Condition>>,
-    /// Entries that members confirmed while this manager led.
+    /// The last entry that each member acknowledged while this manager was the leader.
     confirmed: BTreeMap<RaftId, LogId<RaftId>>,
-    /// Members that created a swarm of their own while the others had a leader, as recorded: no
-    /// reason to stop.
+    /// Members recorded as having created their own swarm while the others had a leader. They are
+    /// not a reason to stop.
     parted: BTreeSet<RaftId>,
-    /// The node that leads the former swarm, and when it was last heard.
+    /// The leader of the previous swarm and the time of its last call.
     former_leader: Option<(String, Instant)>,
-    /// Time of the last refusal by a member.
+    /// Time of the last rejection by a member.
     refused: Option<Instant>,
 }
 
@@ -74,7 +75,7 @@ impl Conditions {
         })))
     }
 
-    /// Adds a condition of this manager.
+    /// Sets a condition on this manager.
     pub(crate) fn begin(&self, condition: Condition) {
         let mut known = self.0.lock();
         let me = known.me;
@@ -83,7 +84,7 @@ impl Conditions {
         own.insert(condition);
     }
 
-    /// Ends the conditions of this manager for which `is_over` returns true.
+    /// Clears this manager's conditions for which `is_over` returns true.
     pub(crate) fn end(&self, is_over: impl Fn(&Condition) -> bool) {
         let mut known = self.0.lock();
         let me = known.me;
@@ -92,14 +93,14 @@ impl Conditions {
         }
     }
 
-    /// Returns true if `is_so` holds for a condition of this manager.
+    /// Returns true if any of this manager's conditions matches `is_so`.
     pub(crate) fn has(&self, is_so: impl Fn(&Condition) -> bool) -> bool {
         let known = self.0.lock();
         let own = known.of.get(&known.me);
         own.is_some_and(|own| own.iter().any(is_so))
     }
 
-    /// Sets the recorded members that created a swarm of their own while the others continued.
+    /// Sets the members recorded as having split off while the others kept running.
     pub(crate) fn set_parted(&self, parted: BTreeSet<RaftId>) {
         self.0.lock().parted = parted;
     }
@@ -108,13 +109,13 @@ impl Conditions {
         !self.0.lock().parted.is_empty()
     }
 
-    /// Returns true if a member re-created the swarm and the others did not continue meanwhile.
+    /// Returns true if a member re-created the swarm and the others didn't keep running without it.
     pub(crate) fn was_recreated(&self) -> bool {
         let parted = self.0.lock().parted.clone();
         self.has(|condition| matches!(condition, Condition::Recreated(by) if !parted.contains(by)))
     }
 
-    /// Members that created a swarm of their own and are not recorded yet.
+    /// Returns the members that created their own swarm but aren't recorded yet.
     pub(crate) fn unrecorded(&self) -> BTreeSet<RaftId> {
         let parted = self.0.lock().parted.clone();
         let all = self.all().into_iter();
@@ -125,31 +126,30 @@ impl Conditions {
         .collect()
     }
 
-    /// Records a call from a leader of the swarm as it was before this manager re-created it.
+    /// Records a call from the leader of the swarm that existed before this manager re-created it.
     pub(crate) fn record_former_leader(&self, node_id: &str) {
         self.0.lock().former_leader = Some((node_id.to_owned(), Instant::now()));
     }
 
-    /// The node that leads the former swarm now.
+    /// Returns the node ID of the previous swarm's leader if it called recently.
     pub(crate) fn former_leader(&self) -> Option<String> {
         let known = self.0.lock();
         let (node_id, at) = known.former_leader.as_ref()?;
         (at.elapsed() < CONDITION_LIFETIME).then(|| node_id.clone())
     }
 
-    /// Records that a member refuses this manager, which was removed or whose certificate was
+    /// Records that a member rejected this manager because it was removed or its certificate was
     /// revoked.
     pub(crate) fn record_refusal(&self) {
         self.0.lock().refused = Some(Instant::now());
     }
 
-    /// Returns true if members refuse this manager now.
+    /// Returns true if a member has rejected this manager recently.
     pub(crate) fn is_refused(&self) -> bool {
         let refused = self.0.lock().refused;
         refused.is_some_and(|at| at.elapsed() < CONDITION_LIFETIME)
     }
 
-    /// All known conditions, by member.
     pub(crate) fn all(&self) -> Vec<(RaftId, Condition)> {
         let known = self.0.lock();
         let all = known.of.iter();
@@ -157,7 +157,7 @@ impl Conditions {
             .collect()
     }
 
-    /// Members that do not know which entries they lack.
+    /// Returns the members that haven't determined which entries they are missing.
     pub(crate) fn unverified(&self) -> BTreeSet<RaftId> {
         let all = self.all().into_iter();
         all.filter(|(_, condition)| *condition == Condition::Unverified)
@@ -165,8 +165,8 @@ impl Conditions {
             .collect()
     }
 
-    /// Records the conditions that a member reports of itself. Those that this manager detected
-    /// stay.
+    /// Records the conditions that a member reports about itself. Conditions that this manager
+    /// detected are kept.
     pub(crate) fn record_own(&self, member: RaftId, conditions: &[RaftCondition]) {
         let mut known = self.0.lock();
         if member == known.me {
@@ -182,7 +182,7 @@ impl Conditions {
         );
     }
 
-    /// Records the conditions of others that a leader reports.
+    /// Records the conditions that a leader reports about other members.
     pub(crate) fn record_others(&self, conditions: &[RaftCondition]) {
         let mut known = self.0.lock();
         let me = known.me;
@@ -200,7 +200,7 @@ impl Conditions {
         }
     }
 
-    /// Conditions of this manager, for the others.
+    /// Returns this manager's conditions for reporting to the others.
     pub(crate) fn own_report(&self) -> Vec<RaftCondition> {
         let me = self.0.lock().me;
         let mut all = self.full_report();
@@ -208,7 +208,7 @@ impl Conditions {
         all
     }
 
-    /// Conditions that a leader reports.
+    /// Returns all conditions for the leader's heartbeat.
     pub(crate) fn full_report(&self) -> Vec<RaftCondition> {
         let all = self.all().into_iter();
         all.map(|(raft_id, condition)| condition_out(raft_id, condition))
@@ -227,13 +227,13 @@ impl Conditions {
         }
     }
 
-    /// The last entry that a member confirmed to this manager.
+    /// Returns the last entry that a member acknowledged to this manager.
     pub(crate) fn confirmed_by(&self, member: RaftId) -> Option<LogId<RaftId>> {
         self.0.lock().confirmed.get(&member).copied()
     }
 
-    /// Records that a member lacks entries up to `upto`, which it had confirmed: its disk was
-    /// restored from an older copy. The engine sends them again.
+    /// Records that a member is missing acknowledged entries up to `upto` because its disk was
+    /// restored from an older copy. openraft sends the entries again.
     pub(crate) fn report_rolled_back(&self, member: RaftId, upto: LogId<RaftId>) {
         let mut known = self.0.lock();
         let some = known.of.entry(member).or_default();
@@ -241,7 +241,6 @@ impl Conditions {
         some.insert(Condition::RolledBack(upto.index));
     }
 
-    /// Drops all members but these.
     pub(crate) fn retain(&self, members: &[RaftId]) {
         let mut known = self.0.lock();
         let me = known.me;
@@ -263,7 +262,7 @@ fn same_kind(one: &Condition, other: &Condition) -> bool {
     std::mem::discriminant(one) == std::mem::discriminant(other)
 }
 
-/// Decodes a condition; `None` if this binary does not know it.
+/// Decodes a condition. Returns `None` if this binary doesn't recognize it.
 fn condition_in(reported: &RaftCondition) -> Option<Condition> {
     match reported.kind() {
         Kind::None => None,
@@ -328,7 +327,7 @@ mod tests {
         let (leader, follower) = (Conditions::new(1), Conditions::new(2));
         follower.begin(Condition::Recreated(3));
         assert!(follower.was_recreated());
-        // The leader learns it, and records that it continued.
+        // The leader learns about this and records that the manager continued with it.
         leader.record_own(2, &follower.own_report());
         assert_eq!(leader.unrecorded(), BTreeSet::from([3]));
         for known in [&leader, &follower] {

@@ -1,4 +1,4 @@
-//! Measurements of a manager, for monitoring.
+//! Manager metrics.
 
 use std::sync::Arc;
 
@@ -8,29 +8,29 @@ use crate::{
     consensus::node::RaftNode, context::Core, health::timings::Timings, leader::LeaderSlot,
 };
 
-/// Measurements of a manager.
+/// A snapshot of a manager's metrics.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Measured {
-    /// The term of the Raft group.
+    /// The current Raft term.
     pub term: u64,
-    /// The last entry of the log.
+    /// Index of the last log entry.
     pub last_log_index: u64,
-    /// The last entry that is applied.
+    /// Index of the last applied entry.
     pub applied_index: u64,
-    /// The last entry in the newest snapshot.
+    /// Index of the last entry in the latest snapshot.
     pub snapshot_index: u64,
-    /// Sealed bytes of the log on disk.
+    /// Size of the sealed log on disk.
     pub log_bytes: u64,
-    /// Bytes of the newest snapshot on disk.
+    /// Size of the latest snapshot on disk.
     pub snapshot_bytes: u64,
-    /// Sealed bytes written to the log since the start.
+    /// Sealed bytes written to the log since startup.
     pub written_bytes: u64,
-    /// True if the disk has space for any command.
+    /// True if the disk has space for a command of the maximum size.
     pub has_room: bool,
-    /// Number of nodes with a session, on the leader.
+    /// Number of nodes with a session. Only set on the leader.
     pub sessions: Option<usize>,
-    /// Duration of each write to the disk, including the sync.
+    /// Duration of each disk write, including the sync.
     pub syncs: Arc<Durations>,
     /// Other durations.
     pub timings: Arc<Timings>,

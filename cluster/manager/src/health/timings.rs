@@ -6,26 +6,26 @@ use waxseal_raft_store::Durations;
 /// Durations measured since the manager started.
 #[derive(Debug, Default)]
 pub struct Timings {
-    /// From a command's arrival until its outcome was known here.
+    /// Time from a command's arrival until this manager has its outcome.
     pub commands: Durations,
-    /// From an entry's proposal until it was applied; on the leader.
+    /// Time from proposing an entry to applying it. Only measured on the leader.
     pub entries: Durations,
-    /// Applying an entry.
+    /// Time to apply an entry.
     pub applying: Durations,
-    /// Time for which the state was locked to apply a command.
+    /// Time that the state is locked to apply a command.
     pub locked: Durations,
-    /// Time that a reader held the state, including the wait for it.
+    /// Time that a reader spends waiting for and holding the state lock.
     pub reads: Durations,
-    /// The same without the wait.
+    /// Time that a reader holds the state lock, excluding the wait.
     pub lookups: Durations,
-    /// Writing a snapshot.
+    /// Time to write a snapshot.
     pub snapshots: Durations,
-    /// From a task's creation until it ran; on the leader.
+    /// Time from a task's creation until it is running. Only measured on the leader.
     pub task_starts: Durations,
 }
 
 impl Timings {
-    /// Records the tasks that began to run.
+    /// Records the startup time of tasks that just started running.
     pub(crate) fn note_started(&self, record: &ChangeRecord) {
         for change in &record.changes {
             let Change::Task {
@@ -44,7 +44,7 @@ impl Timings {
             }
             let created = new.meta.as_ref().and_then(|meta| meta.created_at.as_ref());
             if let Some(created) = created.and_then(date_time) {
-                // Timestamps of commands never decrease.
+                // Command timestamps never decrease.
                 let took = (record.time - created).try_into().unwrap_or_default();
                 self.task_starts.note(took);
             }

@@ -1,9 +1,9 @@
-//! The time during which this manager could hear its nodes.
+//! Measures the time during which this manager was able to receive heartbeats.
 //!
-//! A paused process (SIGSTOP, a debugger, swapping, a sleeping host) receives no heartbeats while
-//! the clock runs on, and would blame the nodes for its own silence. So the silence of a node is
-//! measured in the time that this process ran, and a node last heard before a pause gets the time
-//! that nodes have to find a new leader.
+//! A paused process (SIGSTOP, a debugger, swapping, or a suspended host) receives no heartbeats
+//! while the clock keeps running, and would wrongly mark its nodes as down. So a node's silence is
+//! measured only while this process is running. A node that was last heard from before a pause gets
+//! as much time as nodes get to find a new leader.
 
 use std::{
     fs,
@@ -14,14 +14,13 @@ use parking_lot::Mutex;
 use tokio::time;
 use tokio_util::sync::CancellationToken;
 
-/// Interval between checks of the clocks.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// A gap this long between checks means that the process was paused.
 const PAUSE_THRESHOLD: Duration = Duration::from_secs(2);
 /// Pauses longer than this are logged.
 const LOGGED_PAUSE: Duration = Duration::from_secs(5);
 
-/// The time that this process ran, without its pauses.
+/// A clock that only advances while this process is running.
 #[derive(Debug)]
 pub(crate) struct Attendance(Mutex<State>);
 
@@ -29,7 +28,7 @@ pub(crate) struct Attendance(Mutex<State>);
 struct State {
     attended: Duration,
     looked: Instant,
-    /// Time of the latest pause, in terms of `attended`.
+    /// The value of `attended` at the latest pause.
     paused_at: Option<Duration>,
 }
 
@@ -42,12 +41,12 @@ impl Attendance {
         }))
     }
 
-    /// Time that this process has run since the attendance began.
+    /// Returns how long this process has run since the clock was created, excluding pauses.
     pub(crate) fn now(&self) -> Duration {
         self.at(Instant::now())
     }
 
-    /// The first caller after a pause detects it, so that nothing is decided before.
+    /// Advances the clock. The first caller after a pause detects it, before any decision is made.
     fn at(&self, now: Instant) -> Duration {
         let mut state = self.0.lock();
         let passed = now.saturating_duration_since(state.looked);
@@ -57,7 +56,7 @@ impl Attendance {
             return state.attended;
         }
         state.paused_at = Some(state.attended);
-        // Whatever comes after the pause is later.
+        // Make sure that times after the pause compare as later.
         state.attended += CHECK_INTERVAL;
         let attended = state.attended;
         drop(state);
@@ -65,13 +64,13 @@ impl Attendance {
         attended
     }
 
-    /// Returns true if there was a pause since `then`, a time from [`Attendance::now`].
+    /// Returns true if there has been a pause since `then`, a value from [`Attendance::now`].
     pub(crate) fn was_interrupted_since(&self, then: Duration) -> bool {
         let paused_at = self.0.lock().paused_at;
         paused_at.is_some_and(|paused_at| paused_at >= then)
     }
 
-    /// Records that the host slept; the clock of [`Instant`] stops during sleep.
+    /// Records that the host was suspended. [`Instant`] doesn't advance during suspend.
     fn slept(&self, slept: Duration) {
         let mut state = self.0.lock();
         state.paused_at = Some(state.attended);
@@ -79,7 +78,7 @@ impl Attendance {
         tell(slept);
     }
 
-    /// Checks the clocks until `stopped`.
+    /// Watches for pauses until `stopped` is canceled.
     pub(crate) async fn keep(&self, stopped: CancellationToken) {
         let keeping = async {
             let mut before = (uptime(), Instant::now());
@@ -103,17 +102,17 @@ impl Attendance {
 
 fn tell(pause: Duration) {
     if pause < LOGGED_PAUSE {
-        tracing::debug!(?pause, "this manager did not run for a moment");
+        tracing::debug!(?pause, "this manager was paused briefly");
         return;
     }
     tracing::warn!(
         seconds = pause.as_secs(),
-        "this manager did not run for a while: its process was stopped, or the host slept or was \
-         overloaded; nodes have time to find it again"
+        "this manager was paused because its process was stopped or the host was suspended or \
+         overloaded; nodes get extra time to reconnect"
     );
 }
 
-/// Time since the host started, including sleep.
+/// Returns the time since the host booted, including time spent suspended.
 fn uptime() -> Option<Duration> {
     let text = fs::read_to_string("/proc/uptime").ok()?;
     let seconds = text.split_whitespace().next()?.parse().ok()?;

@@ -1,5 +1,6 @@
-//! Unlocks managers that restarted: each gets the managers' half of what opens its unlock key, if its
-//! machine proves itself, no other process runs as the node, and the policy allows it.
+//! Unlocks managers after a restart. A manager gets the cluster's half of the secret that opens its
+//! unlock key if its machine proves its identity, no other process is running as the node, and the
+//! policy allows it.
 
 use std::{
     net::IpAddr,
@@ -20,15 +21,15 @@ use waxseal_wire::{
 
 use crate::{ca::Refusals, context::Core, dispatcher::Sessions, error::propose_status};
 
-/// Within this time a new leader has a session with each node that runs.
+/// Time for a new leader to establish a session with every running node.
 const SETTLING_TIME: Duration = Duration::from_secs(8);
 
-/// Serves `Machines`, on the leader.
+/// The `Machines` gRPC service, which runs on the leader.
 pub(crate) struct Machines {
     core: Arc<Core>,
     sessions: Arc<Sessions>,
     refusals: Refusals,
-    /// Since when this manager leads.
+    /// When this manager became the leader.
     since: Instant,
 }
 
@@ -42,26 +43,28 @@ impl Machines {
         }
     }
 
-    /// Checks that the caller has the machine's key, on this connection and hardware.
+    /// Checks that the caller proved possession of the machine key for this connection and
+    /// hardware.
     fn check_proof(&self, peer: &Peer, request: &UnlockMachineRequest) -> Result<Vec<u8>, Status> {
         let binding = peer.binding.as_ref().ok_or_else(|| {
-            Status::failed_precondition("a machine proves itself over TLS 1.3 only")
+            Status::failed_precondition("a machine can only prove its identity over TLS 1.3")
         })?;
-        // The secret stays in the state.
+        // Don't copy the secret out of the state.
         let known = self.core.read(|state| {
             let machine = state.node(&request.node_id)?.machine.as_ref()?;
             Some((machine.public_key.clone(), machine.hardware.clone()))
         });
         let unknown = || {
             Status::permission_denied(
-                "this machine is not on record as that of a manager, or managers do not unlock \
-                 each other; `waxseal unlock-key peers` on an unlocked one shows the policy",
+                "this machine is not enrolled as a manager, or managers are not allowed to unlock \
+                 each other; run `waxseal unlock-key peers` on an unlocked manager to see the \
+                 policy",
             )
         };
         let (public_key, hardware) = known.ok_or_else(unknown)?;
         if hardware != request.hardware {
             return Err(Status::permission_denied(
-                "this is other hardware than that on which the manager ran",
+                "this hardware differs from the hardware that the manager ran on",
             ));
         }
         let statement = MachineStatement {
@@ -81,13 +84,13 @@ impl Machines {
         Ok(public_key)
     }
 
-    /// Refuses while a process runs as this node, as the caller is a copy then.
+    /// Fails while another process is running as this node, because the caller must then be a copy.
     fn check_absent(&self, node_id: &str) -> Result<(), Status> {
         let session = self.sessions.of_node(node_id);
         if session.is_some_and(|session| session.is_alive()) {
             return Err(Status::already_exists(
-                "this node runs elsewhere, or its end was not noticed yet; it is unlocked once that \
-                 one is gone",
+                "this node is running elsewhere, or its shutdown has not been detected yet; it \
+                 will be unlocked once the other instance is gone",
             ));
         }
         let is_down = self.core.read(|state| {
@@ -98,7 +101,7 @@ impl Machines {
         match is_down || self.since.elapsed() >= SETTLING_TIME {
             true => Ok(()),
             false => Err(Status::unavailable(
-                "a new leader does not know yet which nodes run; try again",
+                "the new leader has not yet determined which nodes are running; try again",
             )),
         }
     }
@@ -108,7 +111,7 @@ impl Machines {
         self.check_absent(&request.node_id)?;
         let node_id = request.node_id;
         let addr = peer.address.ip().to_canonical().to_string();
-        // The policy counts when a majority of the managers has this on record.
+        // The policy is enforced when a majority of managers commit this command.
         let op = Op::UnlockMachine(UnlockMachine {
             node_id: node_id.clone(),
             public_key: public_key.clone(),
@@ -122,9 +125,9 @@ impl Machines {
             machine.filter(is_its).map(|machine| machine.secret.clone())
         });
         let secret = secret.ok_or_else(|| {
-            Status::aborted("the record of this machine changed meanwhile; try again")
+            Status::aborted("this machine's record changed during the request; try again")
         })?;
-        tracing::warn!(node = %node_id, %addr, "a locked manager was unlocked by the others");
+        tracing::warn!(node = %node_id, %addr, "a locked manager was unlocked by its peers");
         Ok(secret)
     }
 }
@@ -139,7 +142,7 @@ impl machines_server::Machines for Machines {
         let address: IpAddr = peer.address.ip();
         if let Some(wait) = self.refusals.wait(address, Instant::now()) {
             return Err(Status::resource_exhausted(format!(
-                "too many refused machines from {address}; try again in {} ms",
+                "too many rejected unlock requests from {address}; try again in {} ms",
                 wait.as_millis()
             )));
         }
@@ -148,7 +151,7 @@ impl machines_server::Machines for Machines {
         match Machines::unlock(self, &peer, request).await {
             Ok(secret) => Ok(Response::new(UnlockMachineResponse { secret })),
             Err(status) => {
-                // The others are over soon, and the caller asks again.
+                // Don't rate-limit other errors. They are temporary, and the caller retries.
                 if matches!(
                     status.code(),
                     Code::PermissionDenied | Code::FailedPrecondition
@@ -156,7 +159,7 @@ impl machines_server::Machines for Machines {
                     self.refusals.note(address, Instant::now());
                 }
                 let reason = status.message();
-                tracing::info!(%node, %address, %reason, "a locked manager is not unlocked");
+                tracing::info!(%node, %address, %reason, "rejected an unlock request from a locked manager");
                 Err(status)
             }
         }

@@ -1,9 +1,8 @@
-//! The leader's services for nodes, their sessions, and its control loops.
+//! The leader's node services, sessions, and control loops.
 //!
-//! They start when this manager becomes leader and has applied every acknowledged command, and end
-//! when it loses the role. The services are reached through a [`LeaderSlot`], which is empty while
-//! another manager leads.
-//! another manager leads.
+//! They start once this manager is the leader and has applied every acknowledged command, and stop
+//! when it loses leadership. The services are reached through a [`LeaderSlot`], which is empty
+//! while another manager is the leader.
 
 pub(crate) mod attendance;
 mod machines;
@@ -49,10 +48,10 @@ use crate::{
 
 /// Interval between attempts to start the leader's tasks.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// Timeout for the leader's tasks to end.
+/// Timeout for the leader's tasks to stop.
 const END_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Services and tasks of a manager that leads.
+/// The services and tasks that run while this manager is the leader.
 pub(crate) struct ActiveLeader {
     pub(crate) subscriptions: Arc<Subscriptions>,
     pub(crate) ca: Arc<Ca>,
@@ -63,18 +62,18 @@ pub(crate) struct ActiveLeader {
     _stop: DropGuard,
 }
 
-/// The [`ActiveLeader`] of this manager, if it leads.
+/// Holds the [`ActiveLeader`] while this manager is the leader.
 #[derive(Clone, Default)]
 pub(crate) struct LeaderSlot(Arc<ArcSwapOption<ActiveLeader>>);
 
 impl LeaderSlot {
-    /// Services and tasks of this leader; `None` if this manager does not lead.
+    /// Returns the leader's services and tasks, or `None` if this manager isn't the leader.
     pub(crate) fn leading(&self) -> Option<Arc<ActiveLeader>> {
         self.0.load_full()
     }
 
-    /// Forwards calls to a leader's service; if this manager does not lead, answers that there is no
-    /// leader.
+    /// Routes calls to one of the leader's services. If this manager isn't the leader, responds
+    /// that there is no leader.
     pub(crate) async fn serve(self, request: Request) -> Result<Response<Body>, Infallible> {
         let Some(routes) = self.leading().map(|leading| leading.routes.clone()) else {
             let status = Status::unavailable("the swarm does not have a leader; try again");
@@ -84,25 +83,25 @@ impl LeaderSlot {
     }
 }
 
-/// Everything that is needed to start an [`ActiveLeader`].
+/// The dependencies needed to start an [`ActiveLeader`].
 #[derive(Clone)]
 pub(crate) struct LeaderTasks {
     pub(crate) core: Arc<Core>,
     pub(crate) raft_node: RaftNode,
     pub(crate) connections: Connections,
     pub(crate) changes: broadcast::Sender<ChangeRecord>,
-    /// This manager's identity, for an external CA.
+    /// This manager's identity, used to authenticate to an external CA.
     pub(crate) tls: Arc<LiveTls>,
     pub(crate) certificate_expiry: Option<CertificateExpiry>,
     pub(crate) slot: LeaderSlot,
-    /// Ends the leader's tasks for good.
+    /// Stops the leader's tasks permanently.
     pub(crate) stopped: CancellationToken,
-    /// Reports that the leader's tasks could not start.
+    /// Reports why the leader's tasks couldn't start.
     pub(crate) trouble: watch::Sender<Option<Arc<IssuerError>>>,
 }
 
 impl LeaderTasks {
-    /// Runs the leader's tasks whenever this manager leads, until it stops.
+    /// Runs the leader's tasks whenever this manager is the leader, until the manager stops.
     pub(crate) async fn run(self) {
         let mut leader = self.raft_node.leader();
         let stopped = self.stopped.clone();
@@ -115,7 +114,7 @@ impl LeaderTasks {
             match self.begin() {
                 Ok(leading) => self.serve(leading, &mut leader, &term).await,
                 Err(error) => {
-                    tracing::error!(%error, "this manager cannot lead; another is to");
+                    tracing::error!(%error, "this manager cannot act as leader; transferring leadership");
                     self.trouble.send_replace(Some(Arc::new(error)));
                     // There may be no other manager.
                     let _ = self.raft_node.transfer_leadership(None).await;
@@ -153,7 +152,7 @@ impl LeaderTasks {
             _ = leader.wait_for(|leader| leader != term) => {}
             () = self.stopped.cancelled() => {}
         }
-        // 1. New calls no longer reach the services. 2. Running ones end.
+        // Stop routing new calls to the services, then cancel the calls in progress.
         self.slot.0.store(None);
         leading.stopped.cancel();
         leading.tasks.close();
@@ -161,9 +160,9 @@ impl LeaderTasks {
             .await
             .is_err()
         {
-            tracing::warn!("parts of a leadership did not end in time");
+            tracing::warn!("some leader tasks did not stop in time");
         }
-        tracing::info!(node = %self.core.node_id, "leads no more");
+        tracing::info!(node = %self.core.node_id, "no longer the leader");
     }
 
     fn begin(&self) -> Result<ActiveLeader, IssuerError> {
@@ -232,7 +231,7 @@ impl LeaderTasks {
     }
 }
 
-/// Services that nodes call.
+/// Builds the routes for the services that nodes call.
 fn routes(loops: &Loops, tasks: &TaskTracker) -> Routes {
     let Loops {
         core,

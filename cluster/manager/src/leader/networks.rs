@@ -1,5 +1,5 @@
-//! The leader's loop for overlay networks: it starts them once all managers can, and rotates their
-//! keys.
+//! The leader's loop that enables overlay networks once all managers support them, and rotates
+//! their keys.
 
 use std::{sync::Arc, time::Duration};
 
@@ -14,29 +14,28 @@ use waxseal_cluster::{
 
 use crate::{context::Core, error::ProposeError};
 
-/// Interval between checks.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
-/// Interval after a command failed.
+/// Delay before retrying a failed command.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Everything that the loop uses.
+/// The overlay network loop.
 pub(crate) struct Networks {
     pub(crate) core: Arc<Core>,
-    /// Signals that the cluster object or a node changed.
+    /// Notified when the cluster object or a node changes.
     pub(crate) due: Arc<Notify>,
-    /// Signals that this manager no longer leads.
+    /// Canceled when this manager loses leadership.
     pub(crate) stopped: CancellationToken,
 }
 
 impl Networks {
-    /// Runs until this manager no longer leads.
+    /// Runs until this manager loses leadership.
     pub(crate) async fn run(self) {
         let keep = async {
             loop {
                 let pause = match self.settle().await {
                     Ok(()) => CHECK_INTERVAL,
                     Err(error) => {
-                        tracing::debug!(%error, "a change of network keys failed; it is tried again");
+                        tracing::debug!(%error, "failed to update the network keys; retrying");
                         RETRY_INTERVAL
                     }
                 };
@@ -61,7 +60,7 @@ impl Networks {
             }
         };
         let Some(op) = op else {
-            tracing::error!("the system gave no random bytes for network keys");
+            tracing::error!("failed to get random bytes for the network keys");
             return Ok(());
         };
         self.core.propose_as("networks", op).await.map(drop)
@@ -87,13 +86,13 @@ fn due(state: &State, now: time::OffsetDateTime) -> Due {
     }
 }
 
-/// `None` if the system provides no random bytes.
+/// Builds the command that enables networks. Returns `None` if random bytes aren't available.
 fn start_networks() -> Option<Op> {
     let keys = random_keys::<6>()?;
     let mut start = [0; 4];
     getrandom::fill(&mut start).ok()?;
-    // Counters of another cluster that an engine was in should differ. Rotations count on from the
-    // clock's seconds, which are larger.
+    // Start at a random value so that the counters differ from any cluster that an engine was in
+    // before. Rotations continue from the clock's seconds, which are larger.
     let first = 1 + u64::from(u32::from_le_bytes(start) >> 2);
     let keys = keys.into_iter().zip(first..);
     let mut keys = keys.map(|(key, lamport_time)| NetworkKey { key, lamport_time });
@@ -107,7 +106,7 @@ fn start_networks() -> Option<Op> {
     }))
 }
 
-/// `None` if the system provides no random bytes.
+/// Returns `None` if random bytes aren't available.
 fn random_keys<const COUNT: usize>() -> Option<[Vec<u8>; COUNT]> {
     let mut keys = [const { Vec::new() }; COUNT];
     for key in &mut keys {

@@ -1,4 +1,4 @@
-//! Control loops that run the plans and inform the services of changes.
+//! Control loops that run the plans and notify the services of changes.
 
 use std::{
     sync::Arc,
@@ -28,21 +28,21 @@ use crate::{
     log_broker::Subscriptions,
 };
 
-/// Longest interval between runs of the plans.
+/// Maximum interval between planning runs.
 const MAX_INTERVAL: Duration = Duration::from_secs(10);
-/// Largest number of planning rounds without a pause; the rest waits for the next run, so that a
-/// plan that never settles cannot block the manager.
+/// Maximum number of consecutive planning rounds. Remaining work waits for the next run, so that a
+/// plan that never settles can't block the manager.
 const MAX_ROUNDS: usize = 32;
-/// Planning reads every node and task. After a run that found nothing to do, the next one waits
-/// this many times as long as the run took, so that a flood of changes (joins, reports) leaves the
-/// processor and the state to others.
+/// Planning reads every node and task. After a run that found nothing to do, the next run waits
+/// this many times as long as that run took, so that a flood of joins or reports doesn't monopolize
+/// the CPU and the state lock.
 const PAUSE_FACTOR: u32 = 32;
-/// Longest such wait, so that a run that was held up delays nothing else.
+/// Upper limit for that wait, so that one stalled run doesn't delay later runs.
 const MAX_PAUSE: Duration = Duration::from_millis(200);
-/// Interval after planning stopped at [`MAX_ROUNDS`] or a write failed.
+/// Delay before planning again after reaching [`MAX_ROUNDS`] or after a failed write.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Everything that the loops use.
+/// State shared by the control loops.
 pub(crate) struct Loops {
     pub(crate) core: Arc<Core>,
     pub(crate) attendance: Arc<Attendance>,
@@ -59,14 +59,14 @@ pub(crate) struct Loops {
 
 /// When to run the plans again.
 struct Settled {
-    /// The latest time.
+    /// Maximum delay before the next run.
     wake: Duration,
-    /// The earliest time.
+    /// Minimum delay before the next run.
     rest: Duration,
 }
 
 impl Loops {
-    /// Forwards each change to the components that it concerns.
+    /// Forwards each change to the components that it affects.
     pub(crate) async fn follow_changes(
         self: Arc<Self>,
         mut changes: broadcast::Receiver<ChangeRecord>,
@@ -85,7 +85,7 @@ impl Loops {
                         .for_each(|change| self.changed(change));
                 }
                 Err(broadcast::error::RecvError::Lagged(lost)) => {
-                    tracing::debug!(lost, "changes were lost; everything is checked again");
+                    tracing::debug!(lost, "missed some changes; rechecking everything");
                     self.recheck_all();
                 }
                 Err(broadcast::error::RecvError::Closed) => return,
@@ -93,7 +93,7 @@ impl Loops {
         }
     }
 
-    /// Informs the nodes when the set of managers changed.
+    /// Notifies the nodes when the set of managers changes.
     pub(crate) async fn follow_managers(self: Arc<Self>) {
         let stopped = self.stopped.clone();
         let following = async {
@@ -109,7 +109,7 @@ impl Loops {
         stopped.run_until_cancelled(following).await;
     }
 
-    /// Handles lost changes: anything may have changed.
+    /// Rechecks everything after changes were missed.
     fn recheck_all(&self) {
         self.ca.cluster_changed();
         let now = self.core.clock.now();
@@ -119,7 +119,7 @@ impl Loops {
                 .read(|state| authorize::retain(state, cluster_id, now, identity))
         });
         for node_id in gone {
-            // A node with another certificate reconnects with it.
+            // A node that still exists can reconnect with another certificate.
             match self.core.read(|state| state.node(&node_id).is_some()) {
                 true => self.sessions.interrupt(&node_id),
                 false => self.sessions.close(&node_id),
@@ -165,7 +165,7 @@ impl Loops {
             Change::Certificate {
                 new: Some(record), ..
             } if record.revoked.is_some() => {
-                tracing::warn!(node = %record.node_id, "a certificate was revoked and is refused");
+                tracing::warn!(node = %record.node_id, "a certificate was revoked and is now rejected");
                 self.sessions.refuse(record);
                 self.plan_due.notify_one();
             }
@@ -176,7 +176,7 @@ impl Loops {
         }
     }
 
-    /// Moves the cluster towards its desired state after every change.
+    /// Moves the cluster toward its desired state after every change.
     pub(crate) async fn run_plans(self: Arc<Self>) {
         let serving_since = self.attendance.now();
         let mut last_moving = Instant::now();
@@ -185,7 +185,7 @@ impl Loops {
                 Ok(settled) => settled,
                 Err(ProposeError::Stopped) => return,
                 Err(error) => {
-                    tracing::warn!(%error, "a plan could not be carried out; it is tried again");
+                    tracing::warn!(%error, "failed to apply a plan; retrying");
                     Settled {
                         wake: RETRY_INTERVAL,
                         rest: Duration::ZERO,
@@ -208,7 +208,7 @@ impl Loops {
         }
     }
 
-    /// Runs the plans until none has anything to do; returns when to run them again.
+    /// Runs the plans until none has work to do. Returns when to run them again.
     async fn plan_until_settled(&self, serving_since: Duration) -> Result<Settled, ProposeError> {
         let mut wake = MAX_INTERVAL;
         for _ in 0..MAX_ROUNDS {
@@ -259,7 +259,7 @@ impl Loops {
             asked = true;
             tracing::warn!(
                 node = %demotion.node_id,
-                "a manager's join came to nothing; its record is removed"
+                "a manager never finished joining; removing its record"
             );
             self.propose(Op::UpdateNode(demotion)).await?;
         }
@@ -276,7 +276,7 @@ impl Loops {
         Ok((asked, wake))
     }
 
-    /// Gives tasks new versions of secrets and configs.
+    /// Rolls out new versions of secrets and configs to tasks.
     async fn plan_versions(&self) -> Result<(bool, Duration), ProposeError> {
         let now = self.core.clock.now();
         let plan = self.core.read(|state| plan::plan_versions(state, now));
@@ -299,7 +299,7 @@ impl Loops {
             })
         });
         if random_failed {
-            tracing::error!("the system gave no random bytes for ids of tasks; planning waits");
+            tracing::error!("failed to get random bytes for task IDs; planning is delayed");
             return Ok((false, RETRY_INTERVAL));
         }
         let wake = time_until(plan.wake_at, now);
@@ -326,13 +326,13 @@ impl Loops {
         Ok(true)
     }
 
-    /// Proposes a command. If the state refuses it, it was planned on an older state and is planned
-    /// again.
+    /// Proposes a command. A rejection isn't an error, because it means that the plan was stale and
+    /// will be recomputed.
     async fn propose(&self, op: Op) -> Result<(), ProposeError> {
         match self.core.propose_as("plan", op).await {
             Ok(_) => Ok(()),
             Err(ProposeError::Refused(refusal)) => {
-                tracing::debug!(%refusal, "a planned change was refused");
+                tracing::debug!(%refusal, "a planned change was rejected");
                 Ok(())
             }
             Err(error) => Err(error),
@@ -340,14 +340,14 @@ impl Loops {
     }
 }
 
-/// The time until a plan has to run again, at most [`MAX_INTERVAL`].
+/// Returns the time until `wake_at`, or [`MAX_INTERVAL`] if there is no deadline.
 fn time_until(wake_at: Option<OffsetDateTime>, now: OffsetDateTime) -> Duration {
     wake_at.map_or(MAX_INTERVAL, |at| {
         Duration::try_from(at - now).unwrap_or(Duration::ZERO)
     })
 }
 
-/// Logs once when a manager becomes unreachable, and once when it is reachable again.
+/// Logs once when a manager becomes unreachable and once when it recovers.
 fn tell_reachability(old: &Node, new: Option<&Node>) {
     let reachability = |node: &Node| {
         let status = node.manager_status.as_ref();
@@ -359,10 +359,10 @@ fn tell_reachability(old: &Node, new: Option<&Node>) {
     let (node, host) = (&new.id, hostname(new));
     match (reachability(old), reachability(new)) {
         (before, Some(Reachability::Unreachable)) if before != Some(Reachability::Unreachable) => {
-            tracing::warn!(%node, %host, "a manager does not answer this one, which leads");
+            tracing::warn!(%node, %host, "a manager is not responding to the leader");
         }
         (Some(Reachability::Unreachable), Some(Reachability::Reachable)) => {
-            tracing::info!(%node, %host, "a manager answers again");
+            tracing::info!(%node, %host, "a manager is responding again");
         }
         _ => {}
     }

@@ -1,5 +1,5 @@
-//! The leader's loop that keeps roles, records and the Raft group consistent. [`plan_roles`]
-//! decides what is due; this loop carries it out.
+//! The leader's loop that keeps roles, node records, and the Raft membership consistent.
+//! [`plan_roles`] decides what to do, and this loop does it.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -17,26 +17,26 @@ use crate::{
     error::{MembershipError, ProposeError},
 };
 
-/// Longest delay until a change of reachability is recorded.
+/// Maximum delay before a change in reachability is recorded.
 const RECORD_INTERVAL: Duration = Duration::from_millis(500);
-/// Largest number of planning rounds without a pause; each removes at most one member.
+/// Maximum number of consecutive planning rounds. Each round removes at most one member.
 const MAX_ROUNDS: usize = 16;
 
-/// A learner that is silent for this long is dropped: its join failed, or the leader that added it
-/// is gone. If the node returns, it asks to join again.
+/// A learner is dropped after being silent this long. Either its join failed, or the leader that
+/// added it is gone. If the node comes back online, it asks to join again.
 const ABANDONED_AFTER: Duration = Duration::from_secs(20);
 
-/// Everything that the loop uses.
+/// The role reconciliation loop.
 pub(crate) struct Roles {
     pub(crate) core: Arc<Core>,
     pub(crate) raft_node: RaftNode,
-    /// Signals that a node or the membership changed.
+    /// Notified when a node or the membership changes.
     pub(crate) due: Arc<Notify>,
-    /// Signals that this manager no longer leads.
+    /// Canceled when this manager loses leadership.
     pub(crate) stopped: CancellationToken,
 }
 
-/// Reason why a step failed; it is planned again later.
+/// An error in a step. The step is planned again later.
 #[derive(Debug, thiserror::Error)]
 enum StepError {
     #[error(transparent)]
@@ -46,7 +46,7 @@ enum StepError {
 }
 
 impl Roles {
-    /// Runs until this manager no longer leads. Steps are independent, so a new leader can continue
+    /// Runs until this manager loses leadership. Steps are independent, so a new leader can resume
     /// after any of them.
     pub(crate) async fn run(self) {
         let mut waiting = BTreeSet::new();
@@ -55,10 +55,10 @@ impl Roles {
         let keep = async {
             loop {
                 if let Err(error) = self.settle(&mut waiting).await {
-                    tracing::debug!(%error, "a change of role could not be carried out; it is tried again");
+                    tracing::debug!(%error, "failed to apply a role change; retrying");
                 }
                 if let Err(error) = self.drop_abandoned(&mut silent).await {
-                    tracing::debug!(%error, "a new member that is gone is a learner still");
+                    tracing::debug!(%error, "failed to remove an abandoned learner");
                 }
                 tokio::select! {
                     () = self.due.notified() => {}
@@ -66,14 +66,14 @@ impl Roles {
                 }
             }
         };
-        // An interrupted step is either recorded or not, and planning continues from both.
+        // An interrupted step was either recorded or not. Planning can resume in both cases.
         stopped.run_until_cancelled(keep).await;
     }
 
-    /// Plans and carries out steps until none is due.
+    /// Plans and executes steps until none are left.
     async fn settle(&self, waiting: &mut BTreeSet<String>) -> Result<(), StepError> {
         for _ in 0..MAX_ROUNDS {
-            // No node may become a voter between the plan and the change of its record.
+            // No node may become a voter between planning and the update of its record.
             let still = self.raft_node.hold_membership().await;
             let members = self.raft_node.members();
             let plan = self
@@ -87,7 +87,7 @@ impl Roles {
             for step in plan.steps {
                 match step {
                     RoleStep::Propose(op) => self.propose(*op).await?,
-                    // The last step, if there is one.
+                    // A membership change is always the last step.
                     other => change = Some(other),
                 }
             }
@@ -98,7 +98,7 @@ impl Roles {
                 }
                 Some(RoleStep::TransferLeadership { to }) => {
                     tracing::info!(
-                        "this manager leads and is to become a worker; another takes over"
+                        "the leader is being demoted to a worker; transferring leadership"
                     );
                     self.raft_node.transfer_leadership(Some(to)).await?;
                 }
@@ -117,7 +117,8 @@ impl Roles {
         for raft_id in abandoned(silent, &members, Instant::now()) {
             tracing::warn!(
                 raft_id,
-                "a manager began to join and is not there any more; it is no member"
+                "a manager started to join but is no longer reachable; removing it from the Raft \
+                 group"
             );
             self.raft_node.remove_member(raft_id).await?;
         }
@@ -128,7 +129,7 @@ impl Roles {
         match self.core.propose_as("roles", op).await {
             Ok(_) => Ok(()),
             Err(ProposeError::Refused(refusal)) => {
-                tracing::debug!(%refusal, "a planned change of role was refused");
+                tracing::debug!(%refusal, "a planned role change was rejected");
                 Ok(())
             }
             Err(error) => Err(error.into()),
@@ -136,7 +137,7 @@ impl Roles {
     }
 }
 
-/// Learners that have been silent ever since they were first seen so.
+/// Returns the learners that have been unreachable for at least `ABANDONED_AFTER`.
 fn abandoned(
     silent: &mut BTreeMap<RaftId, Instant>,
     members: &[MemberView],
@@ -154,13 +155,13 @@ fn abandoned(
     learners.into_iter().filter(is_given_up).collect()
 }
 
-/// Logs once for each node that its demotion has to wait.
+/// Logs once per node that its demotion has to wait.
 fn tell_waiting(known: &mut BTreeSet<String>, waiting: Vec<String>) {
     let waiting: BTreeSet<String> = waiting.into_iter().collect();
     for node in waiting.difference(known) {
         tracing::warn!(
             %node,
-            "a demotion waits: without this manager the others that are reachable are no quorum"
+            "a demotion is on hold because the other reachable managers would not form a quorum"
         );
     }
     *known = waiting;
@@ -195,7 +196,7 @@ mod tests {
         assert!(abandoned(&mut silent, &members, at(0)).is_empty());
         assert!(abandoned(&mut silent, &members, at(19)).is_empty());
         assert_eq!(abandoned(&mut silent, &members, at(20)), [4]);
-        // It answered, and the time starts again.
+        // The learner responded, so the timer restarts.
         let back = [member(4, false, true)];
         assert!(abandoned(&mut silent, &back, at(21)).is_empty());
         assert!(abandoned(&mut silent, &members, at(22)).is_empty());

@@ -10,12 +10,12 @@ use futures::Stream;
 use tokio::sync::{mpsc, oneshot};
 use waxseal_wire::{limits::LOG_SUBSCRIPTIONS_PER_NODE, swarmkit::LogMessage};
 
-/// Largest number of subscriptions; each is a reader of the API.
+/// Maximum number of subscriptions. Each one is an API client that is reading logs.
 pub(super) const MAX_SUBSCRIPTIONS: usize = 256;
-/// Number of batches that wait for a reader. When they're full, the nodes wait too.
+/// Number of batches that can be queued for a reader. When the queue is full, the nodes wait.
 const BACKLOG: usize = 4;
 
-/// There are too many readers of logs.
+/// There are too many log readers.
 #[derive(Debug, thiserror::Error)]
 #[error(
     "too many log readers: the limit is {MAX_SUBSCRIPTIONS} per cluster and \
@@ -28,7 +28,8 @@ pub struct TooManyReaders;
 pub enum IncompleteLogs {
     /// The nodes with these IDs didn't send all of their output. The message matches Docker's.
     #[error(
-        "warning: incomplete log stream. some logs could not be retrieved for the following reasons: {}",
+        "warning: incomplete log stream. some logs could not be retrieved for the following \
+         reasons: {}",
         .0.iter().map(|node| format!("node {node} is not available")).collect::<Vec<_>>().join(", ")
     )]
     Nodes(Vec<String>),
@@ -37,7 +38,7 @@ pub enum IncompleteLogs {
     Interrupted,
 }
 
-/// Output of tasks, in batches. An error is always the last item.
+/// A stream of batches of task output. An error is always the last item.
 #[derive(Debug)]
 pub struct LogLines {
     batches: mpsc::Receiver<Vec<LogMessage>>,
@@ -65,7 +66,8 @@ impl LinesSender {
         (LinesSender { batches, outcome }, lines)
     }
 
-    /// Ends the output without waiting for the reader. The output is complete if no node is missing.
+    /// Ends the output without waiting for the reader. The output is complete if no node is
+    /// missing.
     pub(crate) fn finish(self, missing_nodes: Vec<String>) {
         let outcome = if missing_nodes.is_empty() {
             Ok(())

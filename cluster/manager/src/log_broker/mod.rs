@@ -1,4 +1,4 @@
-//! The log broker: requests the output of tasks from nodes and collects it.
+//! The log broker, which requests task output from nodes and collects it.
 
 mod lines;
 mod service;

@@ -42,7 +42,7 @@ impl LogBroker {
                 Some(part) if part.id() == id => part,
                 Some(_) => {
                     return Err(Status::invalid_argument(
-                        "one stream publishes one subscription",
+                        "a stream can publish only one subscription",
                     ));
                 }
                 None => {
@@ -78,7 +78,7 @@ impl log_broker_server::LogBroker for LogBroker {
         let identity = authorize::member(&self.core, &request)?;
         let (messages, listener) = Subscriptions::listen(&self.subscriptions, &identity.node_id);
         let over = listener.over.clone().cancelled_owned();
-        // The listener is dropped with the stream, whichever side ends it.
+        // Tie the listener to the stream, so that it is dropped when either side closes it.
         let messages = ReceiverStream::new(messages).map(move |message| {
             let _ = &listener;
             message.map(|message| *message)
@@ -94,7 +94,7 @@ impl log_broker_server::LogBroker for LogBroker {
         let publishing = self.publish(&identity.node_id, request.into_inner());
         match self.stopped.run_until_cancelled(publishing).await {
             Some(published) => published.map(|()| Response::new(PublishLogsResponse {})),
-            None => Err(Status::unavailable("the manager stops")),
+            None => Err(Status::unavailable("the manager is stopping")),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Subscriptions to the output of tasks, and the nodes that were asked for it.
+//! Tracks log subscriptions and the nodes that serve them.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
@@ -28,16 +28,16 @@ use waxseal_wire::{
 use super::lines::{LinesSender, LogLines, MAX_SUBSCRIPTIONS, TooManyReaders};
 use crate::context::Core;
 
-/// Maximum number of messages that wait for a node. A subscription needs up to three.
+/// Maximum number of messages queued for a node. A subscription needs up to three.
 const LISTENER_BACKLOG: usize = 3 * MAX_SUBSCRIPTIONS;
-/// Delay before a node is asked again after its followed output broke off.
+/// Delay before resubscribing to a node whose followed output was interrupted.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Maximum size of one line. Docker Engine splits lines at 16 KiB.
 const MAX_LINE_BYTES: usize = 64 * 1024;
 /// Maximum memory for the attributes of one line.
 const MAX_ATTRIBUTE_BYTES: usize = 64 * 1024;
 
-// Boxed: a channel allocates space for 32 messages at once, and each node has one.
+// Boxed, because each node has a channel, and a channel allocates 32 slots at a time.
 type ToNode = mpsc::Sender<Result<Box<SubscriptionMessage>, Status>>;
 type FromBroker = mpsc::Receiver<Result<Box<SubscriptionMessage>, Status>>;
 
@@ -45,7 +45,7 @@ type FromBroker = mpsc::Receiver<Result<Box<SubscriptionMessage>, Status>>;
 pub(crate) struct Subscriptions {
     core: Arc<Core>,
     tasks: TaskTracker,
-    /// Ends all subscriptions and listeners, including later ones.
+    /// Cancels all subscriptions and listeners, including any that are created later.
     stopped: CancellationToken,
     table: Mutex<Table>,
 }
@@ -61,7 +61,7 @@ struct Table {
 struct ListeningNode {
     number: u64,
     sender: ToNode,
-    /// Ends the stream when another replaces it.
+    /// Closes the stream when another stream replaces it.
     _over: DropGuard,
 }
 
@@ -76,14 +76,14 @@ struct Subscription {
     options: LogSubscriptionOptions,
     started: Timestamp,
     lines: LinesSender,
-    /// Nodes that were asked and haven't finished, each with the number of its request.
+    /// Nodes with an unfinished request, each with its request number.
     open: BTreeMap<String, u64>,
     next_request: u64,
     asked: BTreeSet<String>,
     missing: BTreeSet<String>,
-    /// For a reader that follows: the progress of every node that was ever asked.
+    /// In follow mode, the position of every node that was ever sent the subscription.
     positions: BTreeMap<String, LogPosition>,
-    /// Ends the task that watches the reader when the subscription is removed.
+    /// Stops the task that watches the reader when the subscription is removed.
     _ended: DropGuard,
 }
 
@@ -107,8 +107,8 @@ impl Subscription {
         }
     }
 
-    /// Sends the subscription to a node, if it listens. A node that was asked before continues where
-    /// it left off.
+    /// Sends the subscription to a node if it is listening. A node that served it before resumes
+    /// where it left off.
     fn ask(&mut self, nodes: &BTreeMap<String, ListeningNode>, id: &str, node_id: &str) {
         let Some(node) = nodes.get(node_id) else {
             self.missing.insert(node_id.to_owned());
@@ -118,7 +118,7 @@ impl Subscription {
         if let Some(position) = self.positions.get_mut(node_id) {
             message.options = Some(position.resume());
         }
-        // Docker Engine ignores an ID that it knows, even from an earlier session.
+        // Close first, because Docker Engine ignores an ID it has seen, even in an earlier session.
         let is_reset = !self.positions.contains_key(node_id) || node.send(self.message(id, true));
         if !(is_reset && node.send(message)) {
             self.missing.insert(node_id.to_owned());
@@ -135,8 +135,8 @@ impl Subscription {
         self.missing.remove(node_id);
     }
 
-    /// Records that a node has finished its part, or won't send it. If the reader follows, the node
-    /// can be asked again.
+    /// Records that a node has finished its part or won't send it. In follow mode, the node can be
+    /// sent the subscription again.
     fn end_part(&mut self, node_id: &str, complete: bool) {
         if self.open.remove(node_id).is_some() && (!complete || self.follow()) {
             self.missing.insert(node_id.to_owned());
@@ -150,8 +150,8 @@ impl Subscription {
 }
 
 impl Table {
-    /// Removes subscriptions that wait for no node; those that follow stay until the reader ends
-    /// them.
+    /// Removes subscriptions that aren't waiting for any node. Subscriptions in follow mode stay
+    /// until the reader disconnects.
     fn take_done(&mut self) -> Vec<Subscription> {
         self.active
             .extract_if(.., |_, subscription| subscription.is_done())
@@ -166,7 +166,7 @@ impl Table {
         served.count() >= LOG_SUBSCRIPTIONS_PER_NODE
     }
 
-    /// Handles the end of a node's stream: parts that were requested on it will not arrive.
+    /// Marks a node's open parts as missing after its stream closes.
     fn end_parts_of(&mut self, node_id: &str) {
         for subscription in self.active.values_mut() {
             subscription.end_part(node_id, false);
@@ -192,8 +192,8 @@ impl Subscriptions {
         self.table.lock()
     }
 
-    /// Requests output from the nodes with matching tasks. The lines end when each node has
-    /// finished, or never with `follow`. Dropping the receiver tells the nodes to stop.
+    /// Requests output from the nodes that have matching tasks. The stream ends when all nodes have
+    /// finished, or never with `follow`. Dropping the receiver stops the nodes.
     pub(crate) fn subscribe(
         self: &Arc<Self>,
         selector: LogSelector,
@@ -219,7 +219,7 @@ impl Subscriptions {
         };
         {
             let mut table = self.table();
-            // Done under the lock, so that later changes find the subscription.
+            // Read the state under the lock, so that later changes find the subscription.
             let nodes = self.core.read(|state| nodes_of(state, &subscription));
             let is_full = table.active.len() >= MAX_SUBSCRIPTIONS;
             if is_full || nodes.iter().any(|node| table.is_busy(node)) {
@@ -242,7 +242,7 @@ impl Subscriptions {
         Ok(receiver)
     }
 
-    /// Sends a subscription that follows to a node that got a matching task.
+    /// Sends subscriptions in follow mode to a node that was assigned a matching task.
     pub(crate) fn task_changed(&self, change: &Change) {
         let Change::Task {
             new: Some(task), ..
@@ -265,7 +265,7 @@ impl Subscriptions {
         }
     }
 
-    /// Handles lost changes: asks all nodes with matching tasks that were not asked yet.
+    /// Recovers from missed changes by sending subscriptions to matching nodes that lack them.
     pub(crate) fn recheck_all(&self) {
         let mut table = self.table();
         let Table { active, nodes, .. } = &mut *table;
@@ -277,8 +277,8 @@ impl Subscriptions {
         }
     }
 
-    /// Registers a node that listens: it gets all subscriptions that it was not sent yet. Its
-    /// previous stream ends.
+    /// Registers a listening node, closes its previous stream, and sends it any subscriptions that
+    /// it hasn't received yet.
     pub(super) fn listen(this: &Arc<Self>, node_id: &str) -> (FromBroker, Listener) {
         let (sender, receiver) = mpsc::channel(LISTENER_BACKLOG);
         let over = this.stopped.child_token();
@@ -314,7 +314,7 @@ impl Subscriptions {
         (receiver, listener)
     }
 
-    /// Handles a node that stopped listening: its unfinished parts are missing.
+    /// Unregisters a node that stopped listening and marks its unfinished parts as missing.
     fn unlisten(&self, node_id: &str, number: u64) {
         {
             let mut table = self.table();
@@ -329,7 +329,7 @@ impl Subscriptions {
         self.end_done();
     }
 
-    /// Begins a node's part of a subscription that it was asked for.
+    /// Starts a node's part of a subscription. Returns `None` if the part wasn't requested.
     pub(super) fn publish(this: &Arc<Self>, id: &str, node_id: &str) -> Option<Part> {
         let table = this.table();
         let subscription = table.active.get(id)?;
@@ -371,7 +371,7 @@ impl Subscriptions {
         }
     }
 
-    /// Handles a reader that is gone: tells the nodes to stop.
+    /// Removes the subscription of a disconnected reader and stops its nodes.
     fn close(&self, id: &str) {
         let mut table = self.table();
         let Some(subscription) = table.active.remove(id) else {
@@ -390,12 +390,12 @@ impl Subscriptions {
     }
 }
 
-/// A node that listens; dropping it ends that.
+/// A listening node's registration. Dropping it unregisters the node.
 pub(super) struct Listener {
     subscriptions: Arc<Subscriptions>,
     node_id: String,
     number: u64,
-    /// Cancelled when its stream has to end.
+    /// Canceled when the stream must be closed.
     pub(super) over: CancellationToken,
 }
 
@@ -405,8 +405,8 @@ impl Drop for Listener {
     }
 }
 
-/// The output of one node for one reader. If it is dropped before it is complete, the node's output
-/// is missing.
+/// One node's output for one reader. If this is dropped before it is complete, the node's output is
+/// reported as missing.
 pub(super) struct Part {
     subscriptions: Arc<Subscriptions>,
     id: String,
@@ -414,8 +414,8 @@ pub(super) struct Part {
     /// Distinguishes this call from the node's responses to later requests.
     request: u64,
     batches: mpsc::Sender<Vec<LogMessage>>,
-    /// Tasks that were verified to be the node's own, by ID. Their lines are still accepted if the
-    /// task is deleted while a slow reader catches up.
+    /// Tasks verified to belong to the node, by ID. Their lines are still accepted if the task is
+    /// deleted while a slow reader catches up.
     contexts: HashMap<String, LogContext>,
     complete: bool,
 }
@@ -430,8 +430,8 @@ impl Part {
         self.complete = true;
     }
 
-    /// Sends lines to the reader. While the reader is behind, this waits, and flow control stops the
-    /// node. Returns false if the output is no longer needed.
+    /// Sends lines to the reader. While the reader is behind, this waits, and flow control stops
+    /// the node. Returns false if the output is no longer needed.
     pub(super) async fn send(&mut self, mut lines: Vec<LogMessage>) -> bool {
         // Reserving first ensures that lines recorded as delivered can't be lost to cancellation.
         let Ok(permit) = self.batches.clone().reserve_owned().await else {
@@ -453,7 +453,7 @@ impl Part {
         true
     }
 
-    /// Returns the subscription if it still waits for this part.
+    /// Returns the subscription if it is still waiting for this part.
     fn subscription<'t>(&self, table: &'t mut Table) -> Option<&'t mut Subscription> {
         let subscription = table.active.get_mut(&self.id)?;
         (subscription.open.get(&self.node_id) == Some(&self.request)).then_some(subscription)
@@ -504,7 +504,8 @@ fn bound_line(line: &mut LogMessage) {
     line.attrs.shrink_to_fit();
 }
 
-/// Nodes with output that matches a subscription: those of tasks that have started.
+/// Returns the nodes that have a matching task that has started, or any matching task in follow
+/// mode.
 fn nodes_of(state: &State, subscription: &Subscription) -> BTreeSet<String> {
     let LogSelector {
         service_ids,

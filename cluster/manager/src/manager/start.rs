@@ -1,4 +1,4 @@
-//! Start of a manager: its port, log, services and loops, then its place in the Raft group.
+//! Starts a manager: its port, log, services, and loops, and then its Raft membership.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -39,10 +39,10 @@ use crate::{
     server::{members_connections, serve},
 };
 
-/// Interval at which a starting leader checks whether its services are up. Nothing announces that,
-/// and it takes about a millisecond.
+/// Interval at which a starting leader polls for its services to come up. There is no notification
+/// for this, and it takes about a millisecond.
 const SERVICES_POLL_INTERVAL: Duration = Duration::from_millis(1);
-/// Timeout for the first networks of a new cluster, which take one write to the log.
+/// Timeout for creating a new cluster's first networks, which takes one log write.
 const NETWORKS_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Manager {
@@ -50,26 +50,26 @@ impl Manager {
     /// acknowledged command is applied.
     ///
     /// # Errors
-    /// [`StartError`]; nothing keeps running.
+    /// Returns [`StartError`] and leaves nothing running.
     pub fn start_on(
         disk: Arc<dyn Disk>,
         config: ManagerConfig,
         start: Start,
     ) -> BoxFuture<'static, Result<Manager, StartError>> {
         Box::pin(async move {
-            // 1. The port, without which the rest is useless.
+            // 1. Bind the port first, since nothing else is useful without it.
             let listener = listen(config.listen).map_err(|source| StartError::Listen {
                 address: config.listen,
                 source,
             })?;
-            // 2. The log, the state of the newest snapshot, and the engine on both.
+            // 2. Open the log, load the latest snapshot, and start Raft.
             let (start, restored) = match start {
                 Start::Restore(state) => (Start::Resume, Some(state)),
                 start => (start, None),
             };
             let forced = matches!(start, Start::ForceNew) || restored.is_some();
             let (raft_node, state) = open_raft_node(disk, &config, forced, restored).await?;
-            // 3. Services and loops.
+            // 3. Start the services and loops.
             match Manager::assemble(&config, raft_node.clone(), state, listener, start).await {
                 Ok(manager) => Ok(manager),
                 Err(error) => {
@@ -143,19 +143,20 @@ impl Manager {
             stopped: stopped.clone(),
             trouble: watch::Sender::default(),
         };
-        // 1. Tasks of every manager. It is a follower until it is known to lead.
+        // 1. Start the tasks that every manager runs. It is a follower until it is confirmed
+        //    leader.
         spawn_common_tasks(config, &leader_tasks, time, &tasks, &ended);
-        // 2. With `ForceNew`: mark the former managers before they reach this one, which they take
-        //    for a member of their cluster.
+        // 2. With `ForceNew`, mark the previous managers before they can reach this one, which they
+        //    still consider a member of their cluster.
         if matches!(start, Start::ForceNew) {
             raft_node.catch_up().await?;
             raft_node.monitor.go_live();
             mark_former_managers(&core).await?;
             raise_incarnation(&core, &raft_node).await?;
         }
-        // 3. Load which members separated from the cluster, before asking the others.
+        // 3. Load the members that split off from the cluster, before contacting the others.
         raft_node.load_parted(&core);
-        // 4. The server: other managers must reach this one before it becomes a member.
+        // 4. Start the server. Other managers must be able to reach this one before it can join.
         let listening = serve(config, &leader_tasks, route, &tasks, listener)?;
         let manager = Manager {
             slot: leader_tasks.slot.clone(),
@@ -168,14 +169,14 @@ impl Manager {
             ended,
             _stop: stop,
         };
-        // 5. Membership, and the leader's tasks.
+        // 5. Enter the cluster and start the leader's tasks.
         manager.enter_cluster(config, start, leader_tasks).await?;
-        tracing::info!(node = %manager.core.node_id, address = %config.listen, "manager serves");
+        tracing::info!(node = %manager.core.node_id, address = %config.listen, "manager is serving");
         Ok(manager)
     }
 
-    /// Joins, creates or resumes the cluster. No leader serves nodes before every acknowledged
-    /// command is applied: an empty assignment set would stop every task of every node.
+    /// Joins, creates, or resumes the cluster. A leader never serves nodes until every acknowledged
+    /// command is applied, because an empty assignment set would stop every task on every node.
     async fn enter_cluster(
         &self,
         config: &ManagerConfig,
@@ -189,7 +190,7 @@ impl Manager {
             let created = raft_node.raft.initialize(members).await;
             created.map_err(refused)?;
         }
-        // Also needed if an earlier attempt to join got so far that the cluster relies on this log.
+        // This is also needed when joining, since the cluster may rely on an earlier attempt's log.
         if !raft_node.lease.has_former_log() {
             let asking = raft_node.clone().ask_former_log(self.stopped.clone());
             self.tasks.spawn(asking);
@@ -237,8 +238,8 @@ impl Manager {
         Ok(())
     }
 
-    /// Waits for the ingress network of a new cluster, as a stack that publishes ports may be
-    /// deployed at once. After the timeout only such services are refused.
+    /// Waits for a new cluster's ingress network, because a stack that publishes ports may be
+    /// deployed right away. If this times out, only services that publish ports are rejected.
     async fn wait_for_networks(&self) {
         let is_due = |cluster: &Cluster| {
             cluster.feature_level >= NETWORKS_LEVEL && cluster.network_keys.is_none()
@@ -255,12 +256,12 @@ impl Manager {
             .await
             .is_err()
         {
-            tracing::warn!("the cluster has no ingress network yet; its leader tries again");
+            tracing::warn!("the cluster has no ingress network yet; the leader will retry");
         }
     }
 }
 
-/// Opens the log and starts the engine on it. The state of a backup becomes its first snapshot.
+/// Opens the log and starts Raft on it. A restored state becomes the log's first snapshot.
 async fn open_raft_node(
     disk: Arc<dyn Disk>,
     config: &ManagerConfig,
@@ -286,7 +287,7 @@ async fn open_raft_node(
         let machine = StateMachine::open(opened.snapshots.clone(), vault, changes, watched, level)?;
         Ok::<_, StartError>((opened, machine))
     };
-    // An idle thread keeps what it read last in its registers, which may be a key.
+    // An idle thread's registers keep the last data that it read, which may be a key.
     let opening = move || {
         let opened = opening();
         scrub_registers();
@@ -299,8 +300,8 @@ async fn open_raft_node(
     if let Some(index) = opened.recovery.cut_after {
         tracing::warn!(
             index,
-            "the Raft log was opened up to its last intact entry; later entries are lost from this \
-             directory"
+            "the Raft log was opened up to its last intact entry; later entries are lost from \
+             this directory"
         );
     }
     let log = opened.log.clone();
@@ -331,14 +332,14 @@ async fn open_raft_node(
             Ok((raft_node, state))
         }
         Err(error) => {
-            // The error has the cause; the directory must be free again.
+            // Release the directory. Ignore a failure to close, since `error` has the cause.
             let _ = log.close().await;
             Err(error)
         }
     }
 }
 
-/// Marks the former managers, which have to leave and join again; they must not be started as they
+/// Marks the previous managers. They must leave and join again rather than be restarted as they
 /// are.
 async fn mark_former_managers(core: &Core) -> Result<(), StartError> {
     let nodes: Vec<_> = core.read(|state| {
@@ -362,12 +363,12 @@ async fn mark_former_managers(core: &Core) -> Result<(), StartError> {
         .map_err(StartError::Bootstrap)
 }
 
-/// Raises the cluster's incarnation, which separates it from the one that its former managers may
-/// continue.
+/// Increments the cluster's incarnation to separate it from the cluster that its previous managers
+/// may keep running.
 async fn raise_incarnation(core: &Core, raft_node: &RaftNode) -> Result<(), StartError> {
     let cluster = core.read(|state| state.cluster().cloned());
     let Some(cluster) = cluster else {
-        return Err(refused("there is no cluster in the log of this manager"));
+        return Err(refused("this manager's log does not contain a cluster"));
     };
     let incarnation = cluster.incarnation + 1;
     let update = UpdateCluster {
@@ -381,11 +382,14 @@ async fn raise_incarnation(core: &Core, raft_node: &RaftNode) -> Result<(), Star
         .await
         .map_err(StartError::Bootstrap)?;
     raft_node.me.learn_incarnation(incarnation);
-    tracing::warn!(incarnation, "this manager is the only one of its swarm now");
+    tracing::warn!(
+        incarnation,
+        "this manager is now the only manager in its swarm"
+    );
     Ok(())
 }
 
-/// Starts the tasks of every manager.
+/// Starts the tasks that every manager runs.
 fn spawn_common_tasks(
     config: &ManagerConfig,
     leader_tasks: &LeaderTasks,
@@ -416,7 +420,7 @@ fn spawn_common_tasks(
             .clone()
             .keep_snapshots(Arc::clone(core), changes.subscribe(), stopped.clone());
     tasks.spawn(keeping);
-    // The leader keeps its role until open calls have ended.
+    // The leader keeps its role until open calls have finished.
     tasks.spawn(raft_node.clone().keep_leadership(time, ended.clone()));
     let clock = Arc::clone(&config.clock);
     tasks.spawn(raft_node.clone().send_heartbeats(clock, ended.clone()));

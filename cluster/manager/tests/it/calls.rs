@@ -1,4 +1,4 @@
-//! Authorization of each call.
+//! Tests the authorization of every call.
 
 use std::time::Duration;
 
@@ -24,7 +24,7 @@ fn csr() -> Vec<u8> {
     NodeKey::generate().unwrap().csr_pem().unwrap().into_bytes()
 }
 
-/// The status code of each call, made as a member.
+/// Makes each call as a member and returns the status codes.
 async fn codes(channel: &ManagerChannel) -> Vec<(&'static str, Code)> {
     fn code<T>(answer: Result<T, Status>) -> Code {
         answer.map_or_else(|status| status.code(), |_| Code::Ok)
@@ -73,7 +73,7 @@ async fn codes(channel: &ManagerChannel) -> Vec<(&'static str, Code)> {
     ]
 }
 
-/// The request of a Docker Engine for `docker run --network NETWORK`.
+/// Returns the request that Docker Engine sends for `docker run --network NETWORK`.
 fn attach_request(network: &str) -> AttachNetworkRequest {
     AttachNetworkRequest {
         config: Some(NetworkAttachmentConfig {
@@ -129,7 +129,7 @@ async fn a_forged_role_is_refused_by_every_service() {
     let forged = world.credentials("w1", Role::Manager);
     let channel = world.dial(&manager, forged).await;
     let mut codes = codes(&channel).await;
-    // The certificate of its own record is public.
+    // Skip the status call, because the certificate in the node's own record is public.
     codes.retain(|(call, _)| *call != "status");
     all_refused(&channel, codes, &[Code::PermissionDenied]).await;
     manager.shutdown(DEADLINE).await;
@@ -214,7 +214,7 @@ async fn a_join_is_signed_once_and_only_the_joiner_sees_its_status() {
     let certificate = answer.into_inner().certificate.unwrap();
     assert!(!certificate.certificate.is_empty());
     assert_eq!(certificate.cn, node_id);
-    // Ten minutes later, no caller gets it without a certificate.
+    // After ten minutes, callers without a certificate can no longer get the status.
     world.clock.advance(time::Duration::minutes(11));
     let late = ca.node_certificate_status(status(&node_id)).await;
     assert_eq!(late.unwrap_err().code(), Code::PermissionDenied);
@@ -227,7 +227,7 @@ async fn a_join_is_signed_once_and_only_the_joiner_sees_its_status() {
     manager.shutdown(DEADLINE).await;
 }
 
-/// Docker Engines show these texts to their users.
+/// Docker Engine shows these messages to its users.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_container_learns_that_its_network_does_not_exist() {
     let world = World::new();

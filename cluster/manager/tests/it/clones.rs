@@ -1,4 +1,4 @@
-//! Several hosts with the identity of one node.
+//! Tests multiple hosts that share one node's identity.
 
 use std::time::Duration;
 
@@ -36,7 +36,7 @@ async fn a_second_host_gets_no_session_while_the_first_runs_and_is_reported() {
     let credentials = world.credentials("w1", Role::Worker);
     let first = world.dial(&manager, credentials.clone()).await;
     let (mut messages, told) = open_session(&first).await.unwrap();
-    // 1. It is not known yet whether the first host still runs.
+    // 1. The manager doesn't know yet whether the first host is still running.
     let second = world.dial(&manager, credentials).await;
     let refused = open_session(&second).await.unwrap_err();
     assert_eq!(refused.code(), Code::AlreadyExists, "{refused}");
@@ -50,14 +50,14 @@ async fn a_second_host_gets_no_session_while_the_first_runs_and_is_reported() {
     assert_eq!((clone.addr.as_str(), clone.count), ("127.0.0.1", 1));
     beat(&first, &told.session_id).await.unwrap();
     assert!(is_quiet(&mut messages).await);
-    // 3. The process that had the session opens a new one without delay.
+    // 3. The process that had the session can open a new one immediately.
     let request = SessionRequest {
         session_id: told.session_id.clone(),
         ..SessionRequest::default()
     };
     let again = first.dispatcher().session(request).await;
     let again = again.unwrap();
-    // 4. Once the first host is gone, the other one is the node.
+    // 4. Once the first host is gone, the second host takes over as the node.
     drop((messages, again, first));
     let (_messages, _) = open_session(&second).await.unwrap();
     manager.shutdown(DEADLINE).await;
@@ -111,7 +111,7 @@ async fn a_failed_join_is_removed_and_a_member_is_not() {
         )
         .await;
         let channel = world.dial(&manager, world.credentials(id, role)).await;
-        // The answer may be lost with the connection.
+        // The response may be lost when the connection closes.
         let _ = channel.reclaim().withdraw(WithdrawRequest {}).await;
         let gone = async {
             while manager.read(|state| state.node(id).is_some()) {
@@ -125,7 +125,7 @@ async fn a_failed_join_is_removed_and_a_member_is_not() {
     manager.shutdown(DEADLINE).await;
 }
 
-/// Address of a member, as known to the manager `asked`.
+/// Returns a member's address as seen by the manager `asked`.
 fn place(group: &Group, asked: usize, raft_id: u64) -> String {
     let members = group.sites[asked].manager().raft.members();
     let member = members.into_iter().find(|known| known.raft_id == raft_id);
@@ -146,7 +146,7 @@ async fn a_copied_manager_gets_neither_membership_nor_votes_while_the_original_r
     let mut group = Group::of(3).await;
     let leader = group.leader().await;
     let (first, other) = ((leader + 1) % 3, (leader + 2) % 3);
-    // 1. A copy of a disk starts on another host, beside the original one.
+    // 1. A copy of a disk starts on another host while the original is running.
     group.kill(first);
     let copy = Site {
         node_id: group.sites[first].node_id.clone(),
@@ -175,14 +175,14 @@ async fn a_copied_manager_gets_neither_membership_nor_votes_while_the_original_r
         manager.read(|state| state.node(&copy.node_id).unwrap().possible_clone.is_some())
     };
     until("an operator is told", seen).await;
-    // 2. The copy helps to elect no other leader, and does not lead.
+    // 2. The copy doesn't help elect another leader, and doesn't become the leader.
     group.kill(leader);
     group.write("two").await;
     group.all_have(&["two".into()]).await;
     assert_eq!(*copy.manager().raft.leader().borrow(), Leader::None);
     assert_eq!(place(&group, other, copy.raft_id), at);
     assert_eq!(group.sites[first].manager().raft.held_elsewhere(), None);
-    // 3. The original host is gone for good: the copy becomes the member.
+    // 3. The original host stays down, so the copy becomes the member.
     group.kill(first);
     group.start(leader, Start::Resume).await.unwrap();
     let has_leader = || *copy.manager().raft.leader().borrow() != Leader::None;
@@ -190,7 +190,7 @@ async fn a_copied_manager_gets_neither_membership_nor_votes_while_the_original_r
     let is_at_its_place = || place(&group, other, copy.raft_id) == copy.addr();
     until("its address is on record", is_at_its_place).await;
     assert_eq!(copy.manager().raft.held_elsewhere(), None);
-    // 4. The original host returns and is refused.
+    // 4. The original host comes back and is rejected.
     group.start(first, Start::Resume).await.unwrap();
     let first = &group.sites[first];
     until("the first is told why", || {

@@ -1,4 +1,4 @@
-//! Disks restored from an older copy, and files that are removed while the manager runs.
+//! Tests disks restored from an older copy, and files that are removed while the manager runs.
 
 use std::{path::Path, time::Duration};
 
@@ -12,10 +12,10 @@ use crate::{
     support::{DEADLINE, add_node, create_secret, dek},
 };
 
-/// Longer than the log needs to record what is committed.
+/// Longer than the log takes to record which entries are committed.
 const NOTED: Duration = Duration::from_millis(800);
 
-/// Returns once a manager shows a warning that contains `of`, or none at all.
+/// Waits until a manager shows a warning that contains `of`, or no warnings if `of` is `None`.
 async fn warns(group: &Group, site: usize, of: Option<&str>) {
     let begun = Instant::now();
     loop {
@@ -32,8 +32,8 @@ async fn warns(group: &Group, site: usize, of: Option<&str>) {
     }
 }
 
-/// Three managers, of which one was restored from a copy made before the last write. The second was
-/// down during that write, and so does not have it.
+/// Three managers. One was restored from a copy made before the last write, and another was down
+/// during that write and missed it.
 struct SetBack {
     group: Group,
     copy: waxseal_raft_store::DangerSimDisk,
@@ -86,7 +86,7 @@ async fn a_copy_does_not_vote_before_all_others_have_answered() {
     for site in [set_back, lagging] {
         let manager = group.sites[site].manager();
         assert_eq!(*manager.raft.leader().borrow(), Leader::None);
-        // Callers do not wait for an election that cannot succeed.
+        // Callers don't wait for an election that can't succeed.
         let begun = Instant::now();
         let refused = create_secret(manager, "x", 10).await;
         assert!(
@@ -101,7 +101,7 @@ async fn a_copy_does_not_vote_before_all_others_have_answered() {
     for site in 0..3 {
         warns(&group, site, None).await;
     }
-    // The manager now has the entries of the others, also after a restart.
+    // The restored manager now has the others' entries, and keeps them across a restart.
     group.all_have(&["after".into()]).await;
     sleep(NOTED).await;
     group.kill(leader);
@@ -120,7 +120,7 @@ async fn acknowledged_entries_are_kept_if_the_others_continued_without_them() {
         set_back,
         lagging,
     } = SetBack::new().await;
-    // The whole volume is restored, so that no manager can tell.
+    // Restore the entire volume, so that no manager can detect the restore.
     group.sites[set_back].disk.put_back(&copy);
     group.start(set_back, Start::Resume).await.unwrap();
     group.start(lagging, Start::Resume).await.unwrap();
@@ -130,13 +130,14 @@ async fn acknowledged_entries_are_kept_if_the_others_continued_without_them() {
     for site in [set_back, lagging] {
         warns(&group, site, Some("acknowledged changes were lost here")).await;
     }
-    // The others continue, and the one with more entries follows no leader.
+    // The others continue, and the manager with the extra entries doesn't follow any leader.
     group.write("more").await;
     let manager = group.sites[leader].manager();
     assert_eq!(*manager.raft.leader().borrow(), Leader::None);
     assert!(manager.read(|state| state.secret("precious").is_some()));
     assert!(manager.read(|state| state.secret("later").is_none()));
-    // It keeps all its entries, also after a restart, and the operator may continue with it.
+    // That manager keeps its entries across a restart, and the operator can force a new cluster
+    // from it.
     group.kill(leader);
     group.start(leader, Start::Resume).await.unwrap();
     warns(&group, leader, Some("this manager still has them")).await;
@@ -148,7 +149,7 @@ async fn acknowledged_entries_are_kept_if_the_others_continued_without_them() {
     group.end().await;
 }
 
-/// The log that would show the difference was purged meanwhile.
+/// The log entries that would reveal the difference have been purged in the meantime.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn acknowledged_entries_are_not_replaced_by_a_snapshot_without_them() {
     let SetBack {
@@ -164,7 +165,7 @@ async fn acknowledged_entries_are_not_replaced_by_a_snapshot_without_them() {
     for number in 0..20 {
         group.write(&format!("later{number}")).await;
     }
-    // A rotation of the key ends with a snapshot and an empty log.
+    // A key rotation finishes with a snapshot and an empty log.
     for site in [set_back, lagging] {
         let manager = group.sites[site].manager();
         manager.raft.rotate_dek(dek(2)).await.unwrap();
@@ -191,7 +192,7 @@ async fn a_manager_whose_log_was_removed_hands_its_state_to_another() {
     };
     assert!(reason.contains("do not restart it"), "{reason}");
     warns(&group, 0, Some("join another manager first")).await;
-    // The new manager joins, leads, and acknowledges writes again.
+    // The new manager joins, becomes the leader, and acknowledges writes again.
     group.sites.push(Site::new(2));
     let remotes = vec![group.sites[0].addr()];
     let start = Start::Join(JoinCluster { remotes });

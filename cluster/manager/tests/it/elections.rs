@@ -1,4 +1,4 @@
-//! Votes after unusual starts and stops.
+//! Tests voting after unusual starts and stops.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use waxseal_wire::{
 
 use crate::{group::Group, support::CLUSTER};
 
-/// A channel from manager `from` to manager `to`, with the header of its calls.
+/// Returns a channel from manager `from` to manager `to`, and the header for its calls.
 async fn caller(group: &Group, from: usize, to: usize) -> (ManagerChannel, Option<RaftHeader>) {
     let header = RaftHeader {
         cluster_id: CLUSTER.into(),
@@ -71,7 +71,7 @@ async fn a_restarted_manager_without_answers_does_not_vote() {
             index: 1_000,
         }),
     };
-    // Longer than the timeout for members that do not answer.
+    // Wait longer than the timeout for unresponsive members.
     tokio::time::sleep(Duration::from_secs(5)).await;
     let answer = channel.raft().poll(poll).await.unwrap();
     assert!(!answer.into_inner().granted);
@@ -84,7 +84,7 @@ async fn a_restarted_manager_without_answers_does_not_vote() {
 async fn a_transfer_continues_if_its_caller_is_cancelled() {
     let group = Group::of(3).await;
     let leader = group.leader().await;
-    // The leader's own lease is over, so the transfer need not wait for it.
+    // Let the leader's own lease expire, so that the transfer doesn't have to wait for it.
     tokio::time::sleep(Duration::from_secs(2)).await;
     let successor = (leader + 1) % 3;
     let handing = group.sites[leader].manager();
@@ -95,7 +95,7 @@ async fn a_transfer_continues_if_its_caller_is_cancelled() {
         tokio::time::timeout(Duration::ZERO, handing).await.is_err(),
         "handed over at once"
     );
-    // Shorter than the time until an election after a leader is lost.
+    // This is shorter than the election timeout after a leader is lost.
     tokio::time::sleep(Duration::from_millis(800)).await;
     assert_eq!(group.leader().await, successor);
     group.end().await;

@@ -1,4 +1,5 @@
-//! Signing by an external CA: Debian's cfssl server, which requires the manager's certificate.
+//! Tests signing by an external CA: Debian's cfssl server, set to require the manager's
+//! certificate.
 
 use std::{
     fs,
@@ -19,14 +20,14 @@ use waxseal_wire::swarmkit::{IssueNodeCertificateRequest, NodeCertificateStatusR
 
 use crate::support::{DEADLINE, World, add_worker, node, open_session};
 
-/// Configuration that an operator would use for a swarm.
+/// The configuration that an operator would use for a swarm.
 const GOOD: &str = r#"{"signing": {
     "default": {
         "usages": ["digital signature", "key encipherment", "server auth", "client auth"],
         "expiry": "2160h", "backdate": "1h"
     }
 }}"#;
-/// Issues certificates that cannot be used by clients.
+/// A configuration that issues certificates that can't be used for client authentication.
 const SERVERS_ONLY: &str = r#"{"signing": {
     "default": {
         "usages": ["digital signature", "key encipherment", "server auth"],
@@ -34,7 +35,7 @@ const SERVERS_ONLY: &str = r#"{"signing": {
     }
 }}"#;
 
-/// A cfssl server with the key of a world's root.
+/// A cfssl server that signs with the test root's key.
 struct Cfssl {
     directory: TempDir,
     port: u16,
@@ -115,7 +116,7 @@ impl Cfssl {
 
     fn stop(&mut self) {
         if let Some(mut child) = self.running.take() {
-            // The server may have ended by itself.
+            // The server may have already exited.
             let _ = child.kill();
             let _ = child.wait();
         }
@@ -132,7 +133,7 @@ impl Drop for Cfssl {
     }
 }
 
-/// A cluster whose root key only the external CA has.
+/// Creates a cluster whose root key is held only by the external CA.
 pub(crate) async fn found(world: &World, url: String) -> Manager {
     let mut cluster: Cluster = world.cluster();
     cluster.root_ca.as_mut().unwrap().ca_key.clear();
@@ -151,7 +152,7 @@ pub(crate) async fn found(world: &World, url: String) -> Manager {
     manager
 }
 
-/// Requests to join; returns the node's id and its key.
+/// Sends a join request, and returns the node's ID and key.
 pub(crate) async fn ask(world: &World, manager: &Manager) -> (String, NodeKey) {
     let key = NodeKey::generate().unwrap();
     let request = IssueNodeCertificateRequest {
@@ -204,7 +205,7 @@ async fn cfssl_signs_and_the_cluster_runs_while_it_is_down() {
     cfssl.start();
     let manager = found(&world, cfssl.url()).await;
 
-    // 1. A node joins: it gets the certificate from cfssl, and the record has its serial.
+    // 1. A node joins and gets its certificate from cfssl, and the serial number is recorded.
     let (node_id, key) = ask(&world, &manager).await;
     let issued = certificate(&world, &manager, &node_id).await;
     assert_eq!(
@@ -225,7 +226,7 @@ async fn cfssl_signs_and_the_cluster_runs_while_it_is_down() {
     let member = world.dial(&manager, Arc::clone(&credentials)).await;
     let (_messages, _) = open_session(&member).await.unwrap();
 
-    // 2. The CA is down: requests wait, the record shows the failure, and members keep working.
+    // 2. While the CA is down, requests wait, the failure is recorded, and members keep working.
     cfssl.stop();
     let (waiting, _) = ask(&world, &manager).await;
     eventually("the trouble is on record", || trouble(&manager).is_some()).await;
@@ -238,8 +239,8 @@ async fn cfssl_signs_and_the_cluster_runs_while_it_is_down() {
     assert_eq!(state(&held), IssuanceState::Pending);
     open_session(&member).await.unwrap();
 
-    // 3. The CA is back: waiting requests are signed without being repeated, and the record is
-    //    cleared.
+    // 3. When the CA is back, pending requests are signed without being resent, and the recorded
+    //    failure is cleared.
     cfssl.start();
     let is_issued = || {
         manager.read(|state| {
@@ -274,7 +275,7 @@ async fn a_certificate_that_violates_the_profile_is_not_stored() {
     manager.shutdown(DEADLINE).await;
 }
 
-/// Checks the harness itself: callers without a manager's certificate get nothing signed.
+/// Checks the harness itself: cfssl doesn't sign for callers without a manager's certificate.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs cfssl and openssl; run tests/run"]
 async fn cfssl_refuses_callers_without_a_certificate() {

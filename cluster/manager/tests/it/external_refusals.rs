@@ -1,4 +1,4 @@
-//! An external CA that refuses, fails or does not answer, and the requests that this affects.
+//! Tests how requests are affected by an external CA that rejects them, fails, or doesn't respond.
 
 use std::time::Duration;
 
@@ -84,7 +84,7 @@ async fn a_ca_that_does_not_answer_delays_nothing_else() {
         ask(&world, &manager).await;
     }
     eventually("the CA is asked", || !ca.asked().is_empty()).await;
-    // The leader's plans continue: the record of a node that never came is removed after a day.
+    // The leader's plans keep running: a node that never connected is removed after a day.
     world.clock.advance(time::Duration::hours(25));
     let begin = Instant::now();
     add_worker(&manager, "w2").await;
@@ -137,11 +137,11 @@ async fn credentials_in_the_url_reach_only_the_ca() {
     let issued = certificate(&world, &manager, &node_id).await;
     assert_eq!(state(&issued), IssuanceState::Issued);
     let headers = ca.asked()[0].headers.clone();
-    // `jo:hunter22`.
+    // This is `jo:hunter22` in base64.
     assert_eq!(headers[header::AUTHORIZATION], "Basic am86aHVudGVyMjI=");
     let host = headers[header::HOST].to_str().unwrap().to_owned();
     assert!(host.starts_with("127.0.0.1:"), "{host}");
-    // The CA is down: the error shows its address without the credentials.
+    // When the CA is down, the error shows its address without the credentials.
     drop(ca);
     ask(&world, &manager).await;
     eventually("the trouble is on record", || trouble(&manager).is_some()).await;

@@ -1,4 +1,4 @@
-//! Managers whose disks have no space.
+//! Tests managers whose disks are full.
 
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ async fn a_follower_with_a_full_disk_waits_for_space() {
     let full = &group.sites[(leader + 1) % 3];
     full.disk.set_capacity(Some(full.disk.used()));
     let mut ids = vec!["before".to_owned()];
-    // More than fits into the segments that are already allocated.
+    // Write more than fits in the segments that are already allocated.
     for n in 0..90 {
         let id = format!("s{n}");
         let leader = group.sites[group.leader().await].manager();
@@ -60,7 +60,7 @@ async fn without_a_quorum_that_has_space_writes_are_refused() {
         matches!(undecided, ProposeError::Undecided { .. }),
         "{undecided}"
     );
-    // Nothing else waits behind it, on any manager.
+    // Further writes are rejected on every manager instead of queuing behind the undecided one.
     for asked in [leader, others[0]] {
         let refused = create_secret(group.sites[asked].manager(), "refused", 100).await;
         assert!(
@@ -72,7 +72,7 @@ async fn without_a_quorum_that_has_space_writes_are_refused() {
     for other in others {
         group.sites[other].disk.set_capacity(None);
     }
-    // What was undecided takes effect.
+    // The undecided write takes effect.
     group.all_have(&ids).await;
     group.write("after").await;
     assert!(manager.read(|state| state.secret("refused").is_none()));
@@ -92,8 +92,8 @@ async fn transfer_from_a_full_disk() {
     let follower = group.sites[(full + 1) % 3].manager();
     let disk = &group.sites[full].disk;
     disk.set_capacity(Some(disk.used()));
-    // No call fails on any manager, until the others have entries that the full disk has no space
-    // for.
+    // Calls succeed on every manager. Keep writing until the others have entries that don't fit on
+    // the full disk.
     let mut ids = Vec::new();
     while group.leader().await == full {
         let id = format!("s{}", ids.len());
@@ -104,7 +104,7 @@ async fn transfer_from_a_full_disk() {
         create_secret(asked, &id, 400_000).await.unwrap();
         ids.push(id);
     }
-    // If no manager has space, the error says so, and the leader keeps its role.
+    // If every disk is full, the error reports that, and the leader stays the leader.
     for site in &group.sites {
         site.disk.set_capacity(Some(site.disk.used()));
     }
@@ -131,7 +131,7 @@ async fn transfer_from_a_full_disk() {
         site.disk.set_capacity(None);
     }
     group.write("after").await;
-    // The first manager has many entries to catch up with.
+    // The first manager has many entries to catch up on.
     let has = group.sites[full].manager();
     let begun = std::time::Instant::now();
     while has.read(|state| state.secret("after").is_none()) {

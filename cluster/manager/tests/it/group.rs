@@ -1,4 +1,4 @@
-//! Several managers of one cluster in one process, each with its own disk and port.
+//! Runs several managers of one cluster in one process, each with its own disk and port.
 
 use std::{
     net::{Ipv4Addr, TcpListener},
@@ -18,25 +18,25 @@ use crate::{
     support::{DEADLINE, World, add_node, create_secret, node},
 };
 
-/// Managers, with everything that outlives them.
+/// A group of managers, and the state that outlives them.
 pub(crate) struct Group {
     pub(crate) world: World,
     pub(crate) sites: Vec<Site>,
 }
 
-/// The disk, port and settings of one manager.
+/// The disk, port, and settings of one manager.
 pub(crate) struct Site {
     pub(crate) node_id: String,
     pub(crate) raft_id: u64,
     pub(crate) port: u16,
     pub(crate) disk: Arc<DangerSimDisk>,
     pub(crate) slowness: Slowness,
-    /// Deviation of its clock from the others'.
+    /// How far this manager's clock is ahead of the others.
     pub(crate) ahead: Duration,
-    /// Proxy through which the others reach it, if any.
+    /// The proxy through which the other managers reach this one, if any.
     pub(crate) proxy: Option<Proxy>,
     pub(crate) manager: Option<Manager>,
-    /// Changes that it publishes, across restarts.
+    /// The changes that this manager publishes, across restarts.
     pub(crate) changes: broadcast::Sender<ChangeRecord>,
 }
 
@@ -73,7 +73,7 @@ fn free_port() -> u16 {
 }
 
 impl Group {
-    /// A cluster with this many managers.
+    /// Creates a cluster with this many managers.
     pub(crate) async fn of(managers: u64) -> Group {
         Group::founded_at(Site::new(1), managers).await
     }
@@ -115,7 +115,7 @@ impl Group {
             disk: self.sites[site].disk.clone(),
             slowness: self.sites[site].slowness.clone(),
         });
-        // The port of a killed manager becomes free after a moment.
+        // A killed manager's port takes a moment to become free.
         while TcpListener::bind(self.config(site).listen).is_err() {
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
@@ -133,7 +133,7 @@ impl Group {
             NodeRole::Manager,
         )
         .await;
-        // Any manager names the leader.
+        // Any manager can point the joining node to the leader.
         let remotes = self.running().map(|running| self.sites[running].addr());
         let mut remotes: Vec<_> = remotes.collect();
         remotes.reverse();
@@ -146,7 +146,7 @@ impl Group {
         (0..self.sites.len()).filter(|site| self.sites[*site].manager.is_some())
     }
 
-    /// The leader; waits until there is one.
+    /// Waits until there is a leader, and returns its index.
     pub(crate) async fn leader(&self) -> usize {
         let begun = Instant::now();
         loop {
@@ -162,13 +162,13 @@ impl Group {
         }
     }
 
-    /// Ends a manager abruptly: its connections break, and its disk stays as it is.
+    /// Kills a manager. Its connections break, and its disk is left as it is.
     pub(crate) fn kill(&mut self, site: usize) {
         self.sites[site].disk.kill();
         drop(self.sites[site].manager.take().unwrap());
     }
 
-    /// Creates a secret through the leader; returns the time that it took.
+    /// Creates a secret through the leader, and returns how long that took.
     pub(crate) async fn write(&self, id: &str) -> Duration {
         let begun = Instant::now();
         loop {
@@ -181,7 +181,7 @@ impl Group {
         }
     }
 
-    /// Returns once all running managers have these secrets.
+    /// Waits until all running managers have these secrets.
     pub(crate) async fn all_have(&self, ids: &[String]) {
         let begun = Instant::now();
         for site in self.running() {

@@ -1,4 +1,4 @@
-//! Start, stop, restart; a full disk.
+//! Tests starting, stopping, and restarting a manager, including on a full disk.
 
 use std::{
     ops::RangeInclusive,
@@ -38,7 +38,7 @@ async fn a_restart_keeps_the_state() {
     manager.shutdown(DEADLINE).await;
 }
 
-/// For `--snapshot-interval` and `--max-snapshots`.
+/// Covers `--snapshot-interval` and `--max-snapshots`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn snapshots_follow_the_settings() {
     let world = World::new();
@@ -127,7 +127,7 @@ async fn a_stop_with_open_streams_takes_less_than_a_second() {
     timeout(DEADLINE, worker.closed()).await.unwrap();
     let late = create_secret(&manager, "late", 10).await;
     assert!(matches!(late, Err(ProposeError::Stopped)));
-    // A second stop does nothing, and the directory is free.
+    // A second shutdown does nothing, and the directory has been released.
     manager.shutdown(DEADLINE).await;
     world
         .start(Start::Resume)

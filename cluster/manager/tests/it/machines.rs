@@ -1,4 +1,4 @@
-//! Locked managers that prove their machine to the others.
+//! Tests locked managers that prove their machine's identity to the other managers.
 
 use tonic::{Code, Status};
 use waxseal_ca::{Clock, NodeKey, Role, machine::MachineStatement};
@@ -19,8 +19,8 @@ async fn propose(manager: &Manager, op: Op) {
     manager.propose(component("test"), op).await.unwrap();
 }
 
-/// A cluster with autolock whose second manager is down, with the key of its machine. It can be
-/// unlocked twice a day.
+/// Creates a cluster with autolock whose second manager is down, and returns that manager's machine
+/// key. The manager can be unlocked twice a day.
 async fn locked_world() -> (World, Manager, NodeKey) {
     let world = World::new();
     let manager = world.found().await;
@@ -71,7 +71,7 @@ async fn locked_world() -> (World, Manager, NodeKey) {
     (world, manager, key)
 }
 
-/// A request whose proof is bound to a connection.
+/// Builds a request whose proof is bound to a connection.
 fn request(world: &World, bound_to: &ManagerChannel, key: &NodeKey) -> UnlockMachineRequest {
     let unix_seconds = world.clock.now().unix_timestamp();
     let statement = MachineStatement {

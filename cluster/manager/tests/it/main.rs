@@ -1,4 +1,4 @@
-//! A whole manager in this process, and nodes that call it.
+//! Tests a complete in-process manager with nodes that call it.
 
 #![expect(clippy::unwrap_used, reason = "a test that fails says where")]
 

@@ -1,4 +1,4 @@
-//! Several managers: members, elections, failover.
+//! Tests membership, elections, and failover with several managers.
 
 use std::time::Duration;
 
@@ -27,7 +27,7 @@ async fn an_unreachable_manager_does_not_join() {
     let site = Site::new(2);
     let addr = group.sites[0].addr();
     add_node(group.sites[0].manager(), "manager2", NodeRole::Manager).await;
-    // Nothing listens at the address that it reports.
+    // Nothing listens on the address that the new manager advertises.
     let mut config = group.world.config("manager2", site.raft_id, site.port);
     config.advertise_addr = "127.0.0.1:1".into();
     let join = || {
@@ -45,12 +45,12 @@ async fn an_unreachable_manager_does_not_join() {
         "{reason}"
     );
     assert_eq!(group.sites[0].manager().raft.members().len(), 1);
-    // Nor does a node whose record does not say manager.
+    // A node that isn't recorded as a manager can't join either.
     let config = group.world.config("manager9", 0x99, Site::new(9).port);
     let joining = Manager::start_on(Site::new(9).disk, config, join());
     assert!(matches!(joining.await, Err(StartError::Join { .. })));
     assert_eq!(group.sites[0].manager().raft.members().len(), 1);
-    // The refused requests changed nothing.
+    // The rejected requests changed nothing.
     group.sites.push(site);
     group.start(1, join()).await.unwrap();
     assert_eq!(group.sites[0].manager().raft.members().len(), 2);
@@ -87,8 +87,8 @@ async fn only_current_members_are_accepted() {
         answer.map(|answer| answer.into_inner().granted)
     };
     let second = group.sites[1].raft_id;
-    // A worker; a manager's certificate of a node whose record says worker; another node's Raft id;
-    // a second Raft id of the caller's node; a former Raft id; a former incarnation.
+    // Try a worker, a manager certificate for a node recorded as a worker, another node's Raft ID,
+    // a second Raft ID for the caller's node, a previous Raft ID, and a previous incarnation.
     assert!(
         asks("w1", Role::Worker, request(second, to, 1))
             .await
@@ -152,7 +152,7 @@ async fn three_managers_replicate_and_survive_their_leader() {
     group.end().await;
 }
 
-/// Events of secrets, up to the one of `last`.
+/// Collects secret events up to the event for `last`.
 async fn secret_events(changes: &mut broadcast::Receiver<ChangeRecord>, last: &str) -> Vec<Event> {
     let mut events = Vec::<Event>::new();
     while events.last().is_none_or(|event| event.id != last) {
@@ -183,7 +183,7 @@ async fn a_leader_without_a_quorum_loses_its_role_and_all_restart() {
         "acknowledged without a quorum"
     );
     group.kill(leader);
-    // One by one; none waits for the others.
+    // Start the managers one at a time. Startup doesn't wait for the others.
     for site in 0..3 {
         group.start(site, Start::Resume).await.unwrap();
     }
@@ -234,7 +234,7 @@ async fn a_member_is_removed_and_replaced() {
     let manager = group.sites[leader].manager();
     manager.raft.remove_member(gone_id).await.unwrap();
     assert_eq!(manager.raft.members().len(), 2);
-    // After its silence it does not stand for election.
+    // The removed manager doesn't start an election after it stops hearing from the leader.
     tokio::time::sleep(Duration::from_secs(3)).await;
     assert_eq!(group.leader().await, leader);
     group.kill(gone);
@@ -266,7 +266,7 @@ async fn one_manager_continues_alone_if_the_others_are_lost() {
     group.all_have(&ids).await;
     group.write("alone").await;
 
-    // The former leader returns: it gets instructions and takes no part.
+    // The previous leader comes back. Its vote request is rejected with instructions.
     let former = &group.sites[leader];
     let credentials = group.world.credentials(&former.node_id, Role::Manager);
     let channel = group
@@ -297,7 +297,7 @@ async fn one_manager_continues_alone_if_the_others_are_lost() {
     tokio::time::sleep(Duration::from_secs(2)).await;
     group.write("still-alone").await;
     group.kill(leader);
-    // The manager stays alone after a restart, and others can join.
+    // The manager is still the only member after a restart, and others can join.
     group.kill(left);
     group.start(left, Start::Resume).await.unwrap();
     group.write("after").await;
@@ -343,7 +343,7 @@ async fn a_forced_new_cluster_ignores_former_members_from_the_start() {
     let credentials = group.world.credentials(&former.node_id, Role::Manager);
     let live = group.world.live(group.world.root.trust(), credentials);
     let addr = group.sites[left].addr();
-    // The former member calls all the time while the other manager starts on a slow disk.
+    // The removed member calls continuously while the other manager starts on a slow disk.
     let calling = tokio::spawn(async move {
         loop {
             let dialled = ManagerChannel::dial(&addr, Credentials::Member(&live)).await;
@@ -364,7 +364,7 @@ async fn a_forced_new_cluster_ignores_former_members_from_the_start() {
         refused.message().contains("docker swarm leave --force"),
         "{refused}"
     );
-    // Started the same way again, as after a crash before that was recorded, it keeps everything.
+    // Forcing a new cluster again, as after a crash before it was recorded, loses nothing.
     group.write("alone").await;
     group.kill(left);
     group.start(left, Start::ForceNew).await.unwrap();
@@ -395,7 +395,7 @@ async fn a_manager_that_catches_up_disconnects_removed_nodes() {
     for other in &others {
         group.kill(*other);
     }
-    // Its log has the node, and no other manager corrects that.
+    // The lagging manager's log still has the node, and no other manager is up to correct it.
     group.start(behind, Start::Resume).await.unwrap();
     let worker = group
         .world
@@ -430,7 +430,7 @@ async fn a_snapshot_disconnects_nodes_that_it_lacks() {
     removed.await.unwrap();
     group.write("after").await;
     group.all_have(&["after".into()]).await;
-    // The other managers' part of it is in a snapshot only.
+    // The other managers now have the removal only in a snapshot.
     let others: Vec<_> = group.running().collect();
     for other in &others {
         let manager = group.sites[*other].manager();
@@ -478,14 +478,15 @@ async fn a_restored_disk_loses_no_acknowledged_write() {
     group.kill(set_back);
     let copy = group.sites[set_back].disk.copy();
     group.start(set_back, Start::Resume).await.unwrap();
-    // 2. Write with that manager, and without the third.
+    // 2. Commit writes with that manager while the third one is down.
     group.kill(lagging);
     let ids: Vec<_> = (0..10).map(|n| format!("s{n}")).collect();
     for id in &ids {
         group.write(id).await;
     }
-    // 3. Restore the copy beside the third: they are a quorum without that write, and would elect
-    //    one of them if they did not ask. The manager that has the write is back soon.
+    // 3. Restore the copy and start the third manager. The two form a quorum that lacks the writes,
+    //    and would elect a leader if they didn't check first. The manager with the writes comes
+    //    back shortly afterward.
     group.kill(set_back);
     group.kill(leader);
     group.sites[set_back].disk = std::sync::Arc::new(copy);
@@ -503,7 +504,7 @@ async fn a_manager_far_behind_gets_a_snapshot() {
     let leader = group.leader().await;
     let behind = (leader + 1) % 3;
     group.kill(behind);
-    // A rotation of the key ends with a snapshot and an empty log.
+    // A key rotation finishes with a snapshot and an empty log.
     for n in 0..30 {
         create_secret(group.sites[leader].manager(), &format!("s{n}"), 100_000)
             .await
@@ -527,7 +528,7 @@ async fn managers_that_move_find_each_other_again() {
     let mut group = Group::of(3).await;
     let leader = group.leader().await;
     let moved = (leader + 1) % 3;
-    // One manager returns at another address and reports it.
+    // One manager restarts at a new address and reports it.
     group.kill(moved);
     group.sites[moved].port = Site::new(0).port;
     group.start(moved, Start::Resume).await.unwrap();
@@ -546,7 +547,7 @@ async fn managers_that_move_find_each_other_again() {
     }
     group.write("one").await;
     group.all_have(&["one".into()]).await;
-    // All managers move, and each is given one address.
+    // All managers move, and two of them are given the first one's new address.
     for site in 0..3 {
         group.kill(site);
     }
@@ -565,7 +566,7 @@ async fn managers_that_move_find_each_other_again() {
     }
     group.write("two").await;
     group.all_have(&["one".into(), "two".into()]).await;
-    // A server that is not a member is not accepted as one.
+    // A server that isn't a member is not accepted as a peer.
     let other = Group::of(1).await;
     let stranger = other.sites[0].addr();
     assert!(
@@ -586,7 +587,7 @@ async fn a_short_disk_stall_is_harmless_and_a_slow_disk_transfers_the_leadership
     let group = Group::of(3).await;
     let leader = group.leader().await;
     let term = group.sites[leader].manager().raft.leader().borrow().clone();
-    // 1. One sync takes 1.5 s: the write waits, and nothing else happens.
+    // 1. A single sync takes 1.5 s. The write waits, and nothing else happens.
     group.sites[leader]
         .slowness
         .set(Duration::from_millis(1_500));
@@ -628,7 +629,7 @@ async fn a_manager_with_a_wrong_clock_does_not_lead() {
             .await
             .is_ok()
     });
-    // It may lead for a moment, but proposes nothing.
+    // That manager may briefly win the election, but it doesn't propose anything.
     let _ = manager.raft.transfer_leadership(Some(id)).await;
     group.write("two").await;
     assert_ne!(group.leader().await, wrong);
@@ -636,8 +637,8 @@ async fn a_manager_with_a_wrong_clock_does_not_lead() {
     group.end().await;
 }
 
-/// Five managers lose two at a time, over and over, some by a power failure, while secrets are
-/// created. In the end all managers have every acknowledged one.
+/// Repeatedly kills two of five managers, sometimes with a power failure, while secrets are being
+/// created. In the end, every manager must have every acknowledged secret.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; run tests/run"]
 async fn five_managers_keep_every_acknowledged_write() {
@@ -660,7 +661,7 @@ async fn five_managers_keep_every_acknowledged_write() {
         let second = (first + 1 + random(4)) % 5;
         for site in [first, second] {
             if random(2) == 0 {
-                // On a power failure, everything that was not synced is lost.
+                // A power failure loses everything that wasn't synced.
                 group.sites[site].disk.power_cycle();
             }
             group.kill(site);

@@ -1,5 +1,5 @@
-//! An external CA that answers like cfssl's server (`api/signhandler`, `api.HandleError`), unless a
-//! test says otherwise.
+//! A mock external CA. By default, it responds like the cfssl server (`api/signhandler`,
+//! `api.HandleError`).
 
 use std::{collections::HashMap, convert::Infallible, sync::Arc, time::Duration};
 
@@ -24,13 +24,13 @@ use waxseal_ca::{
 
 use crate::support::World;
 
-/// The answer to a request.
+/// The response to a signing request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Answer {
     Sign,
-    /// Refuses, as cfssl does with requests that it cannot read or may not sign.
+    /// Rejects the request, as cfssl does if it can't parse it or isn't allowed to sign it.
     Refuse,
-    /// Answers 500 with an HTML page.
+    /// Responds with status 500 and an HTML page.
     Fail,
     Silence,
 }
@@ -50,7 +50,7 @@ struct MockState {
     asked: Mutex<Vec<Asked>>,
 }
 
-/// A CA with the key of a world's root. Dropping it stops the server.
+/// A CA that signs with the test root's key. Dropping it stops the server.
 pub(crate) struct MockCa {
     shared: Arc<MockState>,
     port: u16,
@@ -95,7 +95,7 @@ impl MockCa {
         }
     }
 
-    /// Its URL, with these credentials before the host.
+    /// Returns the CA's URL, with `credentials` before the host.
     pub(crate) fn url(&self, credentials: &str) -> String {
         format!(
             "https://{credentials}127.0.0.1:{}/api/v1/cfssl/sign",
@@ -103,7 +103,7 @@ impl MockCa {
         )
     }
 
-    /// Sets the answer for all nodes without one of their own.
+    /// Sets the default response for nodes that don't have their own.
     pub(crate) fn answers(&self, usual: Answer) {
         *self.shared.usual.lock() = usual;
     }
@@ -113,7 +113,7 @@ impl MockCa {
         for_nodes.insert(node_id.to_owned(), answer);
     }
 
-    /// All requests so far.
+    /// Returns all requests received so far.
     pub(crate) fn asked(&self) -> Vec<Asked> {
         self.shared.asked.lock().clone()
     }
@@ -133,7 +133,7 @@ impl Drop for MockCa {
     }
 }
 
-/// TLS with a certificate for this host from the root.
+/// Returns a TLS configuration with a certificate that the root issued for this host.
 fn server(root: &RootAuthority, now: time::OffsetDateTime) -> ServerConfig {
     let der = CertificateDer::from_pem_slice(root.cert_pem().as_bytes()).unwrap();
     let issuer = Issuer::from_ca_cert_der(&der, KeyPair::from_pem(&root.key_pem()).unwrap());
@@ -182,7 +182,7 @@ impl MockState {
         Ok(response.body(Full::new(text.into())).unwrap())
     }
 
-    /// The serial is derived from `number`, so that each is issued once.
+    /// Signs a request. The serial number is derived from `number`, so that it is unique.
     fn sign(&self, body: &Value, number: usize) -> String {
         let subject = &body["subject"];
         let text = |value: &Value| value.as_str().unwrap().to_owned();

@@ -1,4 +1,5 @@
-//! A proxy in front of a manager that can stop forwarding, as when a network forgets a connection.
+//! A proxy in front of a manager that can stop forwarding, as when a network silently drops a
+//! connection.
 
 use std::net::{Ipv4Addr, SocketAddr};
 
@@ -29,7 +30,7 @@ impl Proxy {
                     let Ok(mut far) = far else { return };
                     tokio::select! {
                         _ = copy_bidirectional(&mut near, &mut far) => {}
-                        // Neither forwards data nor closes the connection.
+                        // Stop forwarding data, but keep the connection open.
                         _ = silent.changed() => std::future::pending().await,
                     }
                 });
@@ -42,7 +43,7 @@ impl Proxy {
         self.address
     }
 
-    /// Stops forwarding on all open connections; new ones work.
+    /// Stops forwarding on all open connections. New connections still work.
     pub(crate) fn fall_silent(&self) {
         self.silenced.send_modify(|count| *count += 1);
     }

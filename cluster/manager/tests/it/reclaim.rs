@@ -1,4 +1,4 @@
-//! Nodes that return with only their old key.
+//! Tests nodes that rejoin with only their old key.
 
 use std::time::Duration;
 
@@ -22,10 +22,10 @@ use crate::{
     support::{CLUSTER, World, add_node, open_session},
 };
 
-/// Lifetime of the certificates of absent nodes.
+/// Lifetime of the offline nodes' certificates.
 const LIFE: Duration = Duration::from_secs(600);
 
-/// The last certificate of a node, with its key.
+/// A node's last certificate and its key.
 struct Absent {
     node_id: String,
     key: NodeKey,
@@ -34,7 +34,7 @@ struct Absent {
 }
 
 impl Absent {
-    /// A node with a certificate that the cluster issued and recorded.
+    /// Creates a node with a certificate that the cluster issued and recorded.
     async fn of(world: &World, manager: &Manager, node_id: &str, serial: u8) -> Absent {
         let key = NodeKey::generate().unwrap();
         let csr_pem = key.csr_pem().unwrap();
@@ -87,7 +87,7 @@ impl Absent {
         open_session(&channel).await.unwrap();
     }
 
-    /// A proof for this connection and a new key.
+    /// Builds a request for a new key, with a proof that is bound to this connection.
     fn proof(&self, world: &World, bound_to: &ManagerChannel, new_key: &NodeKey) -> ReclaimRequest {
         let csr = new_key.csr_pem().unwrap().into_bytes();
         let unix_seconds = world.clock.now().unix_timestamp();
@@ -107,7 +107,7 @@ impl Absent {
         }
     }
 
-    /// Requests a certificate for a new key by proof of the old one.
+    /// Requests a certificate for a new key by proving possession of the old key.
     async fn asks(&self, world: &World, manager: &Manager) -> Result<(Outcome, NodeKey), Status> {
         let channel = world.joiner(manager).await;
         let new_key = NodeKey::generate().unwrap();
@@ -150,7 +150,7 @@ async fn a_proof_is_valid_only_for_its_connection_and_request() {
     assert_ne!(its.binding(), another.binding());
     let new_key = NodeKey::generate().unwrap();
     let proof = || absent.proof(&world, &its, &new_key);
-    // An attacker in the middle has its own connection to the manager.
+    // A man in the middle has its own connection to the manager.
     let relayed = send(&another, proof()).await.unwrap_err();
     assert_eq!(relayed.code(), Code::Unauthenticated, "{relayed}");
     let stolen = ReclaimRequest {
@@ -159,11 +159,11 @@ async fn a_proof_is_valid_only_for_its_connection_and_request() {
     };
     let refused = send(&its, stolen).await.unwrap_err();
     assert_eq!(refused.code(), Code::Unauthenticated, "{refused}");
-    // A caller with a certificate of its own cannot prove another node's key.
+    // A caller that has its own certificate can't submit a proof for another node's key.
     let member = world.worker(&manager, "w1").await;
     assert!(send(&member, proof()).await.is_err());
     assert!(send(&its, proof()).await.is_ok());
-    // The same request again returns the same certificate.
+    // Repeating the request returns the same certificate.
     let first = send(&its, proof()).await.unwrap();
     let second = send(&another, absent.proof(&world, &another, &new_key)).await;
     assert_eq!(second.unwrap(), first);
@@ -208,7 +208,7 @@ async fn the_second_of_two_disk_copies_is_refused_and_reported() {
     let noted = manager.read(|state| state.node("w1").unwrap().possible_clone.clone());
     let noted = noted.unwrap();
     assert_eq!((noted.addr.as_str(), noted.count), ("127.0.0.1", 1));
-    // The host that returned first stays a member.
+    // The host that rejoined first remains a member.
     assert!(!channel.is_closed());
     manager.shutdown(crate::support::DEADLINE).await;
 }
@@ -297,7 +297,8 @@ async fn holders_of_a_root_of_the_cluster_get_the_path_to_the_current_one() {
     manager.shutdown(crate::support::DEADLINE).await;
 }
 
-/// Replaces the cluster's root. The former one is cross-signed, unless it was compromised.
+/// Replaces the cluster's root. The previous root cross-signs the new one, unless it was
+/// compromised.
 async fn rotate(world: &World, manager: &Manager, new: &RootAuthority, compromised: bool) {
     let now = world.clock.now();
     let mut cluster = manager.read(|state| state.cluster().unwrap().as_ref().clone());
@@ -338,7 +339,7 @@ async fn a_node_with_a_former_root_finds_the_current_one_and_returns() {
     assert_eq!(steps.len(), 1);
     let trust = follow_root_path(held, &steps, &root, &IssuerRules::default(), now).unwrap();
     assert_eq!(trust.pem(), new.trust().pem());
-    // The manager's own certificate is still from the former root.
+    // The manager's own certificate is still from the previous root.
     let (outcome, key) = absent.asks(&world, &manager).await.unwrap();
     let Outcome::Chain(chain) = outcome else {
         panic!("{outcome:?}")

@@ -1,4 +1,4 @@
-//! Every manager answers, whichever leads.
+//! Tests that every manager serves requests, no matter which one is the leader.
 
 use std::{
     sync::Arc,
@@ -31,7 +31,7 @@ use crate::{
 };
 
 impl Group {
-    /// Managers that do not lead.
+    /// Returns the running managers other than the leader.
     async fn followers(&self) -> Vec<usize> {
         let leader = self.leader().await;
         self.running().filter(|site| *site != leader).collect()
@@ -72,7 +72,7 @@ async fn any_manager_writes_and_reads_acknowledged_data() {
             assert!(has(group.at(follower), &other), "of others once it asked");
         }
     }
-    // Many writes at once through all managers, one of them large.
+    // Send many concurrent writes through all managers, including one large write.
     let writes = (0..150).map(|number| {
         let manager = group.at(number % 3);
         async move {
@@ -117,7 +117,7 @@ async fn a_node_is_served_through_a_follower() {
     let leader = group.leader().await;
     add_node(group.at(leader), "w1", NodeRole::Worker).await;
     let worker = group.world.worker(group.at(follower), "w1").await;
-    // 1. The node gets a session, with all managers in the list, and its assignments.
+    // 1. The node gets a session that lists all managers, and receives its assignments.
     let (mut messages, first) = open_session(&worker).await.unwrap();
     let mut managers: Vec<_> = first
         .managers
@@ -147,14 +147,14 @@ async fn a_node_is_served_through_a_follower() {
     let mut log_broker = worker.log_broker();
     let listening = log_broker.listen_subscriptions(ListenSubscriptionsRequest {});
     let mut subscriptions = listening.await.unwrap().into_inner();
-    // The record has the node's address, not that of the relaying manager.
+    // The record has the node's address, not the relaying manager's.
     group.at(leader).linearize().await.unwrap();
     group.at(leader).read(|state| {
         let status = state.node("w1").unwrap().status.clone().unwrap();
         assert_eq!(status.state(), NodeState::Ready);
         assert_eq!(status.addr, "127.0.0.1");
     });
-    // 2. Removing the node ends all of it at once.
+    // 2. Removing the node immediately closes all of its streams.
     let removal = Op::RemoveNode(RemoveNode {
         node_id: "w1".into(),
         force: true,
@@ -175,7 +175,7 @@ async fn a_node_is_served_through_a_follower() {
         while let Some(Ok(_)) = subscriptions.next().await {}
         worker.closed().await;
     };
-    // A few milliseconds; more if many tests share few cores.
+    // This takes a few milliseconds, or longer if many tests share a few cores.
     timeout(Duration::from_secs(3), ended).await.unwrap();
     println!(
         "a removal ended relayed streams after {:?}",
@@ -220,12 +220,12 @@ async fn a_node_joins_and_renews_through_a_follower() {
     let status = timeout(DEADLINE, node_ca.node_certificate_status(status));
     let status = status.await.unwrap().unwrap().into_inner();
     assert_eq!(status.status.unwrap().state(), IssuanceState::Issued);
-    // Its own certificate identifies the node when it requests another.
+    // When the node renews, its current certificate identifies it.
     let node_id = status.certificate.unwrap().cn;
     let worker = group.world.worker(group.at(follower), &node_id).await;
     let renewed = worker.node_ca().issue_node_certificate(issue("")).await;
     assert_eq!(renewed.unwrap().into_inner().node_id, node_id);
-    // Callers with another node's certificate are refused there too.
+    // A caller with an unknown node's certificate is rejected through a follower too.
     let stranger = group.world.worker(group.at(follower), "nobody").await;
     let refused = stranger.node_ca().issue_node_certificate(issue("")).await;
     assert_eq!(refused.unwrap_err().code(), Code::NotFound);
@@ -270,14 +270,14 @@ async fn clients_of_other_managers_see_a_lost_leader_as_a_pause() {
         }
         let id = format!("s{number}");
         let begun = Instant::now();
-        // Created objects are found by their id, so no write stays in doubt.
+        // A created object can be looked up by ID, so no write ends with an unknown outcome.
         create_secret(group.at(follower), &id, 100).await.unwrap();
         assert!(has(group.at(follower), &id));
         longest = longest.max(begun.elapsed());
     }
     println!("the longest write across the loss took {longest:?}");
     assert!(longest < Duration::from_secs(5));
-    // The session ended with its leader, and a new one can be opened.
+    // The session ended when its leader did, and a new one can be opened.
     let end = timeout(Duration::from_secs(5), async {
         loop {
             if let Some(Err(status)) = messages.next().await {
@@ -309,7 +309,7 @@ async fn a_dead_connection_to_the_leader_is_detected_and_leaves_no_write_in_doub
     add_node(group.at(0), "w1", NodeRole::Worker).await;
     let worker = group.world.worker(group.at(1), "w1").await;
     let (mut messages, _) = open_session(&worker).await.unwrap();
-    // The leader carries out the write, and its answer is lost.
+    // The leader commits the write, but its response is lost.
     group.sites[0].slowness.set(Duration::from_millis(600));
     let begun = Instant::now();
     let (created, ()) = tokio::join!(create_secret(group.at(1), "in-doubt", 100), async {
@@ -380,7 +380,7 @@ async fn without_a_leader_writes_and_reads_fail() {
     };
     let refused = joiner.node_ca().issue_node_certificate(request).await;
     assert_eq!(refused.unwrap_err().code(), Code::Unavailable);
-    // It still answers from its own state.
+    // The manager still serves the root certificate from its own state.
     let root = GetRootCaCertificateRequest {};
     joiner.ca().get_root_ca_certificate(root).await.unwrap();
     group.end().await;
@@ -393,7 +393,7 @@ async fn only_managers_may_ask_for_keys_and_versions() {
     let follower = group.followers().await[0];
     add_node(group.at(leader), "w1", NodeRole::Worker).await;
     let worker = group.world.worker(group.at(leader), "w1").await;
-    // A certificate that claims more than the record is not enough.
+    // A manager certificate isn't enough if the node is recorded as a worker.
     let posing = group.world.credentials("w1", Role::Manager);
     let posing = group.world.dial(group.at(leader), posing).await;
     for channel in [&worker, &posing] {
@@ -435,7 +435,7 @@ async fn logs_are_read_through_any_manager() {
     assert!(early.is_err(), "it waits for lines");
     let leader = group.leader().await;
     group.kill(leader);
-    // Readers that follow do not notice: the output continues with the next leader.
+    // Readers that follow the log don't notice, because the next leader continues the output.
     let end = timeout(Duration::from_secs(3), following.next()).await;
     assert!(end.is_err(), "{end:?}");
     group.end().await;
@@ -443,7 +443,7 @@ async fn logs_are_read_through_any_manager() {
     assert!(end.unwrap().unwrap().is_err(), "it fails with its manager");
 }
 
-/// A manager whose record changed to worker may not relay, although its certificate and its
+/// A manager that is now recorded as a worker can't relay, even though its certificate and
 /// connection are still valid.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_a_recorded_manager_may_relay() {
@@ -485,7 +485,7 @@ async fn only_a_recorded_manager_may_relay() {
     };
     let posing = dial(group.world.credentials("posing", Role::Manager)).await;
     assert_eq!(relay(posing).await.code(), Code::PermissionDenied);
-    // A manager's call is accepted; the session that it names does not exist.
+    // A manager's call is accepted, and fails only because the session doesn't exist.
     let good = dial(group.world.credentials("manager1", Role::Manager)).await;
     let answer = relay(good).await;
     assert_eq!(answer.code(), Code::InvalidArgument, "{answer}");

@@ -1,4 +1,4 @@
-//! Managers that are stopped cleanly and started again, as for an upgrade.
+//! Tests managers that are stopped cleanly and restarted, as in an upgrade.
 
 use std::{
     sync::atomic::{AtomicBool, Ordering},
@@ -12,7 +12,7 @@ use crate::{
     support::{DEADLINE, create_secret},
 };
 
-/// Creates secrets through a manager until `stop` is set; returns the longest time that one took.
+/// Creates secrets through a manager until `stop` is set, and returns the longest write latency.
 async fn longest_write(manager: &Manager, prefix: &str, stop: &AtomicBool) -> Duration {
     let mut longest = Duration::ZERO;
     let mut number = 0;
@@ -66,7 +66,7 @@ async fn clients_of_other_managers_see_a_leaders_restart_as_a_short_pause() {
 async fn a_leader_that_stops_does_not_wait_for_dead_managers() {
     let mut group = Group::of(3).await;
     let leader = group.leader().await;
-    // The leader's own lease is over, so the transfer need not wait for it.
+    // Let the leader's own lease expire, so that the transfer doesn't have to wait for it.
     tokio::time::sleep(Duration::from_secs(1)).await;
     group.kill((leader + 1) % 3);
     let stopping = group.sites[leader].manager.take().unwrap();

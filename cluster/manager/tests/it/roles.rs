@@ -1,4 +1,4 @@
-//! Roles, manager status and feature levels in the nodes' records.
+//! Tests roles, manager status, and feature levels in node records.
 
 use std::time::Duration;
 
@@ -22,7 +22,7 @@ async fn propose(manager: &Manager, op: Op) -> Result<(), ProposeError> {
     manager.propose(component("test"), op).await.map(drop)
 }
 
-/// Records a node's description as one of ours, with a feature level.
+/// Records a description that marks the node as a Waxseal node with this feature level.
 async fn describe(manager: &Manager, node_id: &str, level: u32) {
     let plugin = |name: String| PluginDescription {
         r#type: PLUGIN_TYPE.into(),
@@ -120,7 +120,7 @@ async fn a_binary_below_the_clusters_feature_level_does_not_start() {
     create_secret(&manager, "s1", 10).await.unwrap();
     manager.shutdown(DEADLINE).await;
     drop(manager);
-    // 1. The log has the higher level.
+    // 1. The log has a higher feature level than the binary.
     world.level = Some(FEATURE_LEVEL - 1);
     let refused = match world.start(Start::Resume).await {
         Ok(_) => panic!("it started"),
@@ -176,7 +176,7 @@ async fn the_manager_token_is_only_for_our_nodes() {
         token: world.tokens.token(Role::Manager).expose_text().into(),
         ..Default::default()
     };
-    // A Docker Engine does not announce a feature level.
+    // Docker Engine doesn't report a feature level.
     let refused = joiner
         .node_ca()
         .issue_node_certificate(request())

@@ -12,7 +12,7 @@ use std::{
 
 use waxseal_raft_store::{Disk, DiskFile, FileIdentity, OpenMode};
 
-/// Duration of each sync, and the number under way. Clones share them.
+/// The delay of each sync, and the number of syncs in progress. Clones share both values.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Slowness {
     millis: Arc<AtomicU64>,

@@ -1,4 +1,4 @@
-//! A manager on a disk in memory, and credentials of nodes.
+//! A manager on an in-memory disk, and credentials for nodes.
 
 use std::{net::Ipv4Addr, path::PathBuf, sync::Arc, time::Duration};
 
@@ -29,17 +29,17 @@ use waxseal_wire::{
 
 pub(crate) const CLUSTER: &str = "clusterclusterclusterclus";
 pub(crate) const DEADLINE: Duration = Duration::from_secs(15);
-/// Callers that are no longer members are disconnected by every manager within this time.
+/// Time within which every manager disconnects callers that are no longer members.
 pub(crate) const CUT_OFF: Duration = Duration::from_secs(1);
 
-/// Returns true if a call ended with its connection instead of an answer. A call that had not been
-/// sent yet is reported as cancelled.
+/// Returns true if a call failed because its connection closed before a response arrived. A call
+/// that hadn't been sent yet is reported as canceled.
 pub(crate) fn is_cut(code: tonic::Code) -> bool {
     use tonic::Code;
     matches!(code, Code::Unknown | Code::Unavailable | Code::Cancelled)
 }
 
-/// Everything that outlives a manager: its disk, its root, the time.
+/// The state that outlives a manager: its disk, its root, and the clock.
 pub(crate) struct World {
     pub(crate) disk: Arc<DangerSimDisk>,
     pub(crate) clock: Arc<ManualClock>,
@@ -63,7 +63,7 @@ impl World {
         World::at(OffsetDateTime::from_unix_timestamp(1_800_000_000).unwrap())
     }
 
-    /// A world whose time is a minute after `now`.
+    /// Creates a world whose clock is set to one minute after `now`.
     pub(crate) fn at(now: OffsetDateTime) -> World {
         let root = RootAuthority::generate(now).unwrap();
         World {
@@ -80,7 +80,7 @@ impl World {
         self.deks = DekRing::new(current, [retired]);
     }
 
-    /// Creates a cluster and returns its manager; the worker `w1` has a record.
+    /// Creates a cluster with a record for the worker `w1`, and returns its manager.
     pub(crate) async fn found(&self) -> Manager {
         let new = NewCluster {
             cluster: self.cluster(),
@@ -96,7 +96,7 @@ impl World {
         Manager::start_on(self.disk.clone(), config, start).await
     }
 
-    /// Configuration of a manager of this cluster, on a local port.
+    /// Returns the configuration for a manager of this cluster on a local port.
     pub(crate) fn config(&self, node_id: &str, raft_id: u64, port: u16) -> ManagerConfig {
         let credentials = self.credentials(node_id, Role::Manager);
         let advertise_addr = match port {
@@ -254,7 +254,7 @@ pub(crate) async fn create_secret(
     manager.propose(component("test"), op).await.map(drop)
 }
 
-/// Opens a session; returns its stream and the first message.
+/// Opens a session, and returns its stream and first message.
 pub(crate) async fn open_session(
     channel: &ManagerChannel,
 ) -> Result<(Streaming<SessionMessage>, SessionMessage), Status> {

@@ -1,4 +1,4 @@
-//! Revoked certificates and limited join tokens, with several managers.
+//! Tests revoked certificates and limited tokens with several managers.
 
 use std::{
     sync::{
@@ -35,12 +35,12 @@ use crate::{
     support::{CLUSTER, CUT_OFF, DEADLINE, is_cut, open_session},
 };
 
-/// Number of joins that compete for one use.
+/// Number of joins that compete for a single-use token.
 const RACING: usize = 1_000;
-/// Number of joins at once: callers without a certificate have a limited number of streams.
+/// Number of concurrent joins. Callers without a certificate get a limited number of streams.
 const AT_ONCE: usize = 64;
 
-/// Joins up to the certificate.
+/// Runs a join up to the point where the certificate is issued.
 async fn join(
     group: &Group,
     joiner: &ManagerChannel,
@@ -101,7 +101,7 @@ async fn a_revoked_certificate_is_disconnected_from_every_manager() {
     let joiner = group.world.joiner(at(&group, follower)).await;
     let (node_id, credentials) = join(&group, &joiner, token).await.unwrap();
     let bystander = join(&group, &joiner, token).await.unwrap().1;
-    // 1. The node has a session through a follower, and so has another node.
+    // 1. The node and a second node each have a session through a follower.
     let worker = dial(
         &group,
         &group.sites[follower].addr(),
@@ -129,7 +129,7 @@ async fn a_revoked_certificate_is_disconnected_from_every_manager() {
     };
     timeout(CUT_OFF, ended).await.unwrap();
     println!("cut off {:?} after the revocation began", begun.elapsed());
-    // 3. The certificate is refused everywhere, also for renewals, with the reason.
+    // 3. Every manager rejects the certificate, even for renewals, and gives the reason.
     let beat = |session_id: &str| HeartbeatRequest {
         session_id: session_id.to_owned(),
     };
@@ -153,7 +153,7 @@ async fn a_revoked_certificate_is_disconnected_from_every_manager() {
     group.end().await;
 }
 
-/// A certificate for an existing node, forged with the key of the next root.
+/// Forges a certificate for an existing node with the next root's key.
 fn forged(group: &Group, target: &RootAuthority, node_id: &str) -> Arc<NodeCredentials> {
     let now = group.world.clock.now();
     let key = NodeKey::generate().unwrap();
@@ -191,7 +191,7 @@ async fn certificates_of_an_aborted_root_are_refused_by_every_manager() {
         let changed = at(&group, leader).propose(component("test"), op);
         changed.await.unwrap();
     };
-    // 1. While that root is the next one, its certificates are valid.
+    // 1. While that root is the rotation target, its certificates are valid.
     let new = NewRoot {
         cert_pem: target.cert_pem().to_owned(),
         key_pem: std::str::from_utf8(target.key_pem().as_bytes())
@@ -206,8 +206,8 @@ async fn certificates_of_an_aborted_root_are_refused_by_every_manager() {
     let addr = group.sites[follower].addr();
     let stranger = dial(&group, &addr, Arc::clone(&made_up)).await;
     let (_messages, first) = open_session(&stranger).await.unwrap();
-    // 2. After the rotation is aborted they are refused, also on open connections. Nodes on record
-    //    stay.
+    // 2. After the rotation is aborted, they are rejected even on open connections. Nodes with
+    //    recorded certificates remain members.
     change(&|cluster| abort_rotation(cluster, timestamp(now))).await;
     timeout(CUT_OFF, stranger.closed()).await.unwrap();
     for site in 0..3 {
@@ -244,7 +244,7 @@ async fn a_manager_with_a_revoked_certificate_is_refused_by_the_others() {
     let group = Group::of(3).await;
     let leader = group.leader().await;
     let follower = group.running().find(|site| *site != leader).unwrap();
-    // Its certificate from the harness has no record; it renews as a manager does.
+    // The certificate from the harness isn't recorded, so renew it as a manager would.
     let node_id = group.sites[follower].node_id.clone();
     let own = group.world.credentials(&node_id, Role::Manager);
     let channel = dial(&group, &group.sites[leader].addr(), own).await;
@@ -266,7 +266,7 @@ async fn a_manager_with_a_revoked_certificate_is_refused_by_the_others() {
         let again = dial(&group, &group.sites[site].addr(), Arc::clone(&renewed)).await;
         let refused = again.control().unlock_key(unlock()).await.unwrap_err();
         if refused.code() != Code::PermissionDenied {
-            // The manager disconnected it before the answer was written, for good.
+            // The manager closed the connection before it wrote the response.
             assert!(is_cut(refused.code()), "{site}: {refused}");
             let closed = timeout(CUT_OFF, again.closed()).await;
             closed.unwrap_or_else(|_| panic!("{site} stays open: {refused}"));
@@ -307,7 +307,7 @@ async fn a_limited_token_is_checked_against_the_callers_address() {
         let joiner = group.world.joiner(at(&group, site)).await;
         let refused = join(&group, &joiner, &far).await.unwrap_err();
         assert_eq!(refused.code(), Code::FailedPrecondition, "{refused}");
-        // The address that the relaying manager saw counts.
+        // The check uses the address that the relaying manager saw.
         assert!(refused.message().contains("from 127.0.0.1"), "{refused}");
         // A caller with a wrong secret does not learn the reason.
         let (guess, _) = generate_limited(group.world.root.trust().digest(), &[99; 16]);
@@ -331,8 +331,8 @@ async fn a_limited_token_is_checked_against_the_callers_address() {
     group.end().await;
 }
 
-/// One of the competing joins: requests a certificate and opens a session with it. Returns true if
-/// that succeeded.
+/// Runs one of the competing joins by requesting a certificate and opening a session with it.
+/// Returns true on success.
 async fn race(group: &Group, joiner: &ManagerChannel, addr: &str, token: &str) -> bool {
     let begun = Instant::now();
     loop {
@@ -353,7 +353,7 @@ async fn race(group: &Group, joiner: &ManagerChannel, addr: &str, token: &str) -
     }
 }
 
-/// Opens a session, unless another node got the join meanwhile.
+/// Opens a session, unless another node has won the token in the meantime.
 async fn arrive(group: &Group, addr: &str, credentials: Arc<NodeCredentials>) -> bool {
     let begun = Instant::now();
     let live = group.world.live(group.world.root.trust(), credentials);
@@ -366,7 +366,7 @@ async fn arrive(group: &Group, addr: &str, credentials: Arc<NodeCredentials>) ->
         };
         match opened {
             Ok(()) => return true,
-            // The outcome is known when it asks again.
+            // The outcome is unknown, so retry.
             Err(status) if status.code() == Code::Unavailable => {
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
@@ -396,7 +396,7 @@ async fn one_of_a_thousand_racing_joins_wins_across_a_change_of_leader() {
             }
         });
     }
-    // The leader stops in the middle of it.
+    // The leader steps down in the middle of the race.
     tokio::time::sleep(Duration::from_millis(50)).await;
     at(&group, leader)
         .raft

@@ -1,8 +1,8 @@
-//! The control groups (version 2) of tasks, with their limits.
+//! Control groups (v2) and resource limits for tasks.
 //!
-//! Where systemd manages the system, each task has its own scope, see [`scope`]. Otherwise the
-//! tasks' cgroups are below one that was delegated to the daemon. Without it limits cannot be
-//! enforced, and a launch with limits is refused.
+//! On systemd hosts, each task has its own scope (see [`scope`]). Otherwise, the tasks' cgroups are
+//! children of a cgroup that was delegated to the daemon. With neither, limits can't be enforced,
+//! and a task with limits is rejected.
 
 mod scope;
 mod systemd;
@@ -16,19 +16,19 @@ use waxseal_cluster::objects::ResourceRequirements;
 
 use scope::Scopes;
 
-/// The controllers that limits need.
+/// The controllers required to enforce limits.
 const CONTROLLERS: [&str; 3] = ["cpu", "memory", "pids"];
 
-/// The period of `cpu.max`, in microseconds: the kernel's default.
+/// The `cpu.max` period in microseconds. This is the kernel's default.
 const CPU_PERIOD_US: u64 = 100_000;
 
-/// The least quota that the kernel accepts, in microseconds.
+/// The minimum quota that the kernel accepts, in microseconds.
 const CPU_QUOTA_MIN_US: u64 = 1_000;
 
-/// Extended attributes with which systemd marks a delegated cgroup (systemd's delegation document).
+/// Extended attributes that systemd sets on a delegated cgroup, per its delegation documentation.
 const DELEGATE_ATTRIBUTES: [&str; 2] = ["trusted.delegate", "user.delegate"];
 
-/// Limits of one task; `None` is no limit.
+/// A task's resource limits. `None` means unlimited.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Limits {
     /// Billionths of a CPU.
@@ -42,7 +42,7 @@ impl Limits {
         *self == Self::default()
     }
 
-    /// The limits in a task's specification; 0 is no limit.
+    /// Reads the limits from a task's spec, where 0 means unlimited.
     pub(crate) fn of(resources: Option<&ResourceRequirements>, pids: i64) -> Self {
         let asked = resources.and_then(|resources| resources.limits.as_ref());
         let positive = |value: i64| u64::try_from(value).ok().filter(|value| *value > 0);
@@ -53,7 +53,7 @@ impl Limits {
         }
     }
 
-    /// Writes them into a cgroup.
+    /// Writes the limits to a cgroup.
     pub(crate) fn write(&self, cgroup: &Path) -> io::Result<()> {
         let set = |name: &str, value: String| fs::write(cgroup.join(name), value);
         if let Some(nano_cpus) = self.nano_cpus {
@@ -65,8 +65,8 @@ impl Limits {
         }
         if let Some(bytes) = self.memory_bytes {
             set("memory.max", bytes.to_string())?;
-            // As in the engine, whose limit of memory and swap together is twice that of memory. A
-            // host without swap accounting does not have this file.
+            // Match Docker Engine, which limits memory plus swap to twice the memory limit. This
+            // file doesn't exist on hosts without swap accounting.
             let _ = set("memory.swap.max", bytes.to_string());
         }
         if let Some(pids) = self.pids {
@@ -79,18 +79,17 @@ impl Limits {
 /// The location of the tasks' cgroups.
 #[derive(Debug, Clone)]
 pub(crate) enum Delegation {
-    /// Below a cgroup in which this process may create children, with the controllers enabled for
-    /// them.
+    /// Under a cgroup in which this process may create children, with the controllers enabled.
     Below(PathBuf),
-    /// In a scope for each task.
+    /// In a separate systemd scope for each task.
     Scopes(Scopes),
 }
 
 impl Delegation {
-    /// Uses the configured cgroup, else systemd, else a cgroup that was delegated to this process.
+    /// Picks the configured cgroup, systemd, or a cgroup delegated to this process, in that order.
     ///
     /// # Errors
-    /// The reason why limits cannot be enforced, as a sentence.
+    /// Returns a sentence that explains why limits can't be enforced.
     pub(crate) fn find(configured: Option<&Path>) -> Result<Self, String> {
         if let Some(root) = configured {
             return Self::use_cgroup(root, false);
@@ -109,18 +108,18 @@ impl Delegation {
         if !CONTROLLERS.into_iter().all(|name| has(&on, name)) {
             if own {
                 move_to_leaf(root).map_err(|error| {
-                    format!("the daemon could not move to a leaf of the cgroup {shown}: {error}")
+                    format!("failed to move the daemon to a leaf of the cgroup {shown}: {error}")
                 })?;
             }
             enable_controllers(root).map_err(|error| {
-                format!("the cgroup {shown} cannot enable its controllers for tasks: {error}")
+                format!("failed to enable controllers for tasks in the cgroup {shown}: {error}")
             })?;
         }
         Ok(Self::Below(root.to_owned()))
     }
 
-    /// Creates the cgroups of a task whose shim has just started: the task's own with its limits,
-    /// and the shim's, which they do not cover. May block for seconds.
+    /// Creates the cgroups for a task whose shim has just started: one for the task, with its
+    /// limits, and one for the shim, without them. May block for seconds.
     pub(crate) fn create_cgroups(
         &self,
         task_id: &str,
@@ -144,8 +143,8 @@ impl Delegation {
         Ok(TaskCgroups { task, shim })
     }
 
-    /// Writes the limits of a task that an earlier daemon started, and moves it out of the daemon's
-    /// own unit if it is still there. May block for seconds.
+    /// Reapplies the limits of a task that an earlier daemon started, and moves the task out of the
+    /// daemon's own unit if it is still there. May block for seconds.
     pub(crate) fn adopt(&self, task_id: &str, shim: u32, limits: &Limits) -> io::Result<()> {
         match self {
             // A task that was started without a cgroup has no limits.
@@ -155,7 +154,7 @@ impl Delegation {
         }
     }
 
-    /// The cgroup of a task.
+    /// Returns the path of a task's cgroup.
     pub(crate) fn path(&self, task_id: &str) -> PathBuf {
         match self {
             Self::Below(root) => root.join(format!("task-{task_id}")),
@@ -171,10 +170,10 @@ pub(crate) struct TaskCgroups {
     pub(crate) shim: PathBuf,
 }
 
-/// Checks that a cgroup has the controllers that limits need.
+/// Checks that a cgroup has the controllers required to enforce limits.
 ///
 /// # Errors
-/// The missing controllers, as a sentence.
+/// Returns a sentence that lists the missing controllers.
 pub(crate) fn check_controllers(cgroup: &Path) -> Result<(), String> {
     let shown = cgroup.display();
     let offered = fs::read_to_string(cgroup.join("cgroup.controllers"))
@@ -186,7 +185,7 @@ pub(crate) fn check_controllers(cgroup: &Path) -> Result<(), String> {
     match missing.is_empty() {
         true => Ok(()),
         false => Err(format!(
-            "the cgroup {shown} lacks the controllers {}",
+            "the cgroup {shown} is missing the controllers {}",
             missing.join(", ")
         )),
     }
@@ -217,12 +216,12 @@ pub(crate) fn enter(cgroup: &Path, pid: u32) -> io::Result<()> {
     fs::write(cgroup.join("cgroup.procs"), pid.to_string())
 }
 
-/// Kills all processes in a cgroup (Linux 5.14 and newer).
+/// Kills all processes in a cgroup. Requires Linux 5.14 or later.
 pub(crate) fn kill(cgroup: &Path) -> io::Result<()> {
     fs::write(cgroup.join("cgroup.kill"), "1")
 }
 
-/// Returns true if the kernel killed a process in the cgroup because memory ran out.
+/// Returns true if the OOM killer killed a process in the cgroup.
 pub(crate) fn out_of_memory(cgroup: &Path) -> bool {
     let events = fs::read_to_string(cgroup.join("memory.events")).unwrap_or_default();
     events.lines().any(|line| {
@@ -239,23 +238,23 @@ pub(crate) fn remove(cgroup: &Path) -> io::Result<()> {
     }
 }
 
-const NO_HIERARCHY: &str = "no cgroup v2 hierarchy is mounted here";
+const NO_HIERARCHY: &str = "no cgroup v2 hierarchy is mounted";
 
-/// Root and mount point of the cgroup v2 hierarchy.
+/// Returns the root and mount point of the cgroup v2 hierarchy.
 fn hierarchy() -> Result<(PathBuf, PathBuf), String> {
     let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
     let mut mounts = mounts.lines().filter_map(cgroup2_mount);
     mounts.next().ok_or_else(|| NO_HIERARCHY.to_owned())
 }
 
-/// The cgroup v2 directory of this process, if it was delegated to it.
+/// Returns this process's cgroup v2 directory, provided that the cgroup was delegated to it.
 fn own_cgroup(mount_root: &Path, mount: &Path) -> Result<PathBuf, String> {
     let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
     let group = groups.lines().find_map(|line| line.strip_prefix("0::"));
     let below = group.and_then(|group| Path::new(group).strip_prefix(mount_root).ok());
     let below = below.ok_or_else(|| NO_HIERARCHY.to_owned())?;
     let path = mount.join(below);
-    // A restarted daemon may be in the leaf that an earlier one created.
+    // A restarted daemon may be in the leaf that an earlier daemon created.
     let path = match path.file_name() {
         Some(name) if name == LEAF => path.parent().unwrap_or(&path).to_owned(),
         _ => path,
@@ -264,13 +263,13 @@ fn own_cgroup(mount_root: &Path, mount: &Path) -> Result<PathBuf, String> {
         return Ok(path);
     }
     Err(format!(
-        "the cgroup {} was not delegated to the daemon; run it as root where systemd runs the \
-         system, or give it a cgroup of its own (by systemd: Delegate=yes)",
+        "the cgroup {} was not delegated to the daemon; run the daemon as root on a systemd host, \
+         or give it its own cgroup (Delegate=yes in a systemd unit)",
         path.display()
     ))
 }
 
-/// Returns root and mount point if this line of mountinfo is a cgroup v2 hierarchy.
+/// Returns the root and mount point if this mountinfo line describes a cgroup v2 hierarchy.
 fn cgroup2_mount(line: &str) -> Option<(PathBuf, PathBuf)> {
     let (own, file_system) = line.split_once(" - ")?;
     if !file_system.starts_with("cgroup2 ") {
@@ -291,8 +290,8 @@ fn is_delegated(path: &Path) -> bool {
     })
 }
 
-/// The cgroup to which the daemon itself moves, since a cgroup with processes cannot enable
-/// controllers for its children.
+/// The cgroup that the daemon moves itself to, because a cgroup that contains processes can't
+/// enable controllers for its children.
 const LEAF: &str = "daemon";
 
 fn move_to_leaf(root: &Path) -> io::Result<()> {
@@ -305,7 +304,7 @@ fn move_to_leaf(root: &Path) -> io::Result<()> {
 mod tests {
     use super::*;
 
-    /// A directory that looks like a cgroup.
+    /// Creates a directory that looks like a cgroup.
     fn hierarchy(controllers: &str) -> tempfile::TempDir {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join("cgroup.controllers"), controllers).unwrap();
@@ -352,7 +351,7 @@ mod tests {
         let path = delegation.create_cgroups("t2", 8, &least).unwrap().task;
         assert_eq!(read(&path, "cpu.max").as_deref(), Some("1000 100000"));
         assert!(!path.join("memory.max").exists());
-        // The limits were removed from outside, and are restored when the task is adopted.
+        // Limits that were removed externally are restored when the task is adopted.
         fs::remove_file(path.join("cpu.max")).unwrap();
         delegation.adopt("t2", 8, &least).unwrap();
         assert_eq!(read(&path, "cpu.max").as_deref(), Some("1000 100000"));

@@ -1,11 +1,11 @@
-//! A systemd scope for each task, so that its control groups do not belong to the daemon's unit.
+//! Creates a systemd scope for each task, so that its cgroups don't belong to the daemon's unit.
 //!
-//! A unit can only be restarted when its control group is free, and systemd resets the groups below
-//! it. So a task that outlives the daemon has its own unit, which ends with its last process:
+//! A unit can only be restarted when its cgroup is empty, and systemd resets the cgroups below it.
+//! So a task that outlives the daemon needs its own unit, which stops with its last process:
 //!
 //! | In `/sys/fs/cgroup/system.slice/` | Content |
 //! |---|---|
-//! | `waxseal-ID.scope/shim` | the shim, which the task's limits do not cover |
+//! | `waxseal-ID.scope/shim` | the shim, which the task's limits don't apply to |
 //! | `waxseal-ID.scope/task` | the task |
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,13 +20,12 @@ use waxseal_mount::{parent_of, processes};
 use super::systemd::Systemd;
 use crate::cgroup::{self, Limits};
 
-/// Time limit for systemd to move a process after it has accepted the request.
+/// Timeout for systemd to move a process after it has accepted the request.
 const MOVE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Interval between checks whether it has.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Limit on the searches for processes that were created while others were moved.
+/// Maximum number of scans for processes that were created while others were being moved.
 const MAX_ROUNDS: usize = 100;
 
 /// Creates scopes and their cgroups.
@@ -37,8 +36,8 @@ pub(crate) struct Scopes {
 }
 
 impl Scopes {
-    /// `Some` if systemd manages this system and the hierarchy has the controllers that limits
-    /// need. A slice gets them when one of its units does.
+    /// Returns `Some` if systemd manages this host and the hierarchy has the required controllers.
+    /// A slice gets the controllers when one of its units does.
     pub(crate) fn find(mount: &Path) -> Option<Self> {
         cgroup::check_controllers(mount).ok()?;
         let systemd = Systemd::find()?;
@@ -50,21 +49,21 @@ impl Scopes {
         self.slice.join(unit(task_id))
     }
 
-    /// The cgroup of the shim.
+    /// Returns the path of the shim's cgroup.
     pub(crate) fn shim(&self, task_id: &str) -> PathBuf {
         self.scope(task_id).join("shim")
     }
 
-    /// The cgroup of the task itself.
+    /// Returns the path of the task's cgroup.
     pub(crate) fn task(&self, task_id: &str) -> PathBuf {
         self.scope(task_id).join("task")
     }
 
-    /// Moves a shim into the scope of its task, and creates the task's own cgroup with its limits.
-    /// Existing ones are used. Blocks until systemd has answered.
+    /// Moves a shim into its task's scope and creates the task's cgroup with its limits. Reuses any
+    /// that already exist. Blocks until systemd responds.
     ///
     /// # Errors
-    /// When systemd or the kernel refuses.
+    /// Fails if systemd or the kernel rejects the change.
     pub(crate) fn create(&self, task_id: &str, shim: u32, limits: &Limits) -> io::Result<()> {
         let scope = self.scope(task_id);
         if !scope.exists() {
@@ -83,10 +82,8 @@ impl Scopes {
         limits.write(&task)
     }
 
-    /// Like [`Self::create`], for a running task in whatever cgroup an earlier daemon has put it.
-    ///
-    /// # Errors
-    /// Like [`Self::create`].
+    /// Like [`Self::create`], but also moves the processes of a running task from whichever cgroup
+    /// an earlier daemon put them in.
     pub(crate) fn adopt(&self, task_id: &str, shim: u32, limits: &Limits) -> io::Result<()> {
         self.create(task_id, shim, limits)?;
         let task = self.task(task_id);
@@ -101,24 +98,24 @@ impl Scopes {
             }
             for pid in found {
                 match cgroup::enter(&task, pid) {
-                    // The process has ended.
+                    // The process has exited.
                     Err(error) if error.raw_os_error() == Some(libc::ESRCH) => {}
                     entered => entered?,
                 }
                 moved.insert(pid);
             }
         }
-        let text = "the task makes processes faster than they can be moved";
+        let text = "the task creates processes faster than they can be moved";
         Err(io::Error::new(ErrorKind::TimedOut, text))
     }
 }
 
-/// The name of a task's scope.
+/// Returns the unit name of a task's scope.
 fn unit(task_id: &str) -> String {
     format!("waxseal-{task_id}.scope")
 }
 
-/// Waits until the process is in the scope, since systemd answers before it moves it.
+/// Waits until the process is in the scope, because systemd responds before it moves the process.
 fn wait_for(pid: u32, scope: &Path) -> io::Result<()> {
     let deadline = Instant::now() + MOVE_TIMEOUT;
     let pid = pid.to_string();
@@ -141,7 +138,6 @@ fn parents() -> io::Result<BTreeMap<u32, u32>> {
     Ok(processes()?.into_iter().filter_map(parent).collect())
 }
 
-/// Returns the descendants of a process.
 fn descendants(of: u32, parents: &BTreeMap<u32, u32>) -> BTreeSet<u32> {
     let mut found = BTreeSet::new();
     let mut last = vec![of];
@@ -168,8 +164,8 @@ mod tests {
         pids: None,
     };
 
-    /// Scopes below a directory that looks like a cgroup, and a fake systemd that creates one of
-    /// them.
+    /// Sets up scopes under a directory that looks like a cgroup, and a fake systemd that creates
+    /// one scope.
     fn scopes(dir: &Path, pid: u32) -> (Scopes, std::thread::JoinHandle<()>) {
         let slice = dir.join("system.slice");
         let scope = slice.join("waxseal-t1.scope");
@@ -211,7 +207,7 @@ mod tests {
         assert_eq!(on, "+cpu +memory +pids");
         assert_eq!(read(scope.join("task/memory.max")), "67108864");
         assert!(!scope.join("shim/memory.max").exists());
-        // systemd is not called again: its socket no longer answers.
+        // systemd isn't called again. The fake no longer responds on its socket.
         fs::remove_file(scope.join("task/memory.max")).unwrap();
         scopes.create("t1", 7, &LIMITS).unwrap();
         assert_eq!(read(scope.join("task/memory.max")), "67108864");
@@ -219,7 +215,7 @@ mod tests {
 
     #[test]
     fn a_running_task_moves_with_all_its_processes() {
-        // Stands for a shim and its task that an earlier daemon left in its own unit.
+        // Simulate a shim and its task that an earlier daemon left in the daemon's own unit.
         let mut shim = Command::new("sh")
             .args(["-c", "sleep 60 & echo $!; wait"])
             .stdout(Stdio::piped())

@@ -1,9 +1,9 @@
-//! Asks systemd to create a scope for a process, so that its control group does not belong to the
-//! daemon's unit.
+//! Calls systemd to create a scope for a process, so that its cgroup doesn't belong to the daemon's
+//! unit.
 //!
-//! It makes one call over systemd's private socket, which exists without a bus. A call has a header
-//! and a body in D-Bus's encoding (little endian, each value aligned to its size). Of the answer
-//! only the type and an error's text are read.
+//! This is a single call over systemd's private socket, which works without a bus. The call has a
+//! header and a body in D-Bus encoding (little endian, each value aligned to its size). Only the
+//! type of the response and any error message are parsed.
 
 use std::io::{self, BufRead, BufReader, ErrorKind, Read, Write};
 use std::os::unix::net::UnixStream;
@@ -12,13 +12,12 @@ use std::time::Duration;
 
 use rustix::net::sockopt::socket_peercred;
 
-/// Where systemd listens for root.
+/// systemd's private socket, which only root can use.
 const SOCKET: &str = "/run/systemd/private";
 
-/// Time limit for an answer of systemd.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Limit on the size of an answer.
+/// Maximum size of a response.
 const MAX_MESSAGE_BYTES: usize = 64 << 10;
 
 const METHOD_CALL: u8 = 1;
@@ -40,8 +39,8 @@ enum Property<'a> {
 }
 
 impl Systemd {
-    /// The manager that started this system. `None` unless this process is root and in systemd's
-    /// pid namespace, since systemd must see the processes that the caller names.
+    /// Locates the host's systemd. Returns `None` unless this process is root and in systemd's PID
+    /// namespace, because systemd must be able to see the PIDs that we send.
     pub(crate) fn find() -> Option<Self> {
         if !rustix::process::geteuid().is_root() {
             return None;
@@ -57,26 +56,26 @@ impl Systemd {
         }
     }
 
-    /// Creates a scope with this process in it, whose control groups the caller may divide. The
-    /// process may move there shortly after the answer.
+    /// Creates a scope that contains process `pid` and whose cgroup the caller may subdivide. The
+    /// process may only be moved shortly after this returns.
     ///
     /// # Errors
-    /// When systemd cannot be reached or refuses.
+    /// Fails if systemd is unreachable or rejects the request.
     pub(crate) fn start_scope(&self, name: &str, description: &str, pid: u32) -> io::Result<()> {
         let properties = [
             ("Description", Property::Text(description)),
-            // In the slice of the services, like the containers of a Docker Engine.
+            // Use the same slice as services and Docker Engine's containers.
             ("Slice", Property::Text("system.slice")),
             ("PIDs", Property::Pids(&[pid])),
             ("Delegate", Property::Flag(true)),
-            // The task's own limit applies, not the default for services.
+            // Apply the task's own limit instead of the default for services.
             ("TasksMax", Property::Number(u64::MAX)),
-            // A failed scope must not keep its name.
+            // A failed scope must release its name.
             ("CollectMode", Property::Text("inactive-or-failed")),
         ];
         let mut body = Encoder::default();
         body.text(name);
-        // Fails if a unit of that name exists.
+        // Fail if a unit with this name already exists.
         body.text("fail");
         body.array(8, |body| {
             for (name, value) in &properties {
@@ -95,7 +94,7 @@ impl Systemd {
         stream.set_read_timeout(Some(REPLY_TIMEOUT))?;
         stream.set_write_timeout(Some(REPLY_TIMEOUT))?;
         let mut answers = BufReader::new(&stream);
-        // The decimal digits of the uid, each as the hexadecimal code of its character.
+        // Authentication takes the UID as a hex-encoded decimal string.
         let uid = rustix::process::geteuid().as_raw().to_string();
         let uid: String = uid.bytes().map(|digit| format!("{digit:02x}")).collect();
         (&stream).write_all(format!("\0AUTH EXTERNAL {uid}\r\n").as_bytes())?;
@@ -116,12 +115,12 @@ impl Systemd {
     }
 }
 
-/// Encodes a call of systemd's manager object.
+/// Encodes a method call on systemd's manager object.
 fn message(method: &str, signature: &str, body: &[u8]) -> Vec<u8> {
     let mut message = Encoder::default();
     message.0.extend([b'l', METHOD_CALL, 0, 1]);
     message.number(u32::try_from(body.len()).unwrap_or(u32::MAX));
-    // Serial number: this is the only call of its connection.
+    // The serial number is always 1, because each connection makes a single call.
     message.number(1);
     let fields = [
         (1, "o", "/org/freedesktop/systemd1"),
@@ -146,7 +145,7 @@ fn message(method: &str, signature: &str, body: &[u8]) -> Vec<u8> {
     message.0
 }
 
-/// Writes values in D-Bus's encoding, each aligned from the start.
+/// Writes values in D-Bus encoding, aligned relative to the start of the buffer.
 #[derive(Default)]
 struct Encoder(Vec<u8>);
 
@@ -172,8 +171,7 @@ impl Encoder {
         self.0.push(0);
     }
 
-    /// Writes the length of the elements in bytes, without the padding before the first one, and
-    /// then the elements.
+    /// Writes an array: its length in bytes, excluding the initial padding, and then its elements.
     fn array(&mut self, align: usize, elements: impl FnOnce(&mut Self)) {
         self.number(0);
         let length_at = self.0.len() - 4;
@@ -238,7 +236,7 @@ impl Answer {
     }
 }
 
-/// Returns the first string of an error's body.
+/// Returns the first string in the body of an error.
 fn first_text(body: &[u8]) -> String {
     let text = body.split_first_chunk().and_then(|(length, rest)| {
         let length = usize::try_from(u32::from_le_bytes(*length)).ok()?;
@@ -246,7 +244,7 @@ fn first_text(body: &[u8]) -> String {
     });
     match text {
         Some(text) => String::from_utf8_lossy(text).into_owned(),
-        None => "systemd refused without a reason".to_owned(),
+        None => "systemd rejected the request without giving a reason".to_owned(),
     }
 }
 
@@ -256,7 +254,8 @@ pub(crate) mod tests {
 
     use super::*;
 
-    /// A fake service manager that answers one call, after `made` has received the whole message.
+    /// Starts a fake service manager that responds to one call, after passing the full message to
+    /// `made`.
     pub(crate) fn answering(
         dir: &Path,
         refusal: Option<&'static str>,
@@ -281,7 +280,7 @@ pub(crate) mod tests {
             let mut rest = vec![0; fields.next_multiple_of(8) + body];
             input.read_exact(&mut rest).unwrap();
             made(&[&head[..], &rest].concat());
-            // A signal first, as systemd sends for its jobs.
+            // Send a signal first, as systemd does for its jobs.
             for (kind, text) in [
                 (4, Some("signal")),
                 (refusal.map_or(METHOD_RETURN, |_| ERROR), refusal),
@@ -329,7 +328,7 @@ pub(crate) mod tests {
         assert!(first_text(&[9, 0, 0, 0, b'x']).contains("without a reason"));
     }
 
-    /// As `busctl` and systemd's own library write it.
+    /// The expected bytes match what `busctl` and systemd's own library write.
     #[test]
     fn values_are_aligned_as_d_bus_requires() {
         let mut body = Encoder::default();
@@ -344,7 +343,7 @@ pub(crate) mod tests {
         });
         let expected = [
             &[2, 0, 0, 0, b'a', b'b', 0, 0][..],
-            // 44 bytes of elements, the first at a multiple of 8.
+            // The elements take 44 bytes, and the first one is 8-byte aligned.
             &[44, 0, 0, 0, 0, 0, 0, 0],
             &[1, 0, 0, 0, b'N', 0, 1, b't'],
             &[0, 0, 0, 0, 0, 0, 0, 0],

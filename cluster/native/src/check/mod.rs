@@ -1,8 +1,8 @@
-//! Checks that a task can run on this node, and translates its specification for the shim.
+//! Checks that a task can run on this node and translates its spec for the shim.
 //!
-//! Every field of the specification is either applied or refused by name. Comments mark the few
-//! that have no meaning for a plain process (labels, pull options, a mount's consistency) and are
-//! ignored.
+//! Every field in the spec is either applied or rejected by name. The exceptions, marked by
+//! comments, are the few ignored fields that have no meaning for a plain process (labels, pull
+//! options, and a mount's consistency).
 
 pub(crate) mod signal;
 pub(crate) mod users;
@@ -22,24 +22,24 @@ use crate::types::{Network, TaskLaunch, UserPolicy};
 use crate::ulimit::Ulimit;
 use users::{Database, Identity};
 
-/// The engine's default stop grace period.
+/// Docker Engine's default stop grace period.
 const DEFAULT_GRACE: Duration = Duration::from_secs(10);
 
-/// The engine's default PATH.
+/// Docker Engine's default PATH.
 const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
 /// The kernel's limit (`__NEW_UTS_LEN`).
 const MAX_HOSTNAME_BYTES: usize = 64;
 
-/// Signals that would stop pid 1's init instead of the task, or that the init itself needs.
+/// Signals that would stop the init (PID 1) instead of the task, or that the init needs for itself.
 const NO_STOP_SIGNALS: [i32; 2] = [libc::SIGSTOP, libc::SIGCHLD];
 
-/// Properties of this node that decide whether it can run a task.
+/// Properties of this node that determine whether it can run a task.
 pub(crate) struct Host<'a> {
-    /// The daemon is root; otherwise tasks run in a user namespace with a single uid.
+    /// True if the daemon is root. Otherwise, tasks run in a user namespace with a single UID.
     pub(crate) root: bool,
     pub(crate) users: UserPolicy,
-    /// The reason if limits cannot be enforced here.
+    /// Whether limits can be enforced here, and if not, why.
     pub(crate) limits: Result<(), &'a str>,
     pub(crate) database: &'a Database,
     pub(crate) hostname: &'a str,
@@ -48,7 +48,7 @@ pub(crate) struct Host<'a> {
 /// Translates a task for the shim, without the directories and cgroups that the executor adds.
 ///
 /// # Errors
-/// `Rejected`, which names what this node does not support.
+/// Returns `Rejected` with a description of what this node doesn't support.
 pub(crate) fn plan(task: &TaskLaunch, host: &Host<'_>) -> Result<(Launch, Limits), LaunchError> {
     let spec = &task.spec;
     check_policy(spec, host)?;
@@ -87,11 +87,11 @@ pub(crate) fn plan(task: &TaskLaunch, host: &Host<'_>) -> Result<(Launch, Limits
     Ok((launch, limits))
 }
 
-/// Checks the parts of a specification that depend neither on the node nor on expanded templates.
-/// Every node rejects what this refuses.
+/// Checks the parts of a spec that don't depend on the node or on expanded templates. A spec that
+/// fails this check would be rejected by every node.
 ///
 /// # Errors
-/// `Rejected`, which names what is not supported.
+/// Returns `Rejected` with a description of what isn't supported.
 pub fn check_spec(spec: &ContainerSpec) -> Result<(), LaunchError> {
     let is_template = |text: &String| text.contains("{{");
     let mut fixed = spec.clone();
@@ -129,20 +129,20 @@ pub(crate) fn millis(duration: Duration) -> u64 {
 fn check_policy(spec: &ContainerSpec, host: &Host<'_>) -> Result<(), LaunchError> {
     if host.users == UserPolicy::Off {
         return Err(LaunchError::rejected(
-            "native tasks are turned off on this node; start its daemon with --native-tasks any, \
-             or constrain the service to other nodes",
+            "native tasks are disabled on this node; start its daemon with --native-tasks any, or \
+             constrain the service to other nodes",
         ));
     }
     if !is_native_image(&spec.image) {
         return Err(LaunchError::rejected(
-            "this node runs the image `host` only, as plain processes; other images need a Docker \
+            "this node only runs native tasks (image `host`); other images require a Docker \
              Engine worker",
         ));
     }
     Ok(())
 }
 
-/// Refuses everything that native tasks do not support, in one message.
+/// Rejects all options that native tasks don't support, listing them in one message.
 fn check_unsupported(
     spec: &ContainerSpec,
     resources: Option<&objects::ResourceRequirements>,
@@ -156,7 +156,7 @@ fn check_unsupported(
     });
     let isolation = objects::container_spec::Isolation::Default as i32;
     let mut requested = vec![
-        ("a tty", spec.tty),
+        ("a TTY", spec.tty),
         ("an open standard input", spec.open_stdin),
         ("health checks", healthcheck),
         ("DNS settings", dns),
@@ -188,14 +188,14 @@ fn check_unsupported(
         return Ok(());
     }
     Err(LaunchError::rejected(format!(
-        "native tasks do not have {}; remove this from the service, or run an image on a Docker \
-         Engine worker",
+        "native tasks do not support {}; remove the unsupported settings from the service, or run \
+         an image on a Docker Engine worker",
         names.join(", ")
     )))
 }
 
-/// No profile is applied to native tasks, so a request for none is accepted and any other is
-/// refused. `no_new_privileges` always applies.
+/// Native tasks run without security profiles, so only a request for no profile is accepted.
+/// `no_new_privileges` always applies.
 fn unsupported_privileges(privileges: &objects::Privileges) -> [(&'static str, bool); 4] {
     use objects::privileges::app_armor_opts::AppArmorMode;
     use objects::privileges::seccomp_opts::SeccompMode;
@@ -228,7 +228,7 @@ fn limits(task: &TaskLaunch, host: &Host<'_>) -> Result<Limits, LaunchError> {
     let limits = Limits::of(task.resources.as_ref(), task.spec.pids_limit);
     match host.limits {
         Err(reason) if !limits.is_none() => Err(LaunchError::rejected(format!(
-            "limits of CPU, memory or pids cannot be enforced on this node: {reason}; remove the \
+            "CPU, memory, and PID limits cannot be enforced on this node: {reason}; remove the \
              limits, or constrain the service to other nodes"
         ))),
         _ => Ok(limits),
@@ -241,7 +241,7 @@ fn identity(spec: &ContainerSpec, host: &Host<'_>) -> Result<Identity, LaunchErr
         .identity(&spec.user, &spec.groups)
         .map_err(|unknown| {
             LaunchError::rejected(format!(
-                "{unknown} is not known on this node; create it there, or give a number"
+                "{unknown} does not exist on this node; create it there, or use a numeric ID"
             ))
         })?;
     if host.root {
@@ -250,45 +250,45 @@ fn identity(spec: &ContainerSpec, host: &Host<'_>) -> Result<Identity, LaunchErr
         }
         return Ok(identity);
     }
-    // Root's groups in /etc/group do not exist in a namespace with one uid and gid.
+    // Root's groups from /etc/group don't exist in a namespace with a single UID and GID.
     if spec.groups.is_empty() && identity.uid == 0 {
         identity.groups.clear();
     }
     if identity.uid != 0 || identity.gid != 0 || !identity.groups.is_empty() {
         return Err(LaunchError::rejected(
-            "this node's daemon is not root, so its tasks have one user and group, which they see \
-             as 0; leave out --user and --group, or run the daemon as root",
+            "this node's daemon is not running as root, so its tasks can only use user 0 and \
+             group 0; omit --user and --group, or run the daemon as root",
         ));
     }
     if spec.oom_score_adj != 0 {
         return Err(LaunchError::rejected(
-            "this node's daemon is not root and cannot set oom_score_adj; remove it from the \
-             service, or run the daemon as root",
+            "this node's daemon is not running as root and cannot set oom_score_adj; remove it \
+             from the service, or run the daemon as root",
         ));
     }
     Ok(identity)
 }
 
-/// Root's user and group own the host's disks and the daemon's socket.
+/// Rejects the root user and group, which own the host's disks and the daemon's socket.
 fn check_not_root(user: &str, identity: &Identity, database: &Database) -> Result<(), LaunchError> {
     if identity.uid == 0 {
         return Err(LaunchError::rejected(
-            "this node runs native tasks as other users than root only (--native-tasks nonroot); \
-             give the service a --user",
+            "this node does not run native tasks as root (--native-tasks nonroot); set a non-root \
+             --user on the service",
         ));
     }
     if !database.has_known_group(user) {
         let uid = identity.uid;
         return Err(LaunchError::rejected(format!(
-            "user {uid} is not listed on this node, so it has no group, and this node runs native \
-             tasks with groups other than root's only (--native-tasks nonroot); give both as \
-             --user {uid}:GROUP, or create the user there"
+            "user {uid} does not exist on this node, so it has no group, and this node requires a \
+             non-root group for native tasks (--native-tasks nonroot); specify both with --user \
+             {uid}:GROUP, or create the user on the node"
         )));
     }
     if identity.gid == 0 || identity.groups.contains(&0) {
         return Err(LaunchError::rejected(
-            "this node runs native tasks without the group 0, root's (--native-tasks nonroot); \
-             give the service another group with --user USER:GROUP, and no --group 0",
+            "this node does not run native tasks with the root group, 0 (--native-tasks nonroot); \
+             set another group with --user USER:GROUP, and do not use --group 0",
         ));
     }
     Ok(())
@@ -299,21 +299,21 @@ fn check_files(task: &TaskLaunch, host: &Host<'_>) -> Result<(), LaunchError> {
         if !file.path.is_absolute() {
             let path = file.path.display();
             return Err(LaunchError::rejected(format!(
-                "the file target `{path}` is not absolute"
+                "the file target `{path}` is not an absolute path"
             )));
         }
         if !host.root && (file.uid != 0 || file.gid != 0) {
             return Err(LaunchError::rejected(format!(
-                "`{}` cannot belong to {}:{}: this node's daemon is not root, so its tasks have \
-                 one user and group, which they see as 0; give the file uid 0 and gid 0, or run \
-                 the daemon as root",
+                "`{}` cannot be owned by {}:{} because this node's daemon is not running as root, \
+                 so its tasks can only use user 0 and group 0; set the file's uid and gid to 0, \
+                 or run the daemon as root",
                 file.path.display(),
                 file.uid,
                 file.gid
             )));
         }
     }
-    // Checked with the service too, but expanded templates may be larger.
+    // This is also checked for the service, but expanded templates may be larger.
     check_task_files(task.files.iter().map(|file| file.data.len()))
         .map_err(|error| LaunchError::rejected(error.to_string()))
 }
@@ -322,17 +322,17 @@ fn argv(spec: &ContainerSpec) -> Result<Vec<String>, LaunchError> {
     let argv: Vec<_> = spec.command.iter().chain(&spec.args).cloned().collect();
     if argv.first().is_none_or(String::is_empty) {
         return Err(LaunchError::rejected(
-            "the image `host` has no command of its own; give the service one",
+            "the image `host` has no default command; specify a command for the service",
         ));
     }
     if argv.iter().any(|word| word.contains('\0')) {
-        return Err(LaunchError::rejected("the command has a NUL byte in it"));
+        return Err(LaunchError::rejected("the command contains a NUL byte"));
     }
     Ok(argv)
 }
 
-/// The environment as set by the engine: PATH, HOSTNAME and HOME have defaults; an entry without
-/// `=` removes a variable.
+/// Builds the environment as Docker Engine does. PATH, HOSTNAME, and HOME have defaults, and an
+/// entry without `=` unsets a variable.
 fn environment(
     task: &TaskLaunch,
     hostname: &str,
@@ -350,7 +350,7 @@ fn environment(
         };
         if name.is_empty() || entry.contains('\0') {
             return Err(LaunchError::rejected(
-                "env has an entry without a name or with a NUL byte",
+                "an environment variable has no name or contains a NUL byte",
             ));
         }
         env.retain(|(known, _)| known != name);
@@ -377,14 +377,14 @@ fn hostname(task: &TaskLaunch) -> Result<Option<String>, LaunchError> {
     let name = task.spec.hostname.clone();
     if name.len() > MAX_HOSTNAME_BYTES || name.contains('\0') {
         return Err(LaunchError::rejected(format!(
-            "the hostname is longer than {MAX_HOSTNAME_BYTES} bytes or has a NUL byte in it"
+            "the hostname is longer than {MAX_HOSTNAME_BYTES} bytes or contains a NUL byte"
         )));
     }
     Ok(Some(name).filter(|name| !name.is_empty()))
 }
 
-/// Capabilities with which a task in a user namespace could unmount what hides the daemon's files.
-/// Those belong to the task's own user.
+/// Capabilities that would let a task in a user namespace remove the mounts that hide the daemon's
+/// files. Those files are owned by the same user as the task.
 const UNMOUNTING: [&str; 2] = ["SYS_ADMIN", "SYS_PTRACE"];
 
 fn capabilities(
@@ -398,21 +398,21 @@ fn capabilities(
     let set = named_capabilities(spec)?;
     match UNMOUNTING.iter().find(|name| set.has(name)) {
         Some(name) if !host.root => Err(LaunchError::rejected(format!(
-            "this node's daemon is not root and shares its user with its tasks, so they cannot \
-             have the capability {name}; leave it out (--cap-drop {name} beside --cap-add ALL), \
-             or run the daemon as root"
+            "this node's daemon is not running as root and shares its user with its tasks, so \
+             they cannot have the capability {name}; omit it (use --cap-drop {name} with \
+             --cap-add ALL), or run the daemon as root"
         ))),
         _ => Ok(set.bits()),
     }
 }
 
-/// Refuses added capabilities for a task that is not root.
+/// Rejects added capabilities for a task that doesn't run as root.
 fn check_added_capabilities(spec: &ContainerSpec) -> Result<(), LaunchError> {
     if spec.capability_add.is_empty() {
         return Ok(());
     }
     Err(LaunchError::rejected(
-        "capabilities can be added for root only; leave out --user or --cap-add",
+        "capabilities can only be added to tasks that run as root; omit either --user or --cap-add",
     ))
 }
 
@@ -456,7 +456,7 @@ fn ulimits(spec: &ContainerSpec) -> Result<Vec<Ulimit>, LaunchError> {
             return Ok(limit);
         }
         Err(LaunchError::rejected(format!(
-            "native tasks do not have the ulimit `{}` (--ulimit)",
+            "native tasks do not support the ulimit `{}` (--ulimit)",
             limit.name.escape_debug()
         )))
     });
@@ -471,15 +471,15 @@ fn mounts(task: &TaskLaunch) -> Result<(Vec<BindMount>, Vec<TmpfsMount>), Launch
     for mount in &task.spec.mounts {
         let target = absolute(&mount.target, "a mount's target")?;
         if target == Path::new("/") {
-            return Err(LaunchError::rejected("nothing can be mounted over `/`"));
+            return Err(LaunchError::rejected("cannot mount over `/`"));
         }
         match mount.r#type() {
             mount::Type::Bind => binds.push(bind(mount, target)?),
             mount::Type::Tmpfs => tmpfs.push(tmpfs_mount(mount, target)?),
             mount::Type::Volume | mount::Type::Npipe | mount::Type::Cluster => {
                 return Err(LaunchError::rejected(
-                    "native tasks have bind and tmpfs mounts only, no volumes; bind a directory of \
-                     the node, or run an image on a Docker Engine worker",
+                    "native tasks support only bind and tmpfs mounts, not volumes; bind-mount a \
+                     directory from the node, or run an image on a Docker Engine worker",
                 ));
             }
         }
@@ -495,13 +495,13 @@ fn bind(mount: &objects::Mount, target: PathBuf) -> Result<BindMount, LaunchErro
         Propagation::Rprivate | Propagation::Private
     ) {
         return Err(LaunchError::rejected(
-            "mounts of native tasks propagate nothing; leave out bind-propagation",
+            "native tasks do not support mount propagation; omit bind-propagation",
         ));
     }
     if options.createmountpoint {
         return Err(LaunchError::rejected(
-            "a bind source is not created on the node; create it there and leave out \
-             bind-create-src",
+            "native tasks cannot create the source of a bind mount; create it on the node and \
+             omit bind-create-src",
         ));
     }
     Ok(BindMount {
@@ -517,7 +517,8 @@ fn tmpfs_mount(mount: &objects::Mount, target: PathBuf) -> Result<TmpfsMount, La
     let options = mount.tmpfs_options.clone().unwrap_or_default();
     if !mount.source.is_empty() || mount.readonly || !options.options.is_empty() {
         return Err(LaunchError::rejected(
-            "a tmpfs mount has a size and a mode only: no source, not read-only, no other options",
+            "a tmpfs mount supports only a size and a mode, and cannot have a source, be \
+             read-only, or use other options",
         ));
     }
     Ok(TmpfsMount {

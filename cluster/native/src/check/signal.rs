@@ -1,19 +1,19 @@
-//! Parses signals by name, as in a service's stop signal.
+//! Parses signal names, such as a service's stop signal.
 
-/// Names in the order of their numbers, 1–31, without `SIG`.
+/// Names of signals 1–31 in order, without the `SIG` prefix.
 const NAMES: [&str; 31] = [
     "HUP", "INT", "QUIT", "ILL", "TRAP", "ABRT", "BUS", "FPE", "KILL", "USR1", "SEGV", "USR2",
     "PIPE", "ALRM", "TERM", "STKFLT", "CHLD", "CONT", "STOP", "TSTP", "TTIN", "TTOU", "URG",
     "XCPU", "XFSZ", "VTALRM", "PROF", "WINCH", "IO", "PWR", "SYS",
 ];
 
-/// The first real-time signal for programs (signal(7); the C library keeps 32 and 33).
+/// The first real-time signal available to programs. The C library reserves 32 and 33 (signal(7)).
 const RT_MIN: i32 = 34;
 
-/// The last signal.
+/// The highest signal number.
 const RT_MAX: i32 = 64;
 
-/// The number of a signal given by name (`SIGTERM`, `term`, `RTMIN+3`) or number.
+/// Parses a signal name (`SIGTERM`, `term`, `RTMIN+3`) or number.
 pub fn signal_number(text: &str) -> Option<i32> {
     if let Ok(number) = text.parse::<i32>() {
         return (1..=RT_MAX).contains(&number).then_some(number);

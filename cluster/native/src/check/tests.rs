@@ -1,4 +1,4 @@
-//! Tests that each field of a specification is applied or refused by name.
+//! Tests that each field of a spec is either applied or rejected by name.
 
 use super::*;
 use waxseal_mount::TaskFile;
@@ -129,7 +129,7 @@ fn specs_that_every_node_rejects_are_refused_without_a_node() {
     type Change<'a> = &'a dyn Fn(&mut ContainerSpec);
     let refusal = |change: Change<'_>| {
         let task = with_spec(|spec| change(spec));
-        // A node refuses it too.
+        // A node rejects the spec too.
         let by_node = refusal(planned(&task, true, UserPolicy::Any, Ok(())));
         let error = check_spec(&task.spec).unwrap_err().to_string();
         assert_eq!(error, by_node);
@@ -162,7 +162,7 @@ fn specs_that_every_node_rejects_are_refused_without_a_node() {
         let error = refusal(change);
         assert!(error.contains(word), "{error}");
     }
-    // Properties of the node and expanded templates are left to the node.
+    // Checks that depend on the node or on expanded templates are left to the node.
     let open = with_spec(|spec| {
         spec.user = "nobody-here".into();
         spec.capability_add = add("CHOWN");

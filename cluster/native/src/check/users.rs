@@ -1,26 +1,25 @@
-//! The user and groups of a task, looked up in the host's files.
+//! Looks up a task's user and groups in the host's files.
 
 use std::fs::File;
 use std::io::{self, Read};
 
 use serde::{Deserialize, Serialize};
 
-/// Limit on the bytes that are read of `/etc/passwd` and `/etc/group`; larger sites use numeric
-/// ids.
+/// Maximum number of bytes read from `/etc/passwd` and `/etc/group`. Larger sites use numeric IDs.
 const MAX_DATABASE_BYTES: u64 = 16 << 20;
 
-/// A user with its groups, by number.
+/// A numeric user ID and its group IDs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Identity {
     pub(crate) uid: u32,
     pub(crate) gid: u32,
     /// Supplementary groups.
     pub(crate) groups: Vec<u32>,
-    /// The user's home directory; `/` if the user is not listed.
+    /// The user's home directory, or `/` if the user isn't listed.
     pub(crate) home: String,
 }
 
-/// The host's lists of users and groups.
+/// The host's user and group databases.
 #[derive(Debug, Default)]
 pub(crate) struct Database {
     pub(crate) passwd: String,
@@ -28,7 +27,7 @@ pub(crate) struct Database {
 }
 
 impl Database {
-    /// Reads `/etc/passwd` and `/etc/group`; a missing one is empty.
+    /// Reads `/etc/passwd` and `/etc/group`. A missing file is treated as empty.
     pub(crate) fn read() -> Self {
         let read = |path| read_bounded(path).unwrap_or_default();
         Self {
@@ -37,14 +36,14 @@ impl Database {
         }
     }
 
-    /// Returns the identity for `user` (empty, `uid`, `name`, `user:group`) and further `groups`.
+    /// Resolves `user` (empty, `uid`, `name`, or `user:group`) and the additional `groups`.
     ///
-    /// As in the engine, empty means root, and the groups that list the user's name are added
-    /// unless a group is given. Unlike there, the gid of an unlisted number is that number and not
-    /// 0, which here is the group of the host's root.
+    /// As in Docker Engine, an empty user means root, and the groups that list the user are added
+    /// unless a group is given. Unlike in Docker Engine, an unlisted UID gets the same number as
+    /// its GID, because GID 0 would be the host's root group.
     ///
     /// # Errors
-    /// The name that is not listed.
+    /// Returns the name that wasn't found.
     pub(crate) fn identity(&self, user: &str, groups: &[String]) -> Result<Identity, String> {
         let (user, group) = match user.split_once(':') {
             Some((user, group)) => (user, Some(group).filter(|group| !group.is_empty())),
@@ -75,7 +74,7 @@ impl Database {
         })
     }
 
-    /// Returns true if `user` names a group, or is listed with one.
+    /// Returns true if `user` includes a group or has a primary group in `/etc/passwd`.
     pub(crate) fn has_known_group(&self, user: &str) -> bool {
         match user.split_once(':') {
             Some((_, group)) if !group.is_empty() => true,

@@ -1,4 +1,4 @@
-//! A task's log on disk: two files of at most 8 MiB, the older one replaced when the newer is full.
+//! A task's log on disk: two files of at most 8 MiB. When the newer is full, it replaces the older.
 //!
 //! | Offset | Bytes | Meaning |
 //! |---|---|---|
@@ -10,8 +10,8 @@
 //! | 16 | 4 | records lost just before this one, little endian |
 //! | 20 | … | the data |
 //!
-//! The shim writes while the daemon reads. A record cut off by a crash is the last one. A record
-//! without data only reports lost ones.
+//! The shim writes while the daemon reads. Only the last record can be truncated by a crash. A
+//! record without data exists only to report lost records.
 
 mod read;
 mod write;
@@ -21,7 +21,7 @@ pub(crate) use write::{LineBuffer, LogWriter};
 
 use time::OffsetDateTime;
 
-/// Longest part of a line in one record, in bytes.
+/// Maximum number of bytes of a line that one record can hold.
 pub(crate) const MAX_LINE_BYTES: usize = 16 << 10;
 
 /// Size at which a file is rotated, in bytes.
@@ -32,16 +32,14 @@ pub(crate) const OLDER: &str = "log.1";
 
 const MAGIC: [u8; 8] = *b"WXLOG\0\0\x01";
 
-/// Checks the first bytes of a log.
-///
-/// # Errors
-/// A text if it is not a log or has another format.
+/// Checks a log's header. Returns a message if the file isn't a log or has another format.
 fn check_magic(magic: &[u8; 8]) -> Result<(), String> {
     let ([name @ .., found], [known @ .., supported]) = (magic, &MAGIC);
     match (name == known, found) {
         (true, found) if found == supported => Ok(()),
         (true, found) => Err(format!(
-            "has format {found}, this program reads {supported}; start the program that wrote it"
+            "has format {found}, but this binary reads format {supported}; start the version that \
+             wrote it"
         )),
         (false, _) => Err("has no valid header".to_owned()),
     }
@@ -49,7 +47,7 @@ fn check_magic(magic: &[u8; 8]) -> Result<(), String> {
 
 const HEADER_BYTES: usize = 20;
 
-/// The stream of a line.
+/// The stream that a line was written to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LogStream {
     /// Standard output.
@@ -76,29 +74,29 @@ impl Default for Streams {
     }
 }
 
-/// A line, or a part of a line longer than 16 KiB.
+/// A line, or part of a line that is longer than 16 KiB.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LogRecord {
-    /// Time at which the shim read it.
+    /// When the shim read the line.
     pub time: OffsetDateTime,
-    /// The stream.
+    /// The stream that the line was written to.
     pub stream: LogStream,
-    /// The bytes, with the newline if there was one; empty if the record only reports lost ones.
+    /// The line, including any newline. Empty if the record only reports lost records.
     pub data: Vec<u8>,
-    /// Number of records lost just before this one, because the disk refused them.
+    /// Number of records lost just before this one because they couldn't be written to disk.
     pub lost: u32,
 }
 
-/// The records to read.
+/// Options that select which records to read.
 #[derive(Debug, Clone, Default)]
 pub struct LogOptions {
-    /// Only records at or after this time.
+    /// Only read records at or after this time.
     pub since: Option<OffsetDateTime>,
-    /// Only this many of the latest existing records; all if `None`.
+    /// Only read this many of the latest existing records, or all of them if `None`.
     pub tail: Option<usize>,
-    /// Continues with new records until the task ends.
+    /// Whether to keep reading new records until the task exits.
     pub follow: bool,
-    /// The streams.
+    /// The streams to read.
     pub streams: Streams,
 }
 
@@ -119,7 +117,7 @@ fn encode(record: &LogRecord, to: &mut Vec<u8>) {
         LogStream::Stdout => 1,
         LogStream::Stderr => 2,
     };
-    // Lines are split at MAX_LINE_BYTES, which fits.
+    // Lines are split at `MAX_LINE_BYTES`, so the length always fits.
     let length = u32::try_from(record.data.len()).unwrap_or(u32::MAX);
     to.extend_from_slice(&length.to_le_bytes());
     to.extend_from_slice(&nanos.to_le_bytes());
@@ -128,8 +126,8 @@ fn encode(record: &LogRecord, to: &mut Vec<u8>) {
     to.extend_from_slice(&record.data);
 }
 
-/// Decodes the first record of `bytes` and returns it with its length; `Ok(None)` if it is
-/// incomplete, `Err` if it is invalid.
+/// Decodes the first record in `bytes` and returns it with its length. Returns `Ok(None)` if the
+/// record is incomplete, or `Err` if it is invalid.
 fn decode(bytes: &[u8]) -> Result<Option<(LogRecord, usize)>, NotARecord> {
     let Some(header) = bytes.first_chunk::<HEADER_BYTES>() else {
         return Ok(None);

@@ -1,4 +1,4 @@
-//! Reads a log, in the daemon.
+//! The daemon's log reader.
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -12,7 +12,7 @@ use tokio::sync::mpsc;
 
 use super::{CURRENT, LogOptions, LogRecord, LogStream, MAGIC, OLDER, check_magic, decode};
 
-/// Limit on the records that are buffered for a slow receiver.
+/// Maximum number of records buffered for a slow receiver.
 const CHANNEL_RECORDS: usize = 256;
 
 /// Size of a read from disk, in bytes.
@@ -21,11 +21,11 @@ const CHUNK_BYTES: usize = 64 << 10;
 /// Interval between reads of a followed log.
 const POLL_INTERVAL: Duration = Duration::from_millis(150);
 
-/// Reads the log in `dir` into a channel. When following, it continues until `ended` returns true
-/// and everything was read. Must be called in a tokio runtime. An error in the channel marks a gap.
+/// Reads the log in `dir` into a channel, where an error marks a gap. When following, continues
+/// until `ended` returns true and everything has been read. Must be called within a Tokio runtime.
 ///
 /// # Errors
-/// `NotFound` when there is no log.
+/// Returns `NotFound` if there is no log.
 pub(crate) fn follow(
     dir: &Path,
     options: LogOptions,
@@ -35,7 +35,7 @@ pub(crate) fn follow(
     let (sender, receiver) = mpsc::channel(CHANNEL_RECORDS);
     tokio::spawn(async move {
         if let Err(error) = send_records(reader, options, ended, &sender).await {
-            tracing::warn!(%error, "a task's log could not be read to its end");
+            tracing::warn!(%error, "failed to read a task's log to the end");
             // The receiver may have been dropped.
             let _ = sender.send(Err(error)).await;
         }
@@ -52,7 +52,7 @@ async fn send_records(
     let mut tail = options.tail.map(Tail::of);
     let mut lost = LossCount::default();
     loop {
-        // Checked before reading, so that this round reads everything written before the end.
+        // Check before reading, so that the last round sees everything written before the exit.
         let last = !options.follow || ended();
         loop {
             let (back, batch) = blocking(reader, LogReader::batch).await?;
@@ -125,7 +125,7 @@ impl Tail {
     }
 }
 
-/// Loss counts of records that are filtered out, to be reported by the next record that is not.
+/// Accumulates the loss counts of filtered-out records, to report with the next matching record.
 #[derive(Default)]
 struct LossCount {
     count: u32,
@@ -175,7 +175,7 @@ async fn blocking<T: Send + 'static>(
 struct LogReader {
     dir: PathBuf,
     file: Source,
-    /// The file after `file`.
+    /// The file to read after `file`.
     next: Option<Source>,
 }
 
@@ -207,7 +207,7 @@ impl Source {
         }
     }
 
-    /// Reads the next records; empty at the end of the file.
+    /// Reads the next records. Returns an empty batch at the end of the file.
     fn batch(&mut self) -> io::Result<Vec<LogRecord>> {
         let mut records = Vec::new();
         while records.is_empty() {
@@ -248,8 +248,8 @@ fn invalid(what: &str) -> io::Error {
 
 impl LogReader {
     fn open(dir: &Path) -> io::Result<Self> {
-        // Opens the newer file first: if it is rotated in between, it is found again as the older
-        // one.
+        // Open the newer file first. If it is rotated in between, we find it again as the older
+        // file.
         let current = Source::open(&dir.join(CURRENT))?;
         let older = Source::open(&dir.join(OLDER))?;
         let (file, next) = match (older, current) {
@@ -265,14 +265,14 @@ impl LogReader {
         })
     }
 
-    /// Reads the next records; empty when everything was read.
+    /// Reads the next records. Returns an empty batch once everything has been read.
     fn batch(&mut self) -> io::Result<Vec<LogRecord>> {
         loop {
             let following = match self.next.take() {
                 Some(next) => Some(next),
                 None => self.rotated()?,
             };
-            // The following file was searched first: if it exists, this one is complete.
+            // We looked for the next file first, so if it exists, the current file is complete.
             let records = self.file.batch()?;
             if !records.is_empty() {
                 self.next = following;
@@ -369,7 +369,7 @@ mod tests {
     async fn files_that_were_deleted_before_they_were_read_are_reported() {
         let dir = tempfile::tempdir().unwrap();
         let mut writer = LogWriter::create(dir.path()).unwrap();
-        // The reader has opened the first file, but doesn't run until this task waits.
+        // The reader has opened the first file, but doesn't run until this task yields.
         let mut receiver = follow(dir.path(), LogOptions::default(), || true).unwrap();
         let line = vec![b'x'; MAX_LINE_BYTES];
         for second in 0..(3 * MAX_FILE_BYTES / MAX_LINE_BYTES as u64) as i64 {

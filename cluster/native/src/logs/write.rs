@@ -1,4 +1,4 @@
-//! Writes a log, in the shim: lines from pipes become records on disk.
+//! The shim's log writer, which turns lines from pipes into records on disk.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
@@ -13,25 +13,24 @@ use super::{
 };
 use crate::records::create_private;
 
-/// Size of the buffer in memory, in bytes.
+/// Size of the in-memory buffer, in bytes.
 const BUFFER_BYTES: usize = 256 << 10;
 
-/// Writes a task's log. On a full disk records are lost and counted; the task is never blocked.
+/// Writes a task's log. If the disk is full, records are dropped and counted, and the task is never
+/// blocked.
 #[derive(Debug)]
 pub(crate) struct LogWriter {
     dir: PathBuf,
     file: Option<File>,
     written: u64,
     pending: Vec<u8>,
-    /// Records that are lost if `pending` cannot be written: those in it, and the losses that they
-    /// report.
+    /// Number of records lost if `pending` can't be written, including earlier losses it reports.
     pending_records: u32,
-    /// Lost records that are not yet reported.
+    /// Number of lost records that haven't been reported yet.
     lost: u32,
 }
 
 impl LogWriter {
-    /// Creates a log in this directory.
     pub(crate) fn create(dir: &Path) -> io::Result<Self> {
         let mut writer = Self {
             dir: dir.to_owned(),
@@ -69,12 +68,11 @@ impl LogWriter {
         encode(&record, &mut self.pending);
     }
 
-    /// Returns true if records were lost and this is not yet reported.
     pub(crate) fn has_unreported_loss(&self) -> bool {
         self.lost > 0
     }
 
-    /// Reports lost records by a record without data, since the task may print nothing for long.
+    /// Reports lost records with an empty record, since the task may not print again for a while.
     pub(crate) fn report_lost(&mut self, time: OffsetDateTime) {
         if self.has_unreported_loss() {
             self.push(LogStream::Stderr, time, &[]);
@@ -82,17 +80,17 @@ impl LogWriter {
         }
     }
 
-    /// Writes the added records. Those that the disk refuses are lost and counted.
+    /// Writes the buffered records. Records that can't be written are dropped and counted.
     pub(crate) fn flush(&mut self) {
         if self.pending.is_empty() {
             return;
         }
         let size = self.pending.len() as u64;
         if self.written + size > MAX_FILE_BYTES && self.rotate().is_err() {
-            // Without a new file the old one must not grow further.
+            // If rotation fails, the old file must not grow any further.
             self.file = None;
         }
-        // After somebody has deleted the log, a new one is created for the next lines.
+        // If the log was deleted, create a new one for the following lines.
         if self.file.as_ref().is_none_or(is_deleted) {
             self.file = None;
             let _ = create_private(&self.dir).and_then(|()| self.open());
@@ -125,7 +123,7 @@ impl LogWriter {
         let mut written = file.metadata()?.len();
         let begin = MAGIC.len() as u64;
         if written < begin {
-            // The file is new, or a full disk cut its header.
+            // The file is new, or a full disk truncated its header.
             file.set_len(0)?;
             file.write_all(&MAGIC)?;
             written = begin;
@@ -139,7 +137,7 @@ fn is_deleted(file: &File) -> bool {
     file.metadata().is_ok_and(|meta| meta.nlink() == 0)
 }
 
-/// Writes all bytes; on an error it truncates the file to its earlier length.
+/// Writes all bytes, or truncates the file to its previous length on error.
 fn write_whole(file: &mut File, before: u64, bytes: &[u8]) -> io::Result<()> {
     file.write_all(bytes).inspect_err(|_| {
         let _ = file.set_len(before);
@@ -153,8 +151,8 @@ pub(crate) struct LineBuffer {
 }
 
 impl LineBuffer {
-    /// Adds bytes and passes on each completed line with its newline; a line longer than 16 KiB is
-    /// passed on in parts.
+    /// Adds bytes and calls `line` for each completed line, including its newline. A line longer
+    /// than 16 KiB is passed in parts.
     pub(crate) fn push(&mut self, mut bytes: &[u8], mut line: impl FnMut(&[u8])) {
         while !bytes.is_empty() {
             let room = MAX_LINE_BYTES - self.partial.len();
@@ -178,7 +176,7 @@ impl LineBuffer {
         }
     }
 
-    /// Passes on the rest at the end of the stream.
+    /// Flushes any partial line at the end of the stream.
     pub(crate) fn finish(&mut self, mut line: impl FnMut(&[u8])) {
         if !self.partial.is_empty() {
             line(&self.partial);
@@ -222,7 +220,7 @@ mod tests {
         }
     }
 
-    /// Returns the number of lines in a log, and the losses that it reports.
+    /// Returns the number of lines in a log, and the number that the log reports as lost.
     fn kept_and_lost(dir: &Path) -> (u32, u32) {
         let bytes = fs::read(dir.join(CURRENT)).unwrap();
         let (mut at, mut kept, mut lost) = (MAGIC.len(), 0, 0);
@@ -250,7 +248,7 @@ mod tests {
         };
         print(&mut writer, 3);
         for _ in 0..3 {
-            // Like a full file system, where each write fails.
+            // Simulate a full file system, where every write fails.
             writer.file = Some(File::options().write(true).open("/dev/full").unwrap());
             print(&mut writer, 5);
             writer.report_lost(now);

@@ -1,11 +1,11 @@
-//! The shim's child: sets up the task's namespaces and view, then executes the task's program, or
-//! becomes its init.
+//! The shim's child process. It sets up the task's namespaces and filesystem view, then either
+//! executes the task's program or becomes its init.
 //!
-//! Steps: 1. tie its life to the shim's; 2. create the namespaces; 3. build the view, with the
-//! files; 4. lock their pages if necessary, and wipe their contents from this memory; 5. with an
-//! init, continue in another process; 6. set limits, working directory, identity and capabilities;
-//! 7. find the program; 8. wait until the shim has moved the process into its cgroup; 9. execute
-//! the program.
+//! Steps: 1. Arrange to die with the shim. 2. Create the namespaces. 3. Build the view, including
+//! the files. 4. Lock the files' pages if necessary, and wipe their contents from this process. 5.
+//! With an init, continue in a new process. 6. Set the limits, working directory, identity, and
+//! capabilities. 7. Find the program. 8. Wait for the shim to move the process into its cgroup. 9.
+//! Execute the program.
 
 use std::fs::OpenOptions;
 use std::io::{self, ErrorKind, Write};
@@ -27,10 +27,10 @@ use super::start::NO_NOSWAP;
 use super::startup_channel::{ChildEnd, Message};
 use crate::launch_frame::Launch;
 
-/// The umask of a task unless it sets its own: the usual one.
+/// A task's initial umask, which is the conventional default.
 const TASK_UMASK: u32 = 0o022;
 
-/// Exit code of a shell for a command that could not be started.
+/// The exit code that shells use for a command that couldn't be started.
 const EXIT_NOT_STARTED: i32 = 127;
 
 /// The task's ends of the pipes.
@@ -40,15 +40,15 @@ pub(super) struct Outputs {
     pub(super) outcome: OwnedFd,
 }
 
-/// The init's report of how the main process ended: a kind and a number.
+/// Size of the init's report on how the main process exited, which holds a kind and a number.
 pub(super) const OUTCOME_BYTES: usize = 5;
 pub(super) const OUTCOME_EXITED: u8 = 0;
 pub(super) const OUTCOME_SIGNALLED: u8 = 1;
 
-/// Number of the capability to signal any process (capabilities(7)).
+/// The capability to signal any process (capabilities(7)).
 const CAP_KILL: u32 = 5;
 
-/// Runs in the child, and does not return.
+/// Runs in the child process and never returns.
 pub(super) fn run(
     launch: &Launch,
     files: &mut Vec<TaskFile>,
@@ -72,7 +72,10 @@ pub(super) fn run(
                 drop((shim, outputs.stdout, outputs.stderr));
                 run_init(main, outputs.outcome);
             }
-            Err(error) => fail(&shim, Fault::failed("make a process for the task", &error)),
+            Err(error) => fail(
+                &shim,
+                Fault::failed("create a process for the task", &error),
+            ),
         }
     }
     drop(outputs.outcome);
@@ -118,7 +121,7 @@ fn prepare(
         move |error: io::Error| PrepareError::Fault(Fault::failed(doing, &error))
     };
     die_with_parent().map_err(failed("tie the task to its shim"))?;
-    isolate(launch.own_network).map_err(failed("make the task's namespaces"))?;
+    isolate(launch.own_network).map_err(failed("create the task's namespaces"))?;
     if let Some(name) = &launch.hostname {
         set_hostname(name).map_err(failed("set the hostname"))?;
     }
@@ -129,26 +132,26 @@ fn prepare(
     if pid_namespace {
         view.mount_proc()?;
     }
-    // Before anything is mounted, since bind mounts copy the view as it is then.
+    // Do this before mounting anything else, because bind mounts copy the view's current state.
     view.protect_cgroups()?;
     view.hide(&launch.hidden)?;
     view.bind(&launch.binds)?;
     view.tmpfs(&launch.tmpfs)?;
     let tmpfs = view.files(files)?;
-    // Wipes this process's copy; the shim wipes its own.
+    // Wipe this process's copy. The shim wipes its own.
     files.clear();
     report_view(shim, view.report(), tmpfs.as_ref())
         .map_err(failed("report the mounts to the shim"))
 }
 
-/// Reports the view to the shim. If the files' pages must be locked, it also passes the files'
-/// directory, since this process's own locks end when the program starts.
+/// Reports the view to the shim. If the files' pages must be locked, also passes their directory,
+/// because this process's own locks are released when the program starts.
 fn report_view(shim: &ChildEnd, view: &ViewReport, tmpfs: Option<&FilesTmpfs>) -> io::Result<()> {
     let mut notes = Vec::new();
     for path in &view.mirrored {
         notes.push(format!(
-            "`{}` is a tmpfs with the node's entries in the task's view; what the task creates \
-             directly in it stays in the task",
+            "the task sees `{}` as a tmpfs that mirrors the node's entries; files that the task \
+             creates directly in it are visible only to the task",
             path.display()
         ));
     }
@@ -159,7 +162,7 @@ fn report_view(shim: &ChildEnd, view: &ViewReport, tmpfs: Option<&FilesTmpfs>) -
         }
         _ => None,
     };
-    // Notes about many mirrors would not fit the message.
+    // Too many notes about mirrored directories wouldn't fit in the message.
     notes.truncate(MAX_NOTES);
     shim.ask(
         &Message::View { notes },
@@ -167,7 +170,7 @@ fn report_view(shim: &ChildEnd, view: &ViewReport, tmpfs: Option<&FilesTmpfs>) -
     )
 }
 
-/// Number of notes that fit a message: each has a path of up to 4 KiB.
+/// Number of notes that fit in a message. Each contains a path of up to 4 KiB.
 const MAX_NOTES: usize = 6;
 
 fn die_with_parent() -> io::Result<()> {
@@ -176,7 +179,7 @@ fn die_with_parent() -> io::Result<()> {
     ))?)
 }
 
-/// Replaces this process by the program; returns only if that fails.
+/// Replaces this process with the task's program. Returns only on failure.
 fn become_task(
     launch: &Launch,
     shim: &ChildEnd,
@@ -209,7 +212,7 @@ fn become_task(
     Fault::Failed(format!("exec: \"{name}\": {}", describe(&error)))
 }
 
-/// Sets up everything between the view and the program, and returns the program's path.
+/// Does the process setup that follows building the view, and returns the program's path.
 fn set_up_process(launch: &Launch, one_uid: bool) -> Result<PathBuf, Fault> {
     let failed = |doing: &'static str| move |error: io::Error| Fault::failed(doing, &error);
     let _ = rustix::process::setsid();
@@ -235,7 +238,7 @@ fn set_up_process(launch: &Launch, one_uid: bool) -> Result<PathBuf, Fault> {
         .limit_bounding_set()
         .map_err(failed("drop capabilities"))?;
     if !one_uid {
-        become_user(launch).map_err(failed("become the task's user"))?;
+        become_user(launch).map_err(failed("switch to the task's user"))?;
     }
     if launch.identity.uid == 0 {
         capabilities
@@ -243,7 +246,7 @@ fn set_up_process(launch: &Launch, one_uid: bool) -> Result<PathBuf, Fault> {
             .map_err(failed("drop capabilities"))?;
     }
     let program = find_program(launch)?;
-    // Set again, since the kernel clears it when the user changes.
+    // Set this again, because the kernel clears it when the user changes.
     die_with_parent().map_err(failed("tie the task to its shim"))?;
     Ok(program)
 }
@@ -262,7 +265,7 @@ fn become_user(launch: &Launch) -> io::Result<()> {
     Ok(set_thread_res_uid(uid, uid, uid)?)
 }
 
-/// Finds the program like execvp(3), with the task's own PATH.
+/// Finds the program as execvp(3) does, using the task's own PATH.
 fn find_program(launch: &Launch) -> Result<PathBuf, Fault> {
     let name = launch.argv.first().map_or("", String::as_str);
     let failed = |text: &str| Fault::Failed(format!("exec: \"{name}\": {text}"));
@@ -299,7 +302,7 @@ fn runnable(path: &Path) -> io::Result<()> {
     Ok(access(path, Access::EXEC_OK)?)
 }
 
-/// Describes an error without its number.
+/// Describes an error without its error number.
 fn describe(error: &io::Error) -> String {
     match error.kind() {
         ErrorKind::NotFound => "no such file or directory".to_owned(),
@@ -309,12 +312,12 @@ fn describe(error: &io::Error) -> String {
     }
 }
 
-/// Runs as pid 1 of the task's pid namespace: forwards signals to the main process, reaps
-/// processes, and ends with the main process; the kernel then kills the rest.
+/// Runs as PID 1 in the task's PID namespace. Forwards signals to the main process, reaps children,
+/// and exits with the main process, after which the kernel kills any remaining processes.
 fn run_init(main: u32, outcome: OwnedFd) -> ! {
     let _ = rustix::thread::set_name(c"waxseal-init");
     let _ = rustix::process::chdir("/");
-    // The only remaining privileged operation is signalling another user's process.
+    // The only privileged operation still needed is signaling another user's process.
     let _ = CapSet::from_bits(1 << CAP_KILL).set_own_capabilities();
     loop {
         let Ok(signal) = signals::wait() else {
@@ -332,8 +335,8 @@ fn run_init(main: u32, outcome: OwnedFd) -> ! {
     }
 }
 
-/// Reports to the shim how the main process ended, which the exit code alone does not show, and
-/// returns that code.
+/// Reports to the shim how the main process exited, which the exit code alone can't convey. Returns
+/// the exit code.
 fn report(status: WaitStatus, outcome: OwnedFd) -> i32 {
     let (kind, number, code) = match (status.exit_status(), status.terminating_signal()) {
         (Some(code), _) => (OUTCOME_EXITED, code, code),

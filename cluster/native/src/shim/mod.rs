@@ -1,14 +1,14 @@
-//! The shim: a process with one thread for each task, which outlives the daemon that started it.
+//! The shim, a single-threaded process for each task that outlives the daemon that started it.
 //!
-//! It stays in the host's mount namespace; its child has the task's namespaces. If the shim is
-//! killed, the kernel kills the child (parent-death signal), and with it all processes in the
-//! child's pid namespace. With the last process the kernel frees the mounts and the memory of the
-//! task's files.
+//! The shim stays in the host's mount namespace, and its child has the task's namespaces. If the
+//! shim is killed, the kernel kills the child (parent-death signal) and every process in the
+//! child's PID namespace. When the last process exits, the kernel frees the mounts and the memory
+//! of the task's files.
 //!
-//! Steps: 1. reset signals and descriptors, and create a session; 2. without root, enter a user
-//! namespace; 3. harden the process; 4. create the control socket, by which an executor finds the
-//! shim; 5. read the launch frame; 6. start the child, until its program runs; 7. write the task's
-//! record; 8. answer; 9. serve until the task ends; 10. write the exit record.
+//! Steps: 1. Reset signals and descriptors, and create a session. 2. If not root, enter a user
+//! namespace. 3. Harden the process. 4. Create the control socket, which executors use to find the
+//! shim. 5. Read the launch frame. 6. Start the child and wait until its program is running. 7.
+//! Write the task's record. 8. Respond. 9. Serve until the task exits. 10. Write the exit record.
 
 mod child;
 mod serve;
@@ -30,15 +30,15 @@ use crate::control;
 use crate::launch_frame::{self, Answer};
 use crate::types::HostReport;
 
-/// The argument, in place of a task's id, that requests a report of the host's features.
+/// Passed instead of a task ID to request a report of the host's features.
 pub(super) const PROBE: &str = "--probe";
 
 /// The reason why a task was not started.
 #[derive(Debug, Serialize, Deserialize)]
 enum Fault {
-    /// This node does not support the specification.
+    /// This node doesn't support the spec.
     Rejected(String),
-    /// Something failed.
+    /// The task failed to start.
     Failed(String),
 }
 
@@ -48,8 +48,8 @@ impl Fault {
     }
 }
 
-/// The binary's `main` when its first argument is `shim`: runs one native task. Call it first thing
-/// in `main`, before any thread, file or runtime is created.
+/// Runs one native task. This is the binary's entry point when its first argument is `shim`. Call
+/// it at the start of `main`, before any thread, file, or runtime is created.
 pub fn shim_main() -> ExitCode {
     if let Err(error) = reset_inherited_state() {
         // Standard error may be closed.
@@ -90,7 +90,7 @@ pub fn shim_main() -> ExitCode {
         },
         Err(Fault::Failed(what)) => Answer::Failed { what: what.clone() },
     };
-    // The daemon may have ended; the task keeps running and the next daemon finds it.
+    // If the daemon has exited, the task keeps running and the next daemon finds it.
     let _ = control::line(&answer).and_then(|line| output.write_all(&line));
     drop(output);
     match begun {
@@ -99,35 +99,34 @@ pub fn shim_main() -> ExitCode {
     }
 }
 
-/// Discards inherited state: default signal actions with all signals blocked, only descriptors 0–2,
-/// private files, a new session, no new privileges.
+/// Resets inherited state. Restores the default signal actions, blocks all signals, closes all
+/// descriptors above 2, sets a private umask, starts a new session, and forbids new privileges.
 fn reset_inherited_state() -> io::Result<()> {
     signals::reset()?;
     signals::block_all()?;
     #[expect(
         unsafe_code,
-        reason = "only the start of main can know that no descriptor is owned"
+        reason = "only at the start of main is it certain that no descriptor is owned"
     )]
-    // SAFETY: by this function's place nothing in this process owns a descriptor above 2 yet.
+    // SAFETY: this runs at the start of `main`, so nothing owns a descriptor above 2 yet.
     unsafe {
         harden::close_inherited()?;
     }
     rustix::process::umask(Mode::from_raw_mode(0o077));
-    // Fails if this process already leads a session, which has the same effect.
+    // This fails if the process is already a session leader, which is just as good.
     let _ = rustix::process::setsid();
     harden::no_new_privileges()
 }
 
-/// Enters a user namespace unless the process is root. Returns true if it did, or the reason why it
-/// failed.
+/// Enters a user namespace unless the process is root, and returns true if it did.
 fn enter_user_namespace() -> Result<bool, String> {
     if rustix::process::geteuid().is_root() {
         return Ok(false);
     }
     UserNamespace::enter().map(|_| true).map_err(|error| {
         format!(
-            "without root native tasks need user namespaces, and this kernel refuses one \
-             ({error}); allow them (sysctl user.max_user_namespaces, \
+            "native tasks require user namespaces when the daemon is not root, but the kernel \
+             refused to create one ({error}); enable them (sysctl user.max_user_namespaces, \
              kernel.apparmor_restrict_unprivileged_userns), or run the daemon as root"
         )
     })
@@ -135,7 +134,7 @@ fn enter_user_namespace() -> Result<bool, String> {
 
 fn begin(input: File, one_uid: bool) -> Result<serve::Server, Fault> {
     let listener = UnixListener::bind(control::SOCKET)
-        .map_err(|error| Fault::failed("make the control socket", &error))?;
+        .map_err(|error| Fault::failed("create the control socket", &error))?;
     let (mut launch, files) = launch_frame::read(input)
         .map_err(|error| Fault::failed("read the task's specification", &error))?;
     if let Some(group) = &launch.shim_cgroup {
@@ -143,7 +142,7 @@ fn begin(input: File, one_uid: bool) -> Result<serve::Server, Fault> {
             .map_err(|error| Fault::failed("enter the shims' cgroup", &error))?;
     }
     let started = start::start(&launch, files, one_uid)?;
-    // The task has its own copy; the shim must not keep them.
+    // The task has its own copy of these values, and the shim must not keep them.
     launch.env.clear();
     launch.argv.clear();
     serve::Server::new(launch, listener, started)

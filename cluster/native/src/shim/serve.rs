@@ -1,5 +1,5 @@
-//! The server loop of a running task's shim: writes output to the log, answers daemons, and waits
-//! for the end.
+//! The main loop of a running task's shim. It writes output to the log, responds to daemons, and
+//! waits for the task to exit.
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::os::fd::{AsFd, OwnedFd};
@@ -24,22 +24,22 @@ use crate::launch_frame::Launch;
 use crate::logs::{LineBuffer, LogStream, LogWriter};
 use crate::records::{self, ExitRecord, Meta, RECORD_FORMAT};
 
-/// Limit on concurrent connections; a daemon needs a few.
+/// Maximum number of concurrent connections. A daemon only needs a few.
 const MAX_CLIENTS: usize = 64;
 
-/// Time limit for output after the task has ended, since another process may hold the pipe open.
+/// How long to drain output after the task exits, since another process may hold the pipe open.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Size of a read from a pipe, in bytes: the capacity of a pipe.
+/// Size of a read from a pipe, in bytes. This matches a pipe's capacity.
 const CHUNK_BYTES: usize = 64 << 10;
 
-/// Time limit for killing the processes of a task without a pid namespace.
+/// Timeout for killing the processes of a task that has no PID namespace.
 const KILL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Interval between reports of lost log records: the disk was full, and may still be.
+/// Interval between attempts to report lost log records, since the disk may still be full.
 const LOSS_REPORT_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Longest timeout of poll(2) that all kernels accept.
+/// The longest poll(2) timeout that all kernels accept.
 const MAX_POLL_TIMEOUT: Duration = Duration::from_secs(3600);
 
 struct Output {
@@ -71,7 +71,7 @@ pub(super) struct Server {
     socket: (u64, u64),
     clients: Vec<Client>,
     kill_at: Option<Instant>,
-    /// Time at which a daemon was last connected.
+    /// When a daemon was last connected.
     last_contact: Instant,
     orphaned: bool,
     /// Time of the last attempt to report lost log records.
@@ -80,7 +80,7 @@ pub(super) struct Server {
 }
 
 impl Server {
-    /// Takes over a child whose program is running, and writes the task's record.
+    /// Takes over a child whose program is running and writes the task's record.
     pub(super) fn new(
         launch: Launch,
         listener: UnixListener,
@@ -89,7 +89,7 @@ impl Server {
         let child = started.child;
         Self::try_new(launch, listener, started).map_err(|error| {
             let _ = signals::send(child.cast_signed(), libc::SIGKILL);
-            Fault::failed("record the task", &error)
+            Fault::failed("write the task's record", &error)
         })
     }
 
@@ -103,7 +103,7 @@ impl Server {
             shim_pid: shim,
             shim_start: start_time(shim).ok_or(ErrorKind::NotFound)?,
             pid: started.main,
-            // It may already have ended; then no process has this start time.
+            // If the process has already exited, use a start time that no process has.
             pid_start: start_time(started.main).unwrap_or_default(),
             boot_id: records::boot_id()?,
             notes: started.notes,
@@ -139,7 +139,7 @@ impl Server {
         })
     }
 
-    /// Serves until the task has ended and its record is on disk.
+    /// Serves requests until the task has exited and its exit record is on disk.
     pub(super) fn serve(mut self) -> ExitCode {
         let status = loop {
             if let Some(status) = self.reap() {
@@ -147,7 +147,7 @@ impl Server {
             }
             let wake = self.next_wake();
             if self.poll_once(wake).is_err() {
-                // Without poll the shim cannot work, and the task must not run without a shim.
+                // The shim can't work without poll, and the task must not run without a shim.
                 self.kill();
             }
             self.handle_deadlines();
@@ -184,7 +184,7 @@ impl Server {
         ExitCode::SUCCESS
     }
 
-    /// Reaps all ended processes; returns the child's status if it is among them.
+    /// Reaps all exited processes. Returns the child's status if it is among them.
     fn reap(&self) -> Option<WaitStatus> {
         let mut ended = None;
         while let Ok(Some((pid, status))) = child_status(None) {
@@ -195,7 +195,7 @@ impl Server {
         ended
     }
 
-    /// Waits for events until `wake`, and handles them.
+    /// Waits for events until `wake` and handles them.
     fn poll_once(&mut self, wake: Option<Instant>) -> io::Result<()> {
         let ready = self.poll(wake)?;
         let [signals_ready, connects, outputs @ ..] = &ready.fixed;
@@ -234,7 +234,7 @@ impl Server {
             PollFd::from_borrowed_fd(self.signal_fd.as_fd(), PollFlags::IN),
             PollFd::from_borrowed_fd(self.listener.as_fd(), PollFlags::IN),
         ];
-        // A closed pipe would always be ready, so it is not polled.
+        // Don't poll a closed pipe, which would always be ready.
         for output in self.outputs.iter().filter(|output| output.open) {
             fds.push(PollFd::from_borrowed_fd(output.pipe.as_fd(), PollFlags::IN));
         }
@@ -306,12 +306,11 @@ impl Server {
 
     fn take_signals(&mut self) -> io::Result<()> {
         while let Some(signal) = self.signal_fd.take()? {
-            // `reap` handles SIGCHLD. A request to end the shim applies to the task.
+            // `reap` handles SIGCHLD. A request to terminate the shim stops the task.
             if signal == libc::SIGTERM || signal == libc::SIGINT {
                 self.stop(None, None);
             }
-            // A daemon does not find the shim's records. It checks itself whether they are
-            // restored.
+            // A daemon sends SIGHUP when it can't find our records, and checks the result itself.
             if signal == libc::SIGHUP {
                 let _ = self.restore();
             }
@@ -319,8 +318,8 @@ impl Server {
         Ok(())
     }
 
-    /// Restores directory, socket and record if they were deleted, for example by somebody who
-    /// cleaned `/run`.
+    /// Restores the directory, socket, and record if they were deleted, for example by a cleanup of
+    /// `/run`.
     fn restore(&mut self) -> io::Result<()> {
         records::create_private(&self.launch.state_dir)?;
         rustix::process::chdir(&self.launch.state_dir)?;
@@ -389,7 +388,7 @@ impl Server {
         let _ = signals::send(self.child.cast_signed(), signal);
         let grace = grace.unwrap_or(Duration::from_millis(self.launch.grace_ms));
         let at = Instant::now().checked_add(grace);
-        // A later request may shorten the grace period, but not extend it.
+        // A later request can shorten the grace period but not extend it.
         self.kill_at = match (self.kill_at, at) {
             (Some(old), Some(new)) => Some(old.min(new)),
             (old, new) => old.or(new),
@@ -403,8 +402,8 @@ impl Server {
         let _ = signals::send(self.child.cast_signed(), libc::SIGKILL);
     }
 
-    /// Kills the remaining processes of a task without a pid namespace, which have become the
-    /// shim's children.
+    /// Kills the task's remaining processes. Without a PID namespace, they have become the shim's
+    /// children.
     fn kill_remaining(&self) {
         if let Some(group) = &self.launch.cgroup {
             let _ = cgroup::kill(group);
@@ -441,7 +440,7 @@ impl Server {
             .cgroup
             .as_deref()
             .is_some_and(cgroup::out_of_memory);
-        let message = oom.then(|| "the task was killed for want of memory".to_owned());
+        let message = oom.then(|| "the task was killed because it ran out of memory".to_owned());
         ExitRecord {
             format: RECORD_FORMAT,
             code,
@@ -458,7 +457,7 @@ fn inode_of(path: &str) -> io::Result<(u64, u64)> {
 }
 
 struct Ready {
-    /// Signals, connections, standard output, standard error.
+    /// Readiness of the signal descriptor, the listener, standard output, and standard error.
     fixed: [bool; 4],
     clients: Vec<usize>,
 }
@@ -480,7 +479,7 @@ impl Output {
 }
 
 impl Client {
-    /// Returns the complete requests that have arrived; `None` for an unknown one.
+    /// Returns the complete requests received so far, with `None` for each unrecognized request.
     fn requests(&mut self) -> Vec<Option<Request>> {
         let mut chunk = [0; MAX_LINE_BYTES];
         match self.stream.read(&mut chunk) {

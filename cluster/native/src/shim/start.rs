@@ -1,4 +1,4 @@
-//! Starts the shim's child and follows it until its program runs.
+//! Starts the shim's child and supervises it until its program is running.
 
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
@@ -13,26 +13,26 @@ use super::startup_channel::{self, Message, ShimEnd};
 use crate::cgroup;
 use crate::launch_frame::Launch;
 
-pub(super) const NO_PID_NAMESPACE: &str = "the kernel refuses a fresh /proc here, so tasks have \
-     no pid namespace; their processes are killed one by one at the end, and some may outlive a \
-     shim that is killed";
+pub(super) const NO_PID_NAMESPACE: &str = "the kernel does not allow mounting a new /proc on this host, so tasks have no PID namespace; \
+     their processes are killed individually when the task ends, and some may survive if the shim \
+     is killed";
 
-pub(super) const SHARED_PROC: &str = "without a pid namespace, tasks of one user can read each \
-     other's memory and files, secrets among them, through /proc; give each service a user of its \
-     own, or run the daemon where a fresh /proc can be mounted";
+pub(super) const SHARED_PROC: &str = "without a PID namespace, tasks that run as the same user can read each other's memory and \
+     files, including secrets, through /proc; give each service its own user, or run the daemon \
+     where a new /proc can be mounted";
 
-pub(super) const NO_NOSWAP: &str = "the kernel cannot keep a tmpfs out of swap here (that needs \
-     Linux 6.4 and root), so the shim locks the pages of the files";
+pub(super) const NO_NOSWAP: &str = "the kernel cannot keep a tmpfs out of swap on this host (this requires Linux 6.4 and root), \
+     so the shim locks the files' pages in memory";
 
 /// A child whose program is running.
 pub(super) struct Started {
-    /// The shim's child: the task's init, or its main process.
+    /// PID of the shim's child, which is either the task's init or its main process.
     pub(super) child: u32,
-    /// The main process.
+    /// PID of the main process.
     pub(super) main: u32,
     pub(super) stdout: OwnedFd,
     pub(super) stderr: OwnedFd,
-    /// Pipe on which an init reports how the main process ended.
+    /// Pipe on which the init reports how the main process exited.
     pub(super) outcome: OwnedFd,
     pub(super) pid_namespace: bool,
     /// Keeps the files out of swap while the task runs.
@@ -45,7 +45,7 @@ enum Attempt {
     ProcRefused,
 }
 
-/// Starts the task. The files' contents are wiped from this process's memory when this returns.
+/// Starts the task. The file contents are wiped from this process's memory before this returns.
 pub(super) fn start(
     launch: &Launch,
     mut files: Vec<TaskFile>,
@@ -59,13 +59,15 @@ pub(super) fn start(
     match attempt(launch, &mut files, one_uid, false)? {
         Attempt::Runs(mut started) => {
             started.notes.push(NO_PID_NAMESPACE.to_owned());
-            // With one uid each task has its own user namespace, which keeps the others out.
+            // With a single UID, each task has its own user namespace, which keeps others out.
             if !one_uid {
                 started.notes.push(SHARED_PROC.to_owned());
             }
             Ok(started)
         }
-        Attempt::ProcRefused => Err(Fault::Failed("the kernel refuses /proc".to_owned())),
+        Attempt::ProcRefused => Err(Fault::Failed(
+            "the kernel does not allow mounting /proc".to_owned(),
+        )),
     }
 }
 
@@ -75,7 +77,7 @@ fn attempt(
     one_uid: bool,
     pid_namespace: bool,
 ) -> Result<Attempt, Fault> {
-    let failed = |error: io::Error| Fault::failed("make pipes for the task", &error);
+    let failed = |error: io::Error| Fault::failed("create pipes for the task", &error);
     let (stdout, task_stdout) = pipe_with(PipeFlags::CLOEXEC).map_err(|e| failed(e.into()))?;
     let (stderr, task_stderr) = pipe_with(PipeFlags::CLOEXEC).map_err(|e| failed(e.into()))?;
     let (outcome, task_outcome) = pipe_with(PipeFlags::CLOEXEC).map_err(|e| failed(e.into()))?;
@@ -95,7 +97,7 @@ fn attempt(
             child::run(launch, files, theirs, outputs, one_uid, pid_namespace)
         }
         Ok(Forked::Parent(child)) => child,
-        Err(error) => return Err(Fault::failed("make a process for the task", &error)),
+        Err(error) => return Err(Fault::failed("create a process for the task", &error)),
     };
     drop((task_stdout, task_stderr, task_outcome, theirs));
     let followed = follow(launch, &ours, child);
@@ -126,9 +128,9 @@ enum Followed {
     },
 }
 
-/// Answers the child until the start of the program closes its end of the channel.
+/// Responds to the child until executing the program closes the child's end of the channel.
 fn follow(launch: &Launch, ours: &ShimEnd, child: u32) -> Result<Followed, Fault> {
-    let lost = |error: io::Error| Fault::failed("follow the task's start", &error);
+    let lost = |error: io::Error| Fault::failed("monitor the task's startup", &error);
     let (mut pages, mut all_notes, mut main) = (LockedPages::default(), Vec::new(), None);
     while let Some(received) = ours.receive().map_err(lost)? {
         match received.message {
@@ -140,8 +142,8 @@ fn follow(launch: &Launch, ours: &ShimEnd, child: u32) -> Result<Followed, Fault
                     match LockedPages::lock(directory.as_fd()) {
                         Ok(locked) => pages = locked,
                         Err(error) => all_notes.push(format!(
-                            "the pages of the task's files could reach swap: they could not be \
-                             locked ({error}); raise RLIMIT_MEMLOCK or turn swap off"
+                            "the task's files may be written to swap because their pages could \
+                             not be locked ({error}); raise RLIMIT_MEMLOCK or turn off swap"
                         )),
                     }
                 }
@@ -151,7 +153,7 @@ fn follow(launch: &Launch, ours: &ShimEnd, child: u32) -> Result<Followed, Fault
                 if let Some(group) = &launch.cgroup {
                     cgroup::enter(group, child)
                         .and_then(|()| cgroup::enter(group, pid))
-                        .map_err(|error| Fault::failed("put the task in its cgroup", &error))?;
+                        .map_err(|error| Fault::failed("move the task into its cgroup", &error))?;
                 }
                 main = Some(pid);
             }
@@ -165,12 +167,12 @@ fn follow(launch: &Launch, ours: &ShimEnd, child: u32) -> Result<Followed, Fault
             notes: all_notes,
         }),
         None => Err(Fault::Failed(
-            "the task's process ended before its program ran".to_owned(),
+            "the task's process exited before its program started".to_owned(),
         )),
     }
 }
 
-/// Kills and reaps a child that did not start.
+/// Kills and reaps a child that failed to start.
 fn end_child(child: u32) {
     let _ = signals::send(child.cast_signed(), libc::SIGKILL);
     while let Ok(None) = child_status(Some(child)) {
@@ -180,7 +182,7 @@ fn end_child(child: u32) {
     }
 }
 
-/// A file for testing a tmpfs.
+/// Returns an empty file for probing a tmpfs.
 pub(super) fn sample() -> TaskFile {
     TaskFile {
         path: "/run/secrets/probe".into(),

@@ -1,8 +1,7 @@
-//! The channel between the shim and its child until the task's program runs.
+//! The channel between the shim and its child, used until the task's program is running.
 //!
-//! It is a pair of sockets that preserve message boundaries. The child sends JSON; the shim answers
-//! each message that needs an answer with one byte. The start of the program closes the child's
-//! end.
+//! It is a socket pair that preserves message boundaries. The child sends JSON, and the shim
+//! replies with one byte when a reply is needed. Executing the program closes the child's end.
 
 use std::io::{self, IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
@@ -17,21 +16,21 @@ use serde::{Deserialize, Serialize};
 
 use super::Fault;
 
-/// Longest message, in bytes; the sender keeps within it.
+/// Maximum message size in bytes, enforced by the sender.
 const MAX_MESSAGE_BYTES: usize = 32 << 10;
 
-/// A message of the child.
+/// A message from the child.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum Message {
-    /// The kernel refuses a new `/proc`, so the shim must retry without a pid namespace. The child
-    /// ends.
+    /// The kernel won't mount a new `/proc`, so the shim must retry without a PID namespace. The
+    /// child exits.
     ProcRefused,
-    /// The task cannot be started. The child ends.
+    /// The task can't be started. The child exits.
     Fault(Fault),
-    /// Notes about the view, with a descriptor of the files' directory if their pages must be
-    /// locked. The child waits for an answer.
+    /// Notes about the view, with a descriptor for the files' directory if their pages must be
+    /// locked. The child waits for a reply.
     View { notes: Vec<String> },
-    /// The process that sends this is about to start the program. The child waits for an answer.
+    /// The sending process is about to execute the program. The child waits for a reply.
     Armed,
 }
 
@@ -40,11 +39,10 @@ pub(super) enum Message {
 pub(super) struct Received {
     pub(super) message: Message,
     pub(super) descriptor: Option<OwnedFd>,
-    /// The sender's pid in this process's pid namespace.
+    /// The sender's PID in this process's PID namespace.
     pub(super) pid: Option<u32>,
 }
 
-/// Creates the shim's and the child's end.
 pub(super) fn pair() -> io::Result<(ShimEnd, ChildEnd)> {
     let (ours, theirs) = socketpair(
         AddressFamily::UNIX,
@@ -60,7 +58,7 @@ pub(super) fn pair() -> io::Result<(ShimEnd, ChildEnd)> {
 pub(super) struct ShimEnd(OwnedFd);
 
 impl ShimEnd {
-    /// Receives the child's next message; `None` when its end is closed.
+    /// Receives the child's next message, or `None` once the child's end is closed.
     pub(super) fn receive(&self) -> io::Result<Option<Received>> {
         let mut bytes = vec![0; MAX_MESSAGE_BYTES];
         let mut space =
@@ -101,16 +99,12 @@ impl ShimEnd {
 pub(super) struct ChildEnd(OwnedFd);
 
 impl ChildEnd {
-    /// Sends a message that needs no answer. Errors are ignored, since they mean that the shim has
-    /// ended.
+    /// Sends a message that needs no reply. Errors are ignored, since they mean the shim is gone.
     pub(super) fn say(&self, message: &Message) {
         let _ = self.send(message, None);
     }
 
-    /// Sends a message and waits until the shim lets the child continue.
-    ///
-    /// # Errors
-    /// When the shim has ended.
+    /// Sends a message and waits until the shim lets the child continue. Fails if the shim is gone.
     pub(super) fn ask(
         &self,
         message: &Message,

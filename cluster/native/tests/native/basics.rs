@@ -1,4 +1,4 @@
-//! Tests a task's environment and the fields of its specification.
+//! Tests a task's environment and the fields of its spec.
 
 use std::path::Path;
 use std::time::Duration;
@@ -79,7 +79,7 @@ async fn commands_that_cannot_start(_: Setting) {
     let astray = changed("t1", "true", |spec| spec.dir = "/no/such/dir".into());
     let error = host.executor.launch(astray).await.unwrap_err();
     assert!(matches!(error, LaunchError::Failed { .. }), "{error:?}");
-    // No record is left, so the same id can be used.
+    // No record is left behind, so the same ID can be reused.
     let (exit, _) = host.output(script("t1", "true")).await;
     assert_eq!(exit.code, 0);
 }
@@ -252,7 +252,7 @@ async fn pid_one_and_init(_: Setting) {
         spec.init = Some(false)
     });
     assert_eq!(host.output(direct).await.1, "1\nsh\n");
-    // The init reaps orphans and does not end before the main process.
+    // The init process reaps orphans and doesn't exit before the main process.
     let orphan = script(
         "t3",
         "(sleep 0.05 & ); sleep 0.2; ls /proc | grep -c ^[0-9]; exit 4",

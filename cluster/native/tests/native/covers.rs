@@ -1,4 +1,4 @@
-//! Tests that a task sees nothing of its daemon.
+//! Tests that a task can't see any part of its daemon.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
@@ -17,7 +17,7 @@ pub(crate) const CASES: &[(&str, Case)] = &[
     case!(devices_are_not_made, root),
 ];
 
-/// With this argument the binary, as a task, connects to a socket.
+/// With this argument, the test binary acts as a task that connects to a socket.
 pub(crate) const CONNECT: &str = "--connect";
 
 const MARKER: &str = "marker-c0e4";
@@ -28,7 +28,7 @@ pub(crate) fn connect(arguments: &[String]) -> ExitCode {
     ExitCode::from(u8::from(answer.is_err()))
 }
 
-/// Creates a daemon's socket and files, accessible to anybody who can reach them.
+/// Creates a daemon's socket and files, with permissions that allow anyone to access them.
 fn open_daemon(dir: &Path) -> UnixListener {
     let socket = dir.join("socket");
     let listener = UnixListener::bind(&socket).unwrap();
@@ -39,7 +39,7 @@ fn open_daemon(dir: &Path) -> UnixListener {
     listener
 }
 
-/// Runs a task as `user` that tries every way to the daemon's files.
+/// Runs a task as `user` that tries every way of reaching the daemon's files.
 async fn try_access(host: &Host, user: &str) -> String {
     let dir = host.dir.path().display();
     let exe = std::env::current_exe().unwrap();

@@ -27,7 +27,7 @@ pub(crate) const CASES: &[(&str, Case)] = &[
     case!(many_tasks_run_at_once),
 ];
 
-/// With this argument the binary is a daemon that starts a task and is killed.
+/// With this argument, the test binary acts as a daemon that starts a task and is then killed.
 pub(crate) const DAEMON: &str = "--daemon";
 
 async fn a_task_is_stopped_by_its_signal(_: Setting) {
@@ -100,7 +100,7 @@ async fn a_running_task_can_be_removed(_: Setting) {
     assert!(host.executor.adopt_all().await.unwrap().is_empty());
 }
 
-/// Waits until a process has ended (a zombie counts as ended).
+/// Waits until a process has exited. A zombie counts as exited.
 async fn wait_for_end(pid: u32) {
     let path = format!("/proc/{pid}/stat");
     while std::fs::read_to_string(&path).is_ok_and(|stat| !stat.contains(") Z ")) {
@@ -211,7 +211,8 @@ async fn killed_shims_are_found_by_the_next_daemon(_: Setting) {
 
 async fn interrupted_launches_leave_nothing(_: Setting) {
     let host = Host::new();
-    // The state after a daemon was killed between creating the directories and starting the shim.
+    // Simulate a daemon that was killed after creating the directories but before starting the
+    // shim.
     for root in ["exec", "data"] {
         std::fs::create_dir(host.dir.path().join(root).join("tasks/t1")).unwrap();
     }
@@ -220,7 +221,7 @@ async fn interrupted_launches_leave_nothing(_: Setting) {
     assert!(!host.dir.path().join("data/tasks/t1").exists());
 }
 
-/// Deletes the exec root, like somebody who cleans `/run`.
+/// Deletes the exec root, as if someone had cleaned up `/run`.
 fn clean_exec_root(dir: &Path) {
     std::fs::remove_dir_all(dir.join("exec/tasks")).unwrap();
 }
@@ -232,7 +233,7 @@ async fn a_task_is_found_without_its_records(_: Setting) {
     launch_and_kill(host.dir.path(), "t2", text).await;
     let shim = shim_of(host.dir.path(), "t1");
     clean_exec_root(host.dir.path());
-    // Neither logs nor records of the task are left.
+    // Now neither the task's logs nor its records are left.
     std::fs::remove_dir_all(host.dir.path().join("data/tasks/t1")).unwrap();
     let adopted = within(host.executor.adopt_all()).await.unwrap();
     let [Adopted::Running(first), Adopted::Running(second)] = &adopted[..] else {
@@ -295,8 +296,8 @@ async fn tasks_have_ended_after_a_reboot(_: Setting) {
     launch_and_kill(host.dir.path(), "t2", "exit 0").await;
     within(wait_for_end(shim_of(host.dir.path(), "t1"))).await;
     within(wait_for_end(shim_of(host.dir.path(), "t2"))).await;
-    // After a reboot an exec root in memory is gone, and one on disk has records of the earlier
-    // boot.
+    // After a reboot, an in-memory exec root is gone, and an on-disk one has records from the
+    // previous boot.
     let tasks = host.dir.path().join("exec/tasks");
     std::fs::remove_dir_all(tasks.join("t1")).unwrap();
     std::fs::remove_file(tasks.join("t2/exit.json")).unwrap();

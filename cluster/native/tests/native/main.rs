@@ -1,8 +1,8 @@
-//! Tests native tasks on this machine: as root, again without root in a user namespace, and there
-//! again where the kernel refuses a new `/proc`.
+//! Tests native tasks on this machine in three settings: as root, as an unprivileged user in a user
+//! namespace, and as that user when the kernel doesn't allow mounting a new `/proc`.
 //!
-//! The binary is also the shim, a daemon that is killed and another user's process, so it has its
-//! own `main`. Arguments on the command line select cases by name.
+//! The test binary also acts as the shim, as a daemon that gets killed, and as another user's
+//! process, so it has its own `main`. Command-line arguments select cases by name.
 
 #![expect(clippy::unwrap_used, reason = "a test")]
 
@@ -100,7 +100,7 @@ fn run(name: &str) -> ExitCode {
     let test = tests().into_iter().find(|test| test.name == name).unwrap();
     let is_root = rustix::process::geteuid().is_root();
     assert_eq!(is_root, test.setting.root, "run this test as root");
-    // Like a daemon; the executor must work with it.
+    // Harden the process as the daemon does, because the executor must work under hardening.
     waxseal_mount::harden::harden_process().unwrap();
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
@@ -114,7 +114,7 @@ fn run(name: &str) -> ExitCode {
 fn run_in_child(test: &Test) -> bool {
     let mut again = Command::new("/proc/self/exe");
     if test.setting.covered {
-        // Mounts a tmpfs over a part of /proc in a separate mount namespace, as containers have it.
+        // Mount a tmpfs over part of /proc in a separate mount namespace, as containers do.
         let script = "mount -t tmpfs none /proc/fs && exec setpriv \"$@\"";
         let id = UNPRIVILEGED.to_string();
         again = Command::new("unshare");

@@ -1,4 +1,4 @@
-//! Tests who can read a task's secrets, and that nothing remains of them.
+//! Tests who can read a task's secrets, and that no trace of them is left behind.
 
 use std::fs;
 use std::io::{Read, Seek, SeekFrom};
@@ -21,7 +21,8 @@ pub(crate) const CASES: &[(&str, Case)] = &[
     case!(nothing_is_left_at_the_end),
 ];
 
-/// With this argument the binary tries to read other processes, as an unrelated user.
+/// With this argument, the test binary acts as an unrelated user that tries to read other
+/// processes.
 pub(crate) const OTHER_USER: &str = "--other-user";
 
 const OTHER_USER_UID: u32 = 54321;
@@ -59,7 +60,7 @@ async fn files_are_read_only_and_in_the_tasks_view_only(setting: Setting) {
     let mut task = script("t1", "echo up; exec sleep 60");
     task.files = vec![secret("a", 0o400, MARKER)];
     let running = host.launch(task).await;
-    // Without root its mount table cannot be read from outside, so a task reads its own.
+    // Only root can read a task's mount table from outside, so have a task read its own.
     let mut asks = script("t2", "grep ' /run/secrets ' /proc/self/mountinfo");
     asks.files = vec![secret("a", 0o400, MARKER)];
     let (_, line) = host.output(asks).await;
@@ -131,7 +132,7 @@ fn parent(pid: u32) -> u32 {
     line.trim().parse().unwrap()
 }
 
-/// Tries all ways to read the given processes; fails if one succeeds.
+/// Tries every way of reading the given processes, and fails if any of them succeeds.
 pub(crate) fn read_processes(pids: &[String]) -> ExitCode {
     let mut opened = Vec::new();
     for pid in pids {
@@ -184,7 +185,7 @@ async fn nothing_on_disk_or_in_names(_: Setting) {
 
 async fn the_shims_memory_is_wiped(_: Setting) {
     let host = Host::new();
-    // Built at run time, since the binary itself contains only the marker's halves.
+    // Build the marker at run time, so that the binary itself contains only its parts.
     let marker = ["wiped", "marker", &std::process::id().to_string()].join("-");
     let mut task = script("t1", "echo up; exec sleep 60");
     task.files = vec![
@@ -227,7 +228,8 @@ fn memory_has(pid: u32, marker: &[u8]) -> bool {
 
 async fn a_killed_shim_leaves_nothing(setting: Setting) {
     let host = Host::new();
-    // The number identifies the task's processes; it is long, as those of a compiler have many digits.
+    // This number identifies the task's processes. It's long because compiler command lines contain
+    // many digits.
     let word = format!("6{}.000451927", std::process::id());
     let text = format!("sleep {word} & (setsid sleep {word} &); echo up; wait; sleep {word}");
     let mut task = script("t1", &text);
@@ -246,7 +248,7 @@ async fn a_killed_shim_leaves_nothing(setting: Setting) {
     assert_eq!((exit.code, exit.signal), (137, Some(9)));
     assert!(exit.message.is_some());
     if setting.covered {
-        // As the task's notes say, some may stay without a pid namespace.
+        // Without a PID namespace, some processes may survive, as the task's notes warn.
         assert!(
             running
                 .notes()
@@ -293,7 +295,7 @@ async fn nothing_is_left_at_the_end(setting: Setting) {
     }
 }
 
-/// Returns the memory of all tmpfs on this machine, in KiB.
+/// Returns the memory used by all tmpfs mounts on this machine, in KiB.
 fn tmpfs_memory() -> u64 {
     let info = fs::read_to_string("/proc/meminfo").unwrap();
     let line = info

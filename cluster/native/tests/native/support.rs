@@ -19,7 +19,7 @@ pub(crate) const STEP_TIMEOUT: Duration = Duration::from_secs(15);
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Setting {
     pub(crate) root: bool,
-    /// The kernel refuses a new `/proc`.
+    /// True if the kernel doesn't allow mounting a new `/proc`.
     pub(crate) covered: bool,
 }
 
@@ -48,7 +48,7 @@ impl Case {
     }
 }
 
-/// A case for the list: `case!(function)`, with `root` or `pid_namespace` if it needs that.
+/// Declares a case as `case!(function)`. Add `root` or `pid_namespace` if the case requires it.
 macro_rules! case {
     ($name:ident) => {
         case!($name, false, false)
@@ -100,7 +100,7 @@ impl Host {
             .unwrap_or_else(|error| panic!("{error:?}"))
     }
 
-    /// Runs a script to its end and returns its exit status and output.
+    /// Runs a script to completion and returns its exit status and output.
     pub(crate) async fn output(&self, task: TaskLaunch) -> (Exit, String) {
         let id = task.task_id.clone();
         let running = self.launch(task).await;
@@ -135,7 +135,7 @@ impl Host {
 }
 
 impl Drop for Host {
-    /// Ends the tasks of a failed case.
+    /// Kills any tasks that a failed case left running.
     fn drop(&mut self) {
         let tasks = std::fs::read_dir(self.dir.path().join("exec/tasks"));
         for entry in tasks.into_iter().flatten().flatten() {
@@ -171,7 +171,7 @@ pub(crate) async fn end_of(task: &RunningTask) -> Exit {
     within(task.wait()).await
 }
 
-/// A task that runs a shell script.
+/// Returns a task that runs a shell script.
 pub(crate) fn script(id: &str, text: &str) -> TaskLaunch {
     let words = |list: &[&str]| list.iter().map(|word| (*word).to_owned()).collect();
     TaskLaunch {
@@ -188,7 +188,7 @@ pub(crate) fn script(id: &str, text: &str) -> TaskLaunch {
     }
 }
 
-/// A script with a changed specification.
+/// Returns a script task after applying `change` to its spec.
 pub(crate) fn changed(id: &str, text: &str, change: impl FnOnce(&mut ContainerSpec)) -> TaskLaunch {
     let mut task = script(id, text);
     change(&mut task.spec);
@@ -205,7 +205,7 @@ pub(crate) fn secret(name: &str, mode: u32, data: &str) -> TaskFile {
     }
 }
 
-/// Pids of all processes whose command line has `word` in it.
+/// Returns the PIDs of all processes whose command line contains `word`.
 pub(crate) fn pids_with(word: &str) -> Vec<u32> {
     let mut found = Vec::new();
     for entry in std::fs::read_dir("/proc").unwrap() {
@@ -225,7 +225,7 @@ pub(crate) fn pids_with(word: &str) -> Vec<u32> {
     found
 }
 
-/// The shim's pid, from the task's record.
+/// Returns the shim's PID from the task's record.
 pub(crate) fn shim_of(dir: &Path, id: &str) -> u32 {
     let path = dir.join("exec/tasks").join(id).join("meta.json");
     let meta: serde_json::Value = serde_json::from_slice(&std::fs::read(path).unwrap()).unwrap();

@@ -30,7 +30,7 @@ use crate::{
 pub(super) struct Update {
     kind: Kind,
     id: String,
-    /// As in swarmkit, driver and templating of the request are ignored.
+    /// As in swarmkit, the request's driver and templating are ignored.
     spec: Option<(Option<Annotations>, Wiped)>,
     digest_key: Vec<u8>,
     expected_version: u64,
@@ -75,7 +75,7 @@ impl State {
             .spec
             .as_mut()
             .ok_or(Refusal::missing("secret spec"))?;
-        // Wiped when this function returns, in either case.
+        // The payload is wiped when this function returns, even on error.
         let data = Wiped::new(take(&mut spec.data));
         let (annotations, templating) = (spec.annotations.as_ref(), spec.templating.as_ref());
         let driver = spec.driver.as_ref();
@@ -190,8 +190,8 @@ impl State {
         })
     }
 
-    /// Names of the services that use a secret or config, sorted: by their spec, the previous spec,
-    /// or a task that has not ended.
+    /// Returns the sorted names of the services that use a secret or config in their spec, their
+    /// previous spec, or a task that hasn't ended.
     fn user_names(&self, kind: Kind, id: &str) -> Vec<String> {
         let name_of_user = |user: &User| match user {
             User::Service(id) => self.service_label(id, ""),
@@ -209,7 +209,7 @@ impl State {
         names
     }
 
-    /// A service's name. For a removed service it is the name in its task, or the id.
+    /// Returns a service's name. For a removed service, falls back to `gone` and then to the ID.
     fn service_label(&self, service_id: &str, gone: &str) -> String {
         let name = self
             .service(service_id)

@@ -83,7 +83,7 @@ fn templates_wait_until_all_managers_accept_them() {
         }
         op
     };
-    // The text is not checked here, as a later binary may accept it.
+    // The template isn't checked here, because a later binary may accept it.
     let secret = || template(create_secret("s1", "db", b"{{ range .Later }}"));
     let config = || template(create_config("c1", "app", b"{{ range .Later }}"));
     let mut cluster = state.cluster().unwrap().as_ref().clone();
@@ -138,7 +138,7 @@ fn only_labels_change_and_the_payload_stays() {
         let refusal = update(&mut state, name, data, &[], 2).unwrap_err();
         assert_eq!(refusal, Refusal::OnlyLabels);
     }
-    // The check of the labels comes before that of the version.
+    // The labels-only check runs before the version check.
     let refusal = update(&mut state, "x", b"", &[], 9).unwrap_err();
     assert_eq!(refusal, Refusal::OnlyLabels);
     for version in [0, 1, 3] {
@@ -195,7 +195,7 @@ fn in_use_by_spec_then_rollback_target_then_task() {
         })
     };
     run(&mut state, without()).unwrap();
-    // The task is final, but the rollback target still uses it.
+    // The task has finished, but the rollback target still uses the secret.
     run(&mut state, report("w1", "t1", TaskState::Failed)).unwrap();
     assert_eq!(remove(&mut state, "s1").unwrap_err().to_string(), in_use);
     run(&mut state, without()).unwrap();

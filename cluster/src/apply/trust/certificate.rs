@@ -1,4 +1,4 @@
-//! Certificates of nodes: their request, then their storage.
+//! Records certificate requests and stores the signed certificates.
 //!
 //! The serial is recorded before anything is signed, and only the certificate for the recorded
 //! request is stored.
@@ -17,10 +17,10 @@ use crate::{
 };
 
 impl State {
-    /// Records a request (`RENEW`, `PENDING`), whose CSR and serial replace those of an earlier
-    /// one, or marks the certificate for renewal (`ROTATE`).
+    /// Records a request (`RENEW`, `PENDING`), replacing the CSR and serial of any earlier request,
+    /// or marks the certificate for renewal (`ROTATE`).
     ///
-    /// Role and name come from the node's record, not from the command.
+    /// The role and name come from the node's record, not from the command.
     pub(crate) fn request_certificate(
         &mut self,
         op: RequestCertificate,
@@ -47,7 +47,7 @@ impl State {
             IssuanceState::Rotate => marked(&node, mark_origin(actor)).ok_or(Refusal::Stale)?,
             _ => {
                 return Err(Refusal::invalid(
-                    "a certificate is requested in state renew, pending or rotate only",
+                    "a certificate request must be in state renew, pending, or rotate",
                 ));
             }
         };
@@ -61,8 +61,8 @@ impl State {
     /// Stores the signed certificate, or the reason for a failure, for the recorded request.
     ///
     /// # Errors
-    /// [`Refusal::Stale`] if the request, the role or the root has changed meanwhile, as
-    /// certificates from a retired root are not accepted.
+    /// Returns [`Refusal::Stale`] if the request, the role, or the root has changed in the
+    /// meantime. Certificates from a retired root aren't accepted.
     pub(crate) fn store_certificate(
         &mut self,
         op: StoreCertificate,
@@ -75,7 +75,7 @@ impl State {
             IssuanceState::Failed => false,
             _ => {
                 return Err(Refusal::invalid(
-                    "a certificate is stored in state issued or failed only",
+                    "a stored certificate must be in state issued or failed",
                 ));
             }
         };
@@ -97,7 +97,7 @@ impl State {
         certificate.status = signed.status;
         if issued {
             if signed.certificate.is_empty() {
-                return Err(Refusal::missing("the certificate itself"));
+                return Err(Refusal::missing("signed certificate"));
             }
             let not_after = signed.not_after.ok_or(Refusal::missing("not_after"))?;
             if !signed.foreign_serial.is_empty() {
@@ -108,7 +108,7 @@ impl State {
             certificate.not_after = Some(not_after);
             certificate.not_before = signed.not_before;
             certificate.issuer = signed.issuer;
-            // Managers that do not name the issuer do not know the field.
+            // Managers that don't send the issuer don't support `renewal_asked_at` either.
             let dated = !certificate.issuer.is_empty();
             new.renewal_asked_at = dated.then_some(stamp.time);
             new.quarantined_at = None;
@@ -126,8 +126,8 @@ impl State {
         Ok(changes.into())
     }
 
-    /// Returns true if this is the digest of the present signing key. Older managers send no
-    /// digest, which is accepted.
+    /// Returns true if `issuer` is the digest of the current signing key. An empty digest, which
+    /// older managers send, is also accepted.
     fn signs_now(&self, issuer: &[u8]) -> bool {
         let signing = self.cluster.as_deref().map(signing_certificate);
         let key = signing.and_then(PublicKeyDigest::of_certificate_pem);
@@ -135,7 +135,7 @@ impl State {
     }
 }
 
-/// The origin of a mark: if it comes from a component of the manager, that is a root rotation.
+/// Returns the origin of a renewal mark. A mark from a manager component means a root rotation.
 pub(crate) fn mark_origin(actor: &Actor) -> CertificateOrigin {
     match &actor.who {
         Some(Who::Component(_)) => CertificateOrigin::Rotation,
@@ -164,8 +164,8 @@ pub(crate) fn requested(node: &Node, asked: Certificate) -> Result<Certificate, 
     })
 }
 
-/// The certificate marked for renewal. Returns `None` without a certificate, and during a request,
-/// which the present root will sign.
+/// Returns the node's certificate, marked for renewal. Returns `None` if there is no certificate or
+/// a request is in progress, which the current root will sign anyway.
 pub(crate) fn marked(node: &Node, mark_origin: CertificateOrigin) -> Option<Certificate> {
     let mut certificate = node.certificate.clone()?;
     match state_of(&certificate) {
@@ -392,7 +392,7 @@ mod tests {
         refused(&mut state, &first);
         let before = state.clone();
         store(&mut state, signed_by(&second)).unwrap();
-        // If the rotation is aborted before the certificate is stored, the other root signs again.
+        // If the rotation is aborted before the certificate is stored, the old root signs again.
         let mut state = before;
         root(&mut state, &|root| root.root_rotation = None);
         refused(&mut state, &second);

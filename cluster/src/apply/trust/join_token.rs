@@ -1,5 +1,4 @@
-//! Join tokens with limits: their creation and revocation, and the reservation, use and return of
-//! their uses.
+//! Creates and revokes limited join tokens, and reserves, spends, and releases their uses.
 
 use std::{net::IpAddr, sync::Arc};
 
@@ -21,20 +20,18 @@ use crate::{
     validate::validate_annotations,
 };
 
-/// Bytes of a SHA-256 digest.
 const DIGEST_BYTES: usize = 32;
 /// The cluster's own tokens, which have no limits.
 const CLUSTER_TOKENS: [&str; 2] = ["worker", "manager"];
 
 impl State {
-    /// Stores a new token.
     pub(crate) fn create_join_token(
         &mut self,
         op: CreateJoinToken,
         actor: &Actor,
         stamp: &Stamp,
     ) -> Result<Effect, Refusal> {
-        self.require_level(RECORDS_LEVEL, "a join token with limits")?;
+        self.require_level(RECORDS_LEVEL, "a limited join token")?;
         let mut token = op.token.ok_or(Refusal::missing("join token"))?;
         let now = stamp.time.seconds;
         check_token(&mut token, now)?;
@@ -47,8 +44,8 @@ impl State {
         let live = |token: &&Arc<LimitedToken>| token.dead_since(now).is_none();
         if self.join_tokens.values().filter(live).count() >= MAX_LIMITED_TOKENS {
             return Err(Refusal::precondition(format!(
-                "the cluster has {MAX_LIMITED_TOKENS} limited join tokens; revoke some: `waxseal \
-                 join-token ls`"
+                "the cluster has reached the limit of {MAX_LIMITED_TOKENS} limited join tokens; \
+                 list them with `waxseal join-token ls` and revoke some"
             )));
         }
         token.meta = stamp.created();
@@ -58,7 +55,7 @@ impl State {
         Ok(Effect::default())
     }
 
-    /// Revokes a token, which undoes joins in progress; nodes that have had a session stay.
+    /// Revokes a token and undoes any joins in progress. Nodes that have had a session are kept.
     pub(crate) fn revoke_join_token(
         &mut self,
         op: &RevokeJoinToken,
@@ -80,7 +77,7 @@ impl State {
         Ok(changes.into())
     }
 
-    /// Returns reservations that were not used in time.
+    /// Releases reservations that weren't used in time.
     pub(crate) fn return_reservations(&mut self, stamp: &Stamp) -> Effect {
         let now = stamp.time.seconds;
         let tokens: Vec<_> = self.join_tokens.values().cloned().collect();
@@ -92,10 +89,10 @@ impl State {
         changes.into()
     }
 
-    /// Reserves a use for a node that joins with a limited token.
+    /// Reserves a use for a node that is joining with a limited token.
     ///
     /// # Errors
-    /// [`Refusal::Precondition`] and [`Refusal::Exhausted`] if the token does not admit the node.
+    /// Returns [`Refusal::Precondition`] or [`Refusal::Exhausted`] if the token doesn't admit it.
     pub(crate) fn reserve_use(
         &mut self,
         node: &Node,
@@ -114,7 +111,7 @@ impl State {
         if token.role != node.role {
             return Err(Refusal::Stale);
         }
-        // Positions stay the same until the reservation that is taken over is removed.
+        // The index stays valid until we remove the reservation that is being taken over.
         let mut changes = Vec::new();
         let mut new = LimitedToken::clone(&token);
         if let Admission::TakeOver(place) = admission {
@@ -133,7 +130,7 @@ impl State {
         Ok(changes)
     }
 
-    /// Checks that a limited token admits a join now.
+    /// Checks that a limited token currently admits a join.
     pub(crate) fn admit_join(
         &self,
         token_id: &str,
@@ -147,8 +144,7 @@ impl State {
             .map_err(Refusal::from)
     }
 
-    /// Admits a join that is repeated with the same key over a limited token, if its use is still
-    /// reserved.
+    /// Admits a repeated join with the same key and a limited token, if its use is still reserved.
     pub(crate) fn admit_join_again(
         &mut self,
         node: &Node,
@@ -163,7 +159,7 @@ impl State {
         let now = stamp.time.seconds;
         let is_own = |one: &Reservation| one.node_id == node.id && !is_over(one, now);
         let Some(place) = token.reservations.iter().position(is_own) else {
-            // The error is the same as for a new node, as this one has no reservation.
+            // This node has no reservation, so return the same error as for a new node.
             self.admit_join(token_id, address, now)?;
             return Err(Refusal::Stale);
         };
@@ -173,7 +169,7 @@ impl State {
         Ok(Vec::new())
     }
 
-    /// Marks the use of a node that has joined as spent.
+    /// Marks a node's reserved use as spent once the node has joined.
     pub(crate) fn spend_use(&mut self, node_id: &str, stamp: &Stamp) {
         let Some(token) = self.token_reserved_for(node_id) else {
             return;
@@ -185,7 +181,7 @@ impl State {
         self.set_join_token(new);
     }
 
-    /// Changes the serial of a reservation, if an external CA signed the request under another one.
+    /// Updates a reservation's serial after an external CA signed with a different serial.
     pub(crate) fn rename_reservation(&mut self, node_id: &str, old: &[u8], serial: &[u8]) {
         let Some(token) = self.token_reserved_for(node_id) else {
             return;
@@ -199,7 +195,7 @@ impl State {
         self.set_join_token(new);
     }
 
-    /// Returns the reservation of a node that is removed.
+    /// Releases the reservation of a node that is being removed.
     pub(crate) fn free_use(&mut self, node_id: &str) {
         let Some(token) = self.token_reserved_for(node_id) else {
             return;
@@ -213,7 +209,7 @@ impl State {
         self.join_tokens.get(self.reserving.get(node_id)?)
     }
 
-    /// The hash of the root that joining nodes see.
+    /// Returns the hash of the root that joining nodes see.
     fn root_hash(&self) -> &str {
         let root = self
             .cluster
@@ -238,7 +234,7 @@ impl State {
         over.iter().flat_map(undo).collect()
     }
 
-    /// Undoes a join that has had no session.
+    /// Undoes the join of a node that has never had a session.
     fn undo_join(&mut self, reservation: &Reservation, reason: &str, stamp: &Stamp) -> Vec<Change> {
         let node_id = reservation.node_id.as_str();
         let is_there = self
@@ -277,7 +273,7 @@ impl State {
     }
 }
 
-/// The limited token of a request, and the address that it came from.
+/// Returns a request's limited token, if any, and the address that the request came from.
 fn limited(asked: &Certificate) -> Option<(&str, Option<IpAddr>)> {
     let source = asked.source.as_ref()?;
     let token = source.token.as_str();
@@ -287,7 +283,7 @@ fn limited(asked: &Certificate) -> Option<(&str, Option<IpAddr>)> {
 
 fn check_token(token: &mut LimitedToken, now: i64) -> Result<(), Refusal> {
     if token.id.is_empty() {
-        return Err(Refusal::missing("join token id"));
+        return Err(Refusal::missing("join token ID"));
     }
     if NodeRole::try_from(token.role).is_err() {
         return Err(Refusal::invalid("the join token's role is unknown"));
@@ -298,17 +294,17 @@ fn check_token(token: &mut LimitedToken, now: i64) -> Result<(), Refusal> {
     let life = token.expires_at.as_ref().map(|end| end.seconds - now);
     if life.is_none_or(|life| !(1..=MAX_TOKEN_TTL_SECS).contains(&life)) {
         return Err(Refusal::invalid(
-            "a limited join token lives at least a second and at most a year",
+            "the lifetime of a limited join token must be between one second and one year",
         ));
     }
     if !(1..=MAX_TOKEN_USES).contains(&token.uses) {
         return Err(Refusal::invalid(format!(
-            "a limited join token has 1 to {MAX_TOKEN_USES} uses"
+            "a limited join token must allow between 1 and {MAX_TOKEN_USES} uses"
         )));
     }
     if token.cidrs.len() > MAX_TOKEN_CIDRS {
         return Err(Refusal::invalid(format!(
-            "a limited join token names at most {MAX_TOKEN_CIDRS} networks"
+            "a limited join token can list at most {MAX_TOKEN_CIDRS} networks"
         )));
     }
     for cidr in &mut token.cidrs {

@@ -59,7 +59,7 @@ fn asked(number: u8, address: &str, state: IssuanceState) -> Certificate {
     }
 }
 
-/// Joins until the certificate is issued.
+/// Runs a join up to the point where the certificate is issued.
 fn join(state: &mut State, number: u8, address: &str, now: i64) -> Result<Applied, Refusal> {
     let id = format!("n{number}");
     let mut joining = node(&id, NodeRole::Worker);
@@ -221,7 +221,7 @@ fn a_join_from_the_same_address_takes_over_the_reservation() {
     join(&mut state, 1, HOST, 2000).unwrap();
     join(&mut state, 2, HOST, 2002).unwrap();
     assert!(state.node("n1").is_none() && is_revoked(&state, 1));
-    // A late session of the first node has no effect.
+    // A late session from the first node has no effect.
     session(&mut state, 1, 2003);
     assert_eq!(standing(&state, 2003), TokenStanding::Reserved);
     session(&mut state, 2, 2004);
@@ -247,7 +247,7 @@ fn an_overdue_reservation_is_returned_and_its_certificate_revoked() {
     let back = || Op::ReturnReservations(ReturnReservations {});
     apply(&mut state, 2000 + RESERVATION_SECS - 1, back()).unwrap();
     assert!(state.node("n1").is_some());
-    // The result is the same whether the leader or another join returns it.
+    // The result is the same whether the leader or another join releases the reservation.
     let mut other = state.clone();
     apply(&mut state, 2000 + RESERVATION_SECS, back()).unwrap();
     assert!(state.node("n1").is_none() && is_revoked(&state, 1));
@@ -255,7 +255,7 @@ fn an_overdue_reservation_is_returned_and_its_certificate_revoked() {
     join(&mut other, 2, OTHER, 2000 + RESERVATION_SECS).unwrap();
     assert!(other.node("n1").is_none() && is_revoked(&other, 1));
     assert_eq!(other.join_token("t1").unwrap().reservations.len(), 1);
-    // A session that began before its use was returned has spent it.
+    // A session that starts before the reservation is released spends the token.
     let mut late = with_token(token(1));
     join(&mut late, 1, HOST, 2000).unwrap();
     session(&mut late, 1, 2000 + RESERVATION_SECS);

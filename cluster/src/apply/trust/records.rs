@@ -1,5 +1,5 @@
-//! Records of certificates: a request creates one, the signed certificate completes it, a session
-//! with a newer one supersedes it, and an operator may revoke it.
+//! Certificate records. A request creates a record, the signed certificate completes it, a session
+//! with a newer certificate supersedes it, and an operator may revoke it.
 
 use std::sync::Arc;
 
@@ -25,24 +25,24 @@ use crate::{
     },
 };
 
-/// Limit on the valid certificates of a node: the one in use, its successor, and some whose
-/// response was lost.
+/// Maximum number of valid certificates per node. This covers the certificate in use, its
+/// successor, and a few whose responses were lost.
 pub const MAX_LIVE_CERTIFICATES: usize = 8;
-/// Interval in seconds between renewals that the cluster did not request.
+/// Minimum interval between renewals that the cluster didn't request, in seconds.
 pub const UNASKED_RENEWAL_SECS: i64 = 10;
-/// Limit for the reason of a revocation.
+/// Maximum length of a revocation reason.
 const MAX_REASON_BYTES: usize = 256;
 
 impl State {
-    /// Returns true if certificates are recorded, which requires that all managers read records.
+    /// Returns true if certificates are recorded, which requires support from all managers.
     pub(crate) fn keeps_records(&self) -> bool {
         self.feature_level() >= RECORDS_LEVEL
     }
 
-    /// Checks that a node may have a certificate now. Returns the origin of its request.
+    /// Checks that a node may get a certificate now, and returns the origin of its request.
     ///
     /// # Errors
-    /// [`Refusal::Exhausted`] if it has too many certificates, or renews too often by itself.
+    /// Returns [`Refusal::Exhausted`] if the node has too many certificates or renews too often.
     pub(crate) fn admit_request(
         &self,
         node: &Node,
@@ -64,8 +64,8 @@ impl State {
         Ok(origin)
     }
 
-    /// Makes space for a certificate that the cluster requested, as a change of role or a rotation
-    /// must not wait. The oldest valid ones end, but never the one in use.
+    /// Makes space for a certificate that the cluster requested, because a role change or rotation
+    /// must not wait. Supersedes the oldest valid certificates, but never the one in use.
     pub(crate) fn make_room(
         &mut self,
         node: &Node,
@@ -96,10 +96,11 @@ impl State {
             .collect()
     }
 
-    /// Records the request of a node that reclaims its identity with its former key.
+    /// Records the request of a node that is rejoining with its previous key.
     ///
     /// # Errors
-    /// As [`State::admit_request`]; [`Refusal::Precondition`] if its certificate was revoked.
+    /// Fails like [`State::admit_request`], or with [`Refusal::Precondition`] if the presented
+    /// certificate was revoked.
     pub(crate) fn admit_return(
         &mut self,
         node: &Node,
@@ -114,7 +115,7 @@ impl State {
         if shown.is_some_and(|record| record.revoked.is_some()) {
             return Err(Refusal::precondition(format!(
                 "certificate {} of node {} was revoked; run `docker swarm leave --force` on that \
-                 node, then join with a token to come back as a new node",
+                 node, then use a token to join it as a new node",
                 hex(presented),
                 node.id
             )));
@@ -129,7 +130,7 @@ impl State {
         Ok(())
     }
 
-    /// Checks that a node may have one more certificate.
+    /// Checks that a node may get one more certificate.
     fn check_room(&self, node: &Node, asked: &Certificate, stamp: &Stamp) -> Result<(), Refusal> {
         let now = stamp.time.seconds;
         self.check_serial(&node.id, asked)?;
@@ -138,9 +139,9 @@ impl State {
         if live.count() >= MAX_LIVE_CERTIFICATES {
             return Err(Refusal::Exhausted {
                 reason: format!(
-                    "node {id} has {MAX_LIVE_CERTIFICATES} certificates that count; the older ones \
-                     go 60 s after its first session with the newest, or revoke them: `waxseal \
-                     cert ls --node {id}`",
+                    "node {id} already has {MAX_LIVE_CERTIFICATES} valid certificates; the older \
+                     ones become invalid 60 s after its first session with the newest, or you can \
+                     revoke them (see `waxseal cert ls --node {id}`)",
                     id = node.id
                 ),
             });
@@ -148,7 +149,7 @@ impl State {
         Ok(())
     }
 
-    /// Checks the interval since the node's last renewal of its own.
+    /// Checks the time since the node's last unprompted renewal.
     fn check_renewal_interval(&self, node: &Node, now: i64) -> Result<(), Refusal> {
         let mut records = self.certificates.of_node(&node.id);
         let last = records
@@ -161,7 +162,7 @@ impl State {
         let wait = UNASKED_RENEWAL_SECS - since;
         Err(Refusal::Exhausted {
             reason: format!(
-                "this node asks too often for a new certificate; try again in {wait} s"
+                "this node is requesting new certificates too often; try again in {wait} s"
             ),
         })
     }
@@ -171,17 +172,17 @@ impl State {
         let taken = serial_of(&asked.serial).and_then(|serial| self.certificates.get(&serial));
         match taken.is_some_and(|record| record.is_issued() || *record.node_id != *node_id) {
             true => Err(Refusal::invalid(
-                "the serial is that of another certificate",
+                "the serial number belongs to another certificate",
             )),
             false => Ok(()),
         }
     }
 
-    /// Changes the serial of a request that an external CA signed under its own one, in the record
-    /// and in reservations for the node's first session.
+    /// Replaces a request's serial with the serial that an external CA chose, both in the record
+    /// and in any join token reservation.
     ///
     /// # Errors
-    /// [`Refusal::Invalid`] for the serial of another certificate.
+    /// Returns [`Refusal::Invalid`] if the serial belongs to another certificate.
     pub(crate) fn take_foreign_serial(
         &mut self,
         node_id: &str,
@@ -189,7 +190,7 @@ impl State {
         foreign: &[u8],
     ) -> Result<(), Refusal> {
         let (Some(old), Some(new)) = (serial_of(recorded), serial_of(foreign)) else {
-            return Err(Refusal::invalid("the serial is none"));
+            return Err(Refusal::invalid("the serial number is invalid"));
         };
         let asked = Certificate {
             serial: foreign.to_vec(),
@@ -206,7 +207,7 @@ impl State {
         Ok(())
     }
 
-    /// Creates the record of a request, and replaces one of the node that was never signed.
+    /// Creates the record for a request, replacing any of the node's unsigned requests.
     pub(crate) fn note_request(
         &mut self,
         node_id: &str,
@@ -224,8 +225,7 @@ impl State {
         }
     }
 
-    /// Creates a missing record from the certificate in the node's record, for certificates from
-    /// before there were records.
+    /// Creates a record for the node's certificate if it predates certificate records.
     pub(crate) fn adopt_certificate(&mut self, node: &Node) {
         if self.keeps_records()
             && let Some(record) = self.unrecorded(node)
@@ -234,8 +234,8 @@ impl State {
         }
     }
 
-    /// Forgets certificates that ended long ago, except those that a node still holds: they must
-    /// stay revoked if it comes back.
+    /// Drops the records of certificates that expired long ago, except for any that a node still
+    /// holds. Those must stay revoked in case the node comes back online.
     pub(crate) fn forget_ended_certificates(&mut self, now: &Timestamp) {
         let nodes = &self.nodes;
         self.certificates.forget_ended(now.seconds, |record| {
@@ -245,7 +245,7 @@ impl State {
         });
     }
 
-    /// Completes the record of a signed certificate, or drops that of a failed request.
+    /// Completes the record of a signed certificate, or drops the record of a failed request.
     pub(crate) fn note_issued(&mut self, node: &Node, stored: &Certificate) -> Option<Change> {
         let serial = serial_of(&stored.serial)?;
         if !self.keeps_records() {
@@ -257,7 +257,7 @@ impl State {
         }
         let issued = Record::of_certificate(&node.id, stored)?;
         let Some(old) = self.certificates.get(&serial).cloned() else {
-            // It was requested before there were records.
+            // The request predates certificate records.
             return Some(self.put_record(issued));
         };
         let mut new = Record::clone(&old);
@@ -306,8 +306,8 @@ impl State {
         changes
     }
 
-    /// Marks the certificate that a node joined with as in use, when its first session begins or
-    /// when it is in the Raft group.
+    /// Marks the certificate that a node joined with as in use, once the node's first session
+    /// starts or it enters the Raft group.
     pub(crate) fn note_arrival(
         &mut self,
         observation: &NodeObservation,
@@ -319,7 +319,7 @@ impl State {
         self.note_session(&observation.node_id, &observation.session_serial, stamp)
     }
 
-    /// Records the first request of a node, or its certificate if it brings one.
+    /// Records a node's first request, or its certificate if it already has one.
     pub(crate) fn note_join(&mut self, node: &Node, asked: &Certificate, stamp: &Stamp) {
         let asked = Certificate {
             role: node.role,
@@ -340,7 +340,7 @@ impl State {
         }
     }
 
-    /// Changes a record; `None` if it is missing or stays the same.
+    /// Modifies a record. Returns `None` if it doesn't exist or is unchanged.
     fn change_record(
         &mut self,
         serial: &SerialKey,
@@ -359,7 +359,7 @@ impl State {
         Change::Certificate { old, new }
     }
 
-    /// Drops the records of a node's requests that were not signed.
+    /// Drops the records of a node's unsigned requests.
     pub(crate) fn forget_requests(&mut self, node_id: &str) {
         let unsigned: Vec<SerialKey> = self
             .certificates
@@ -385,11 +385,12 @@ impl State {
         serials.iter().filter_map(revoke).collect()
     }
 
-    /// Revokes certificates from now on.
+    /// Revokes certificates, effective immediately.
     ///
     /// # Errors
-    /// [`Refusal::NotFound`] for an unknown serial or node; [`Refusal::Precondition`] for the
-    /// newest certificate of a manager without `force`, or if the others have no quorum without it.
+    /// Returns [`Refusal::NotFound`] for an unknown serial or node. Returns
+    /// [`Refusal::Precondition`] for a manager's newest certificate if `force` isn't set or the
+    /// quorum would be lost.
     pub(crate) fn revoke_certificates(
         &mut self,
         op: RevokeCertificates,
@@ -399,7 +400,7 @@ impl State {
         self.require_level(RECORDS_LEVEL, "revoking a certificate")?;
         if op.reason.len() > MAX_REASON_BYTES || op.reason.chars().any(char::is_control) {
             return Err(Refusal::invalid(format!(
-                "the reason has at most {MAX_REASON_BYTES} bytes, on one line"
+                "the reason must be a single line of at most {MAX_REASON_BYTES} bytes"
             )));
         }
         // 1. Find the certificates and check that they may be revoked.
@@ -419,7 +420,7 @@ impl State {
         Ok(records.into_iter().map(revoke).collect::<Vec<_>>().into())
     }
 
-    /// The certificates of a revocation. One without a record is found by its node.
+    /// Returns the certificates to revoke. A certificate without a record is found via its node.
     fn records_to_revoke(&self, op: &RevokeCertificates, now: i64) -> Result<Vec<Record>, Refusal> {
         let node_id = op.node_id.as_str();
         if op.serials.is_empty() {
@@ -435,8 +436,8 @@ impl State {
             if records.is_empty() {
                 return Err(match node {
                     Some(_) => Refusal::precondition(format!(
-                        "node {node_id} has no certificate that counts; see `waxseal cert ls \
-                         --node {node_id}`"
+                        "node {node_id} has no valid certificate; see `waxseal cert ls --node \
+                         {node_id}`"
                     )),
                     None => Refusal::not_found("node", node_id),
                 });
@@ -450,7 +451,7 @@ impl State {
             let record = record.ok_or_else(|| Refusal::not_found("certificate", &hex(bytes)))?;
             if record.revoked.is_some() {
                 return Err(Refusal::precondition(format!(
-                    "certificate {} was revoked before; see `waxseal cert inspect {0}`",
+                    "certificate {} is already revoked; see `waxseal cert inspect {0}`",
                     hex(bytes)
                 )));
             }
@@ -459,7 +460,7 @@ impl State {
         Ok(records)
     }
 
-    /// The record with a serial, or one made from a node's record of that certificate.
+    /// Returns the record for a serial, building it from the node's certificate if necessary.
     fn record_or_current(&self, serial: &[u8]) -> Option<Record> {
         let serial = serial_of(serial)?;
         if let Some(record) = self.certificates.get(&serial) {
@@ -469,10 +470,10 @@ impl State {
         current.find(|record| record.serial == serial)
     }
 
-    /// A node's certificate that has no record yet.
+    /// Builds a record for a node's certificate if it doesn't have one yet.
     fn unrecorded(&self, node: &Node) -> Option<Record> {
         let certificate = node.certificate.as_ref()?;
-        // A request is only recorded when its certificate is issued.
+        // Only an issued certificate gets a record this way.
         if certificate.certificate.is_empty() {
             return None;
         }
@@ -481,8 +482,8 @@ impl State {
         (!is_known).then_some(record)
     }
 
-    /// Checks that managers may lose their newest certificate, which disconnects them from the
-    /// others.
+    /// Checks whether a manager's newest certificate may be revoked, which would disconnect it from
+    /// the other managers.
     fn check_managers(&self, records: &[Record], force: bool) -> Result<(), Refusal> {
         let is_newest = |record: &&Record| {
             let newest = self.certificates.newest_of(&record.node_id);
@@ -498,10 +499,10 @@ impl State {
         let id = &record.node_id;
         if !force {
             return Err(Refusal::precondition(format!(
-                "certificate {} is the newest of manager {id}, which could then no longer reach \
-                 the other managers, nor renew. If the key leaked: `waxseal node renew {id}` \
-                 first, then revoke this one, which has a successor by then. To cut that manager \
-                 off: add --force, then demote and remove it",
+                "certificate {} is the newest certificate of manager {id}, which would no longer \
+                 be able to reach the other managers or renew. If the key leaked, run `waxseal \
+                 node renew {id}` first, then revoke this certificate. To cut off that manager, \
+                 add --force, then demote and remove it",
                 hex(&record.serial)
             )));
         }
@@ -513,15 +514,15 @@ impl State {
             .filter(|node| node.manager_status.is_some());
         if !has_quorum(reachable.count(), all.count()) {
             return Err(Refusal::precondition(format!(
-                "without manager {id} the others that are reached have no quorum; `waxseal node \
-                 renew {id}`, then revoke its former certificate"
+                "the other reachable managers would not form a quorum without manager {id}; run \
+                 `waxseal node renew {id}`, then revoke its previous certificate"
             )));
         }
         Ok(())
     }
 }
 
-/// Returns true if the cluster requested the certificate from the node.
+/// Returns true if the cluster asked the node to renew.
 fn is_asked_for(origin: CertificateOrigin) -> bool {
     matches!(
         origin,
@@ -551,7 +552,7 @@ fn origin_of(node: &Node, asked: &Certificate) -> CertificateOrigin {
     }
 }
 
-/// The name of an actor in a record.
+/// Formats an actor's name for a record.
 pub(crate) fn name_of(actor: &Actor) -> String {
     match &actor.who {
         Some(Who::SocketUid(uid)) => format!("uid {uid}"),
@@ -561,7 +562,7 @@ pub(crate) fn name_of(actor: &Actor) -> String {
     }
 }
 
-/// A serial in hexadecimal.
+/// Formats a serial as hexadecimal.
 fn hex(bytes: &[u8]) -> String {
     let serial = serial_of(bytes).unwrap_or_default();
     serial.iter().map(|byte| format!("{byte:02x}")).collect()

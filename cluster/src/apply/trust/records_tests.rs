@@ -109,7 +109,7 @@ fn a_node_does_not_renew_by_itself_more_than_once_in_ten_seconds() {
         );
     }
     renew(&mut state, 2, 1010);
-    // A mark of a manager has no interval.
+    // The interval doesn't apply to a renewal that a manager requested.
     let mark = RequestCertificate {
         node_id: "w1".into(),
         certificate: Some(certificate(IssuanceState::Rotate, 0, 1011)),
@@ -130,7 +130,7 @@ fn a_node_does_not_renew_by_itself_more_than_once_in_ten_seconds() {
         ]
     );
     assert!(request(&mut state, 4, 1012).is_err());
-    // After the clock was set back there is no wait for the old time.
+    // If the clock is set back, the node doesn't have to wait for it to catch up.
     renew(&mut state, 4, 500);
 }
 
@@ -145,7 +145,7 @@ fn a_node_has_at_most_eight_valid_certificates() {
     run(&mut state, revoke(&[3], "", false)).unwrap();
     renew(&mut state, 9, 1100);
     assert!(request(&mut state, 10, 1200).is_err());
-    // With the newest in use, the others can end.
+    // Once the newest certificate is in use, the others can be superseded.
     session(&mut state, 9, 1200);
     assert!(request(&mut state, 10, 1259).is_err());
     renew(&mut state, 10, 1260);
@@ -166,7 +166,7 @@ fn a_requested_renewal_ends_the_oldest_certificate() {
     };
     apply(&mut state, 1100, Op::RequestCertificate(mark)).unwrap();
     renew(&mut state, 9, 1100);
-    // The oldest ended, but not the one in use.
+    // The oldest certificate that isn't in use was superseded.
     assert_eq!(standing(&state, 1, 1100), Some(Standing::Valid));
     assert_eq!(standing(&state, 2, 1100), Some(Standing::Superseded));
     assert_eq!(standing(&state, 3, 1100), Some(Standing::Valid));
@@ -179,14 +179,14 @@ fn a_superseded_certificate_is_valid_for_another_minute() {
     renew(&mut state, 1, 1000);
     session(&mut state, 1, 1001);
     renew(&mut state, 2, 2000);
-    // An issued certificate is not in use yet.
+    // The new certificate has been issued, but isn't in use yet.
     assert_eq!(standing(&state, 1, 9000), Some(Standing::Valid));
     session(&mut state, 1, 2001);
     assert_eq!(standing(&state, 1, 9000), Some(Standing::Valid));
     session(&mut state, 2, 2002);
     assert_eq!(standing(&state, 1, 2061), Some(Standing::Valid));
     assert_eq!(standing(&state, 1, 2062), Some(Standing::Superseded));
-    // A session with the old one within the minute changes nothing.
+    // A session with the old certificate during that minute changes nothing.
     session(&mut state, 1, 2030);
     session(&mut state, 2, 2050);
     assert_eq!(standing(&state, 1, 2062), Some(Standing::Superseded));
@@ -357,7 +357,7 @@ fn the_newest_certificate_of_a_manager_needs_force_and_a_quorum() {
         .unwrap_err()
         .to_string();
     assert!(refusal.contains("no quorum"), "{refusal}");
-    // The other managers do not need its former certificate.
+    // The other managers don't depend on this manager's previous certificate.
     run(&mut state, revoke(&[1], "", false)).unwrap();
     run(&mut state, observe(vec![manager("m3", up)])).unwrap();
     run(&mut state, revoke(&[2], "", true)).unwrap();
@@ -386,8 +386,8 @@ fn ended_certificates_are_forgotten_unless_a_node_holds_them() {
     assert_eq!(standing(&state, 2, end), None);
 }
 
-/// A cluster whose managers do not all know records keeps none; later it creates them for the
-/// existing certificates.
+/// A cluster keeps no certificate records until all of its managers support them. It then creates
+/// records for the existing certificates.
 #[test]
 fn records_begin_at_level_three_with_existing_certificates() {
     let mut snapshot: StateSnapshot = with_worker().snapshot();
@@ -419,7 +419,7 @@ fn records_begin_at_level_three_with_existing_certificates() {
 #[test]
 fn records_survive_a_snapshot_in_their_order() {
     let mut state = with_worker();
-    // The order is not that of the serials.
+    // Issue the certificates out of serial number order.
     renew(&mut state, 9, 1000);
     session(&mut state, 9, 1001);
     renew(&mut state, 3, 2000);

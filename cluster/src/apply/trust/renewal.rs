@@ -1,4 +1,4 @@
-//! Nodes that must renew, and those that a root rotation ended without.
+//! Marks nodes for renewal and quarantines nodes that missed a root rotation.
 
 use super::certificate::{mark_origin, marked};
 use crate::{
@@ -8,7 +8,7 @@ use crate::{
 };
 
 impl State {
-    /// Marks the certificates of many nodes for renewal.
+    /// Marks the certificates of the given nodes for renewal.
     pub(crate) fn mark_for_renewal(
         &mut self,
         op: MarkForRenewal,
@@ -23,7 +23,7 @@ impl State {
         })
     }
 
-    /// Records that a root rotation ends without these nodes.
+    /// Records that a root rotation is finishing without these nodes.
     pub(crate) fn quarantine_nodes(&mut self, op: &QuarantineNodes, stamp: &Stamp) -> Effect {
         self.change_nodes(&op.node_ids, stamp, |node| {
             node.quarantined_at = Some(stamp.time);
@@ -31,7 +31,7 @@ impl State {
         })
     }
 
-    /// Changes each of these nodes; missing and unchanged ones are skipped.
+    /// Applies `change` to each node, skipping nodes that are missing or unchanged.
     pub(crate) fn change_nodes<'a>(
         &mut self,
         node_ids: impl IntoIterator<Item = &'a String>,

@@ -1,4 +1,4 @@
-//! Nodes that reclaim their identity by proof of possession: grants, requests, approvals.
+//! Requests, approvals, and grants for nodes that rejoin by proof of possession.
 
 use crate::{
     Refusal,
@@ -12,11 +12,11 @@ use crate::{
 };
 
 impl State {
-    /// Records the request of a node that proved possession of its former key.
+    /// Records the request of a node that proved possession of its previous key.
     ///
     /// # Errors
-    /// [`Refusal::Stale`] if the record has changed since the decision, so that only one of two
-    /// holders of a key is granted.
+    /// Returns [`Refusal::Stale`] if the record has changed since the decision, so that if two
+    /// hosts hold the key, only one gets a certificate.
     pub(crate) fn grant_return(
         &mut self,
         op: GrantReturn,
@@ -30,7 +30,7 @@ impl State {
         }
         if asked.status.as_ref().map(IssuanceStatus::state) != Some(IssuanceState::Renew) {
             return Err(Refusal::invalid(
-                "a return is granted with a request in state renew only",
+                "a rejoin can only be granted for a request in state renew",
             ));
         }
         let certificate = super::certificate::requested(&node, asked.clone())?;
@@ -53,10 +53,10 @@ impl State {
         Ok(self.set_node(&op.node_id, Some(new)).into())
     }
 
-    /// Records that a node waits for an operator, or may have a clone.
+    /// Records that a node is waiting for an operator's approval or may have a clone.
     ///
     /// # Errors
-    /// [`Refusal::Precondition`] if too many nodes wait.
+    /// Returns [`Refusal::Precondition`] if too many nodes are waiting.
     pub(crate) fn note_return(&mut self, op: NoteReturn, stamp: &Stamp) -> Result<Effect, Refusal> {
         let node = self.existing_node(&op.node_id)?;
         let mut new = Node::clone(&node);
@@ -89,15 +89,15 @@ impl State {
             return Ok(());
         }
         Err(Refusal::precondition(format!(
-            "{PENDING_RETURNS} nodes wait already for `waxseal node approve`; approve or remove \
-             some, then this one asks again"
+            "{PENDING_RETURNS} nodes are already waiting for `waxseal node approve`; approve or \
+             remove some of them, and this node will retry"
         )))
     }
 
-    /// Approves a node that waits with this key.
+    /// Approves a node that is waiting to rejoin with this key.
     ///
     /// # Errors
-    /// [`Refusal::Precondition`] if it does not wait, or with another key.
+    /// Returns [`Refusal::Precondition`] if the node isn't waiting, or is waiting with another key.
     pub(crate) fn approve_return(
         &mut self,
         op: ApproveReturn,
@@ -108,14 +108,18 @@ impl State {
             .is_some_and(|pending| pending.public_key_digest == op.public_key_digest);
         if !waits {
             return Err(Refusal::precondition(format!(
-                "node {} does not wait with this key; `waxseal node returns` shows who does",
+                "node {} is not waiting to rejoin with this key; run `waxseal node returns` to \
+                 list the nodes that are waiting",
                 op.node_id
             )));
         }
         let mut new = Node::clone(&node);
         new.return_approval = Some(ReturnApproval {
             public_key_digest: op.public_key_digest,
-            until: Some(op.until.ok_or(Refusal::missing("end of the approval"))?),
+            until: Some(
+                op.until
+                    .ok_or(Refusal::missing("expiration of the approval"))?,
+            ),
         });
         new.possible_clone = None;
         new.meta = stamp.updated(node.meta.as_ref());
@@ -132,7 +136,7 @@ impl State {
             std::time::Duration::try_from(window).is_ok_and(|window| window <= MAX_RETURN_WINDOW);
         if !allowed {
             return Err(Refusal::invalid(
-                "the return window is 0 s to 876000 h; give one within",
+                "the rejoin window is out of range; specify a value from 0 s to 876000 h",
             ));
         }
         let old = self.cluster.as_deref().ok_or(Refusal::Stale)?;
@@ -184,7 +188,7 @@ mod tests {
             node_id: "w1".into(),
             certificate: Some(certificate(IssuanceState::Renew, serial)),
         });
-        // A node may not renew sooner after the last time.
+        // Respect the minimum interval between renewals.
         let now = 1000 + 10 * i64::from(serial);
         state.apply(command(now, request)).unwrap();
         store(state, serial);
@@ -262,7 +266,7 @@ mod tests {
         let mut state = with_worker(1);
         session(&mut state, 1);
         issue(&mut state, 2);
-        // An unsigned request and an unused certificate do not count.
+        // Neither an unsigned request nor an unused certificate replaces the certificate in use.
         grant(&mut state, 1, 2, 3).unwrap();
         assert_eq!(worker(&state).in_use.unwrap().serial, [1]);
         grant(&mut state, 1, 3, 4).unwrap();
@@ -339,7 +343,7 @@ mod tests {
             note(&mut state, &id(number), 1, false).unwrap();
         }
         assert!(note(&mut state, &id(PENDING_RETURNS), 1, false).is_err());
-        // Nodes that already wait may ask again, and a clone is always recorded.
+        // Nodes that are already waiting can retry, and a possible clone is always recorded.
         note(&mut state, &id(3), 1, false).unwrap();
         note(&mut state, &id(PENDING_RETURNS), 1, true).unwrap();
         note(&mut state, &id(PENDING_RETURNS), 1, true).unwrap();

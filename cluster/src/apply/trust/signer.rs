@@ -1,8 +1,8 @@
-//! Health of the external CA that signs for the cluster.
+//! Records the health of the cluster's external CA.
 
 use crate::{Refusal, apply::effect::Effect, objects::NoteSigner, state::State};
 
-/// Limit for a stored error text.
+/// Maximum length of a stored error message.
 const MAX_ERROR_BYTES: usize = 1024;
 
 impl State {

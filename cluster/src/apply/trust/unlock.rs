@@ -1,4 +1,4 @@
-//! How managers are unlocked without a human: shares of the unlock key, and the help of the others.
+//! Unattended unlocking of managers, using shares of the unlock key or the other managers.
 
 use std::{net::IpAddr, time::Duration};
 
@@ -23,23 +23,23 @@ use crate::{
     },
 };
 
-/// Bytes of the secret that opens a machine's copy of the unlock key.
+/// Size of the secret that opens a machine's copy of the unlock key.
 const SECRET_BYTES: usize = 32;
-/// Limits for a machine's public key and the digest of its hardware.
+/// Size limits for a machine's public key and hardware digest.
 const MAX_KEY_BYTES: usize = 256;
 const MAX_HARDWARE_BYTES: usize = 32;
 
 impl State {
-    /// Records that the unlock key was split.
+    /// Records that the unlock key was split into shares.
     ///
     /// # Errors
-    /// [`Refusal::Stale`] if the key was rotated meanwhile.
+    /// Returns [`Refusal::Stale`] if the key was rotated in the meantime.
     pub(crate) fn note_unlock_shares(
         &mut self,
         op: &NoteUnlockShares,
         stamp: &Stamp,
     ) -> Result<Effect, Refusal> {
-        self.require_level(UNLOCK_LEVEL, "the record of shares")?;
+        self.require_level(UNLOCK_LEVEL, "recording unlock key shares")?;
         let old = self.cluster.as_deref().ok_or(Refusal::Stale)?;
         let key = old.unlock_key.as_ref();
         if key.is_none_or(|key| key.key.is_empty() || key.epoch != op.epoch) {
@@ -56,16 +56,16 @@ impl State {
         Ok(self.set_cluster(new).into())
     }
 
-    /// Lets managers unlock each other, or no longer.
+    /// Enables or disables unlocking by other managers.
     ///
     /// # Errors
-    /// [`Refusal::Invalid`] for a policy out of its limits.
+    /// Returns [`Refusal::Invalid`] if the policy is out of range.
     pub(crate) fn set_peer_unlock(
         &mut self,
         op: SetPeerUnlock,
         stamp: &Stamp,
     ) -> Result<Effect, Refusal> {
-        self.require_level(UNLOCK_LEVEL, "the unlock by other managers")?;
+        self.require_level(UNLOCK_LEVEL, "unlocking by other managers")?;
         let old = self.cluster.as_deref().ok_or(Refusal::Stale)?;
         op.policy.as_ref().map_or(Ok(()), check_policy)?;
         let is_off = op.policy.is_none();
@@ -79,13 +79,13 @@ impl State {
         Ok(changes.into())
     }
 
-    /// Without the secrets, the copies of the unlock key on the managers' disks open nothing.
+    /// Deletes all machine records, which makes the copies of the unlock key on disk useless.
     fn forget_machines(&mut self) -> Vec<Change> {
         self.edit_nodes(|node| node.machine.is_some(), |node| node.machine = None)
     }
 
-    /// Erases the secrets that open earlier unlock keys. The records remain, so that the daily limit
-    /// still applies and a manager that was offline learns why it stays locked.
+    /// Erases the secrets that open earlier unlock keys. The records remain, so that the daily
+    /// limit still applies and a manager that was offline can report why it stays locked.
     pub(crate) fn invalidate_enrollments(&mut self) -> Vec<Change> {
         let is_enrolled = |node: &Node| peer_unlock::enrollment(node).is_some();
         self.edit_nodes(is_enrolled, |node| {
@@ -98,7 +98,7 @@ impl State {
     /// Records that a manager uses the current unlock key.
     ///
     /// # Errors
-    /// [`Refusal::Stale`] if the key changed or the node was demoted in the meantime.
+    /// Returns [`Refusal::Stale`] if the key changed or the node was demoted in the meantime.
     pub(crate) fn confirm_unlock_key(&mut self, op: &ConfirmUnlockKey) -> Result<Effect, Refusal> {
         self.require_level(UNLOCK_ROTATION_LEVEL, "confirming the unlock key")?;
         let node = self.existing_node(&op.node_id)?;
@@ -114,7 +114,7 @@ impl State {
     /// Records that an enrolled manager is running.
     ///
     /// # Errors
-    /// [`Refusal::Stale`] if it is no longer enrolled.
+    /// Returns [`Refusal::Stale`] if the manager is no longer enrolled.
     pub(crate) fn confirm_machine(
         &mut self,
         op: &ConfirmMachine,
@@ -130,10 +130,10 @@ impl State {
         Ok(self.set_node(&op.node_id, Some(new)).into())
     }
 
-    /// Records the machine of a manager that runs.
+    /// Enrolls the machine of a running manager.
     ///
     /// # Errors
-    /// [`Refusal::Precondition`] if managers do not unlock each other, or the node is not a manager.
+    /// Returns [`Refusal::Precondition`] if peer unlocking is off or the node isn't a manager, or
     /// [`Refusal::Stale`] if the unlock key changed in the meantime.
     pub(crate) fn enrol_machine(
         &mut self,
@@ -145,14 +145,15 @@ impl State {
         let node = self.existing_node(&op.node_id)?;
         if !is_on || node.role() != NodeRole::Manager {
             return Err(Refusal::precondition(
-                "managers do not unlock this node, so it has no machine on record",
+                "this node's machine cannot be enrolled because other managers are not allowed to \
+                 unlock it",
             ));
         }
         let is_whole = machine.secret.len() == SECRET_BYTES
             && (1..=MAX_KEY_BYTES).contains(&machine.public_key.len())
             && machine.hardware.len() <= MAX_HARDWARE_BYTES;
         if !is_whole {
-            return Err(Refusal::invalid("the record of a machine is incomplete"));
+            return Err(Refusal::invalid("the machine record is incomplete"));
         }
         let cluster = self.cluster.as_deref().ok_or(Refusal::Stale)?;
         let is_tracked = unlock_key::is_tracked(cluster);
@@ -161,7 +162,7 @@ impl State {
         }
         machine.enrolled_at = Some(stamp.time);
         machine.seen_at = is_tracked.then_some(stamp.time);
-        // A new record does not give new tries.
+        // Enrolling again doesn't reset the daily limit.
         let known = node.machine.as_ref();
         machine.unlocks = known.map_or_else(Vec::new, |known| {
             recent_unlocks(known, &stamp.time).cloned().collect()
@@ -171,10 +172,10 @@ impl State {
         Ok(self.set_node(&op.node_id, Some(new)).into())
     }
 
-    /// Records that a locked manager gets its secret.
+    /// Records that a locked manager is being given its secret.
     ///
     /// # Errors
-    /// [`Refusal::Precondition`] with the reason of the policy.
+    /// Returns [`Refusal::Precondition`] with the reason if the policy doesn't allow it.
     pub(crate) fn unlock_machine(
         &mut self,
         op: UnlockMachine,
@@ -183,7 +184,7 @@ impl State {
         let addr: IpAddr = op
             .addr
             .parse()
-            .map_err(|_| Refusal::invalid("the machine's address is no IP address"))?;
+            .map_err(|_| Refusal::invalid("the machine's address is not an IP address"))?;
         peer_unlock::check(self, &op.node_id, &op.public_key, addr, &stamp.time)
             .map_err(|refusal| Refusal::precondition(refusal.to_string()))?;
         let node = self.existing_node(&op.node_id)?;
@@ -206,17 +207,18 @@ fn check_policy(policy: &PeerUnlockPolicy) -> Result<(), Refusal> {
         .and_then(|time| Duration::try_from(time).ok());
     if absence.is_none_or(|absence| absence.is_zero() || absence > MAX_ABSENCE) {
         return Err(Refusal::invalid(
-            "the longest absence of a manager that others unlock is 1 s to 8760 h",
+            "the maximum time that a manager can be offline and still be unlocked must be between \
+             1 s and 8760 h",
         ));
     }
     if !(1..=MAX_PER_DAY).contains(&policy.per_day) {
         return Err(Refusal::invalid(format!(
-            "a manager can be unlocked 1 to {MAX_PER_DAY} times a day"
+            "the number of unlocks per day must be between 1 and {MAX_PER_DAY}"
         )));
     }
     if policy.cidrs.len() > MAX_NETWORKS {
         return Err(Refusal::invalid(format!(
-            "a policy has {MAX_NETWORKS} networks at most"
+            "a policy can list at most {MAX_NETWORKS} networks"
         )));
     }
     let mut networks = policy.cidrs.iter().map(|text| text.parse::<Cidr>());
@@ -240,7 +242,7 @@ mod tests {
     const KEY: &[u8] = b"public key";
     const HOUR: i64 = 3600;
 
-    /// A manager that runs at 192.0.2.1 and can be unlocked twice a day.
+    /// Returns a state with a manager that runs at 192.0.2.1 and can be unlocked twice a day.
     fn enrolled(cidrs: &[&str]) -> State {
         let mut state = bootstrapped();
         let mut cluster = Cluster::clone(state.cluster().unwrap());
@@ -296,7 +298,7 @@ mod tests {
         state.set_node(MANAGER, Some(node));
     }
 
-    /// The refusal at a time, or an empty text.
+    /// Attempts an unlock at the given time. Returns the error, or an empty string on success.
     fn unlock(state: &mut State, seconds: i64, key: &[u8], addr: &str) -> String {
         let op = Op::UnlockMachine(UnlockMachine {
             node_id: MANAGER.into(),
@@ -372,7 +374,7 @@ mod tests {
         let late = unlock(&mut state, 2001 + HOUR, KEY, "192.0.2.1");
         assert!(late.contains("longer than 1 h"), "{late}");
         assert_eq!(unlock(&mut state, 2000 + HOUR, KEY, "192.0.2.1"), "");
-        // All managers were off, so nobody noticed.
+        // All managers were offline, so the absence was never recorded.
         let mut state = enrolled(&[]);
         let late = unlock(&mut state, 1001 + 26 * HOUR, KEY, "192.0.2.1");
         assert!(late.contains("longer than 1 h"), "{late}");
@@ -382,7 +384,7 @@ mod tests {
     fn unlocks_are_counted_for_a_day() {
         let mut state = enrolled(&[]);
         assert_eq!(unlock(&mut state, 1001, KEY, "192.0.2.1"), "");
-        // A new record gives no new tries.
+        // Enrolling again doesn't reset the count.
         run(&mut state, enrol(MANAGER)).unwrap();
         assert_eq!(unlock(&mut state, 1002, KEY, "192.0.2.1"), "");
         assert!(unlock(&mut state, 1003, KEY, "192.0.2.1").contains("2 times within a day"));
@@ -425,7 +427,7 @@ mod tests {
             (noted.shares, noted.threshold, noted.made_at),
             (5, 3, Some(at(1000)))
         );
-        // Older managers could not keep it.
+        // Older managers couldn't store this record.
         let mut old = bootstrapped();
         let mut cluster = Cluster::clone(old.cluster().unwrap());
         cluster.feature_level = UNLOCK_LEVEL - 1;

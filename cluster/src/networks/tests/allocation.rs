@@ -1,4 +1,4 @@
-//! The index of subnets and VXLAN IDs, compared with a search through all networks.
+//! Compares the index of subnets and VXLAN IDs with a linear search of all networks.
 
 use ipnet::Ipv4Net;
 
@@ -18,7 +18,7 @@ fn allocated(network: &Network) -> (Ipv4Net, u32) {
     )
 }
 
-/// What a new network gets according to the rules, or `None` if it is rejected.
+/// Returns the subnet and VXLAN ID that a new network should get, or `None` if it is rejected.
 fn model(state: &State, subnet: Option<Ipv4Net>, id: Option<u32>) -> Option<(Ipv4Net, u32)> {
     let overlap = |one: &Ipv4Net, other: &Ipv4Net| one.contains(other) || other.contains(one);
     let live: Vec<_> = state.networks().map(|of| allocated(of)).collect();

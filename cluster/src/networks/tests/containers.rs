@@ -1,9 +1,9 @@
-//! Standalone containers in attachable networks.
+//! Tests standalone containers on attachable networks.
 
 use super::*;
 use crate::objects::{AttachContainer, DetachContainer};
 
-/// A cluster with the attachable network `open`.
+/// Returns a cluster with the attachable network `open`.
 fn with_open(subnet: &str, range: &str) -> State {
     let mut state = started();
     let mut open = network("open", subnet);
@@ -91,7 +91,7 @@ fn a_fixed_address_must_be_a_host_address_of_the_subnet() {
 #[test]
 fn a_restarted_container_replaces_its_attachment_and_keeps_its_address() {
     for address in ["10.8.0.2", ""] {
-        // Five addresses: four containers and the node fill the network.
+        // There are five addresses, so four containers and the node fill the network.
         let mut state = with_open("10.8.0.0/29", "");
         let first = attach(&mut state, "old", "c1", address).unwrap();
         for other in ["c2", "c3", "c4"] {
@@ -145,7 +145,7 @@ fn dynamic_addresses_do_not_follow_fixed_ones() {
     }
 }
 
-/// A cluster in which `open` is a macvlan network.
+/// Returns a cluster in which `open` is a macvlan network.
 fn with_macvlan() -> State {
     let mut state = started();
     let mut open = network("open", "");
@@ -171,7 +171,7 @@ fn node_local_networks_leave_addresses_to_the_engine() {
     assert!(!state.networks.contains_key("id-open"));
 }
 
-/// Log entries from before feature level 10 must have the results that they had then.
+/// Log entries from before feature level 10 must produce the same results as they did then.
 #[test]
 fn attachments_at_level_9_are_applied_as_older_managers_apply_them() {
     let mut state = with_open("10.8.0.0/24", "10.8.0.128/25");

@@ -1,4 +1,4 @@
-//! Replacing all network keys with one command.
+//! Tests replacing all network keys with one command.
 
 use time::OffsetDateTime;
 
@@ -27,7 +27,7 @@ fn confirm(state: &mut State, id: &str) {
     change_node(state, id, |node| node.network_keys_seen = time);
 }
 
-/// Does what the leader does. Returns true if it rotated.
+/// Rotates the keys if that is due, as the leader does. Returns true if it rotated them.
 fn lead(state: &mut State) -> bool {
     let is_due = is_key_rotation_due(state, OffsetDateTime::from_unix_timestamp(1000).unwrap());
     if is_due {

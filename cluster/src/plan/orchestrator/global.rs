@@ -18,7 +18,6 @@ use crate::{
     },
 };
 
-/// Plans for one service.
 pub(super) fn plan(view: &View<'_>, service: &Service, draft: &mut Draft<'_>) {
     let tasks = view.state.tasks_of_service(&service.id);
     let slots = slots_of(tasks.map(|task| &**task), |task| {
@@ -66,9 +65,9 @@ pub(super) fn plan(view: &View<'_>, service: &Service, draft: &mut Draft<'_>) {
     maintain(view, service, &settled, &takes_new, draft);
 }
 
-/// Returns true if the service's tasks belong on a node: it is a member, neither down nor drained,
-/// satisfies the constraints, and can run them at all. Otherwise a service that only some nodes can
-/// run would never converge in a mixed cluster.
+/// Returns true if the service should have a task on a node. The node must be an accepted member,
+/// be neither down nor drained, satisfy the constraints, and be capable of running the task.
+/// Without the last check, a service that only some nodes can run would never converge.
 pub(super) fn is_eligible(service: &Service, node: &Node) -> bool {
     let spec = service.spec.as_ref().and_then(|spec| spec.task.as_ref());
     let Some(spec) = spec else { return false };
@@ -81,7 +80,7 @@ pub(super) fn is_eligible(service: &Service, node: &Node) -> bool {
         && filter::is_capable(spec, node)
 }
 
-/// Stops the tasks on a node that is not eligible at present.
+/// Stops the tasks on a node that is currently ineligible.
 pub(super) fn stop_all(slot: &Slot<'_>, draft: &mut Draft<'_>) {
     for task in slot.tasks.iter().filter(|task| is_wanted(task)) {
         draft.changes.want(task, TaskState::Shutdown);

@@ -1,12 +1,12 @@
-//! Jobs: tasks that run to completion once per place in every iteration.
+//! Jobs: tasks that run to completion once per slot in each iteration.
 //!
-//! An iteration begins with the service and with each change of it; its number is in the service's
-//! job status and in its tasks. Live tasks of earlier iterations are told to stop, without waiting
-//! for them.
+//! An iteration begins when the service is created or updated. Its number is stored in the
+//! service's job status and in its tasks. Live tasks from earlier iterations are stopped, but the
+//! new iteration doesn't wait for them.
 //!
-//! A replicated job has a slot, from 0 on, for each desired completion; a global one has every
-//! eligible node that was a member when the iteration began. A place with a completed task is done.
-//! If a task failed or lost its node, its place gets another one by the restart policy.
+//! A replicated job has one slot per desired completion, numbered from 0. A global job has one per
+//! eligible node that was a member when the iteration began. A slot with a completed task is done.
+//! If a task fails or loses its node, the restart policy decides whether the slot gets a new one.
 
 use std::collections::BTreeMap;
 
@@ -27,11 +27,11 @@ use crate::{
     plan::{Place, changes::Changes, reaper, task::is_of_iteration, times::moment},
 };
 
-/// The state of a place of the job.
+/// The state of one slot of a job.
 enum Standing {
-    /// A task of the iteration has completed.
+    /// A task of the current iteration has completed.
     Completed,
-    /// A task runs or is about to.
+    /// A task is running or is about to run.
     Active,
     /// A new task is due at this time.
     Due(OffsetDateTime),
@@ -39,7 +39,7 @@ enum Standing {
     Stuck,
 }
 
-/// Plans a replicated job: its desired completions, and a limit on simultaneous tasks.
+/// Plans a replicated job, which has a number of desired completions and a concurrency limit.
 pub(super) fn plan_replicated(
     view: &View<'_>,
     service: &Service,
@@ -75,7 +75,7 @@ pub(super) fn plan_replicated(
     }
 }
 
-/// Plans a job with one completion on each node.
+/// Plans a global job, which runs to completion once on each node.
 pub(super) fn plan_global(view: &View<'_>, service: &Service, draft: &mut Draft<'_>) {
     let place_of = |task: &Task| Place::Node(task.node_id.clone());
     let mut slots = sorted(view, service, place_of, draft);
@@ -103,7 +103,7 @@ pub(super) fn plan_global(view: &View<'_>, service: &Service, draft: &mut Draft<
             },
         }
     }
-    // These places belong to removed nodes.
+    // The remaining slots belong to removed nodes.
     for slot in slots.values() {
         clear(slot, draft);
     }
@@ -121,8 +121,8 @@ fn was_member(service: &Service, node: &Node) -> bool {
     }
 }
 
-/// Groups the tasks of the present iteration by place. Those of earlier iterations are told to
-/// stop, and history is trimmed, except for completed tasks of this iteration.
+/// Groups the current iteration's tasks by slot. Also stops tasks from earlier iterations and trims
+/// the history, but keeps the completed tasks of the current iteration.
 fn sorted<'a>(
     view: &View<'a>,
     service: &Service,
@@ -141,7 +141,7 @@ fn sorted<'a>(
             }
             match observed_state(task) {
                 TaskState::Complete => {}
-                // It ended together with the iteration.
+                // The task had already terminated when its iteration ended.
                 _ if is_final(task) => draft.changes.want(task, TaskState::Shutdown),
                 _ => draft.changes.want(task, TaskState::Remove),
             }
@@ -151,8 +151,8 @@ fn sorted<'a>(
     slots_of(tasks().filter(|task| is_of_iteration(service, task)), place)
 }
 
-/// Stops the tasks of a place that ended without completion, lost their node, or are surplus.
-/// Returns the state of the place.
+/// Stops the tasks in a slot that terminated without completing, lost their node, or are surplus.
+/// Returns the slot's state.
 fn settle(view: &View<'_>, slot: &Slot<'_>, changes: &mut Changes) -> Standing {
     let completed = |task: &&Task| observed_state(task) == TaskState::Complete;
     let is_done = slot.tasks.iter().copied().any(|task| completed(&task));
@@ -183,8 +183,8 @@ fn settle(view: &View<'_>, slot: &Slot<'_>, changes: &mut Changes) -> Standing {
     }
 }
 
-/// Creates a task in a place once it is due and the stopped tasks there have ended, so that no two
-/// do the same work. Returns true if it did.
+/// Creates a task in a slot once it is due and the slot's stopping tasks have exited, so that two
+/// tasks never do the same work. Returns true if a task was created.
 fn start_when_due(
     view: &View<'_>,
     service: &Service,

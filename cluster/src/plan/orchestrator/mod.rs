@@ -1,9 +1,9 @@
-//! Services to tasks.
+//! Turns services into tasks.
 //!
-//! For each service: its tasks are grouped into slots; tasks that ended or lost their place are
-//! told to stop; slots are added or removed to match the replicas; empty slots get a new task when
-//! it is due; and slots with tasks of an earlier spec are updated, some at a time. Jobs are run to
-//! their completions instead.
+//! The orchestrator groups each service's tasks into slots and stops tasks that have terminated or
+//! lost their node. It then adds or removes slots to match the replica count, creates tasks in
+//! empty slots when they are due, and updates slots with an outdated spec in batches. Jobs instead
+//! run until they reach their number of completions.
 
 mod global;
 mod job;
@@ -29,22 +29,22 @@ use crate::{
     },
 };
 
-/// Limit on the slots of a replicated service; validation refuses more.
+/// Maximum number of slots in a replicated service, enforced by validation.
 pub const MAX_REPLICAS: u64 = 100_000;
 
-/// The changes of [`orchestrate`].
+/// The changes planned by [`orchestrate`].
 #[derive(Clone, Debug, Default)]
 pub struct Planned {
-    /// For one `ChangeTasks` command: changes of existing tasks, then new tasks.
+    /// The contents of one `ChangeTasks` command: changes to existing tasks, then new tasks.
     pub changes: Vec<TaskChange>,
-    /// `UpdateService` commands for the progress of updates, and rollbacks. Each names the version
-    /// that it is based on, so that a stale one is refused.
+    /// `UpdateService` commands that record update progress or start a rollback. Each includes the
+    /// service version that it is based on, so that stale commands are rejected.
     pub service_updates: Vec<Op>,
-    /// Time of the next run if nothing happens before.
+    /// When to plan again if nothing changes in the meantime.
     pub wake_at: Option<OffsetDateTime>,
 }
 
-/// The input of every step.
+/// The input shared by all planning steps.
 pub(super) struct View<'a> {
     state: &'a State,
     now: OffsetDateTime,
@@ -55,21 +55,21 @@ impl<'a> View<'a> {
         self.state.node(id).map(|node| &**node)
     }
 
-    /// As [`is_current`], and the task need not be replaced to get its secrets and configs.
+    /// Like [`is_current`], but false if the task must be replaced to get new secrets or configs.
     fn is_current(&self, service: &Service, task: &Task) -> bool {
         is_current(service, task, self.node(&task.node_id))
             && !versions::is_replaced(self.state, service, task)
     }
 
-    /// Returns true if an update starts a new task in a slot whose last task has ended, although
-    /// the restart policy doesn't.
+    /// Returns true if an update should start a new task in a slot whose last task has terminated,
+    /// even though the restart policy wouldn't.
     fn runs_again(&self, service: &Service, last: &Task) -> bool {
         !is_current(service, last, self.node(&last.node_id))
             || versions::is_retried(self.state, service, last)
     }
 }
 
-/// The output of every step.
+/// The output that all planning steps add to.
 struct Draft<'i> {
     changes: Changes,
     service_updates: Vec<Op>,
@@ -83,13 +83,12 @@ impl Draft<'_> {
     }
 }
 
-/// A slot and its state.
 struct Settled<'a> {
     slot: Slot<'a>,
     standing: Standing<'a>,
 }
 
-/// Plans the tasks of all services. `ids` returns a new object id at each call.
+/// Plans the tasks of all services. `ids` must return a new object ID on each call.
 pub fn orchestrate(state: &State, now: OffsetDateTime, ids: &mut dyn FnMut() -> String) -> Planned {
     let view = View { state, now };
     let mut draft = Draft {
@@ -125,8 +124,8 @@ pub fn orchestrate(state: &State, now: OffsetDateTime, ids: &mut dyn FnMut() -> 
     }
 }
 
-/// Handles tasks that must be removed, and those whose service or network was removed. The places of
-/// single containers in a network belong to no service; they end when their engine says so.
+/// Cleans up tasks that are marked for removal or whose service or network was removed. Network
+/// attachments of standalone containers have no service and last until their engine releases them.
 fn dismiss_all(view: &View<'_>, draft: &mut Draft<'_>) {
     for task in view.state.tasks() {
         if !draft.changes.has_room() {
@@ -135,7 +134,7 @@ fn dismiss_all(view: &View<'_>, draft: &mut Draft<'_>) {
         if task.desired_state >= TaskState::Remove as i32 {
             reaper::dismiss(view.state, task, view.now, &mut draft.changes);
         } else if is_final(task) && view.state.is_in_removed_network(task) {
-            // Its engine keeps the network for as long as it knows the task.
+            // The engine keeps the network for as long as it has the task.
             draft.changes.remove(task);
         } else if is_attachment(task) {
             if is_final(task) {
@@ -147,15 +146,14 @@ fn dismiss_all(view: &View<'_>, draft: &mut Draft<'_>) {
     }
 }
 
-/// Marks all tasks of a slot for removal.
 fn clear(slot: &Slot<'_>, draft: &mut Draft<'_>) {
     for task in &slot.tasks {
         draft.changes.want(task, TaskState::Remove);
     }
 }
 
-/// Adds a new task of the service to a slot. It runs immediately, or only prepares while another
-/// one there still runs.
+/// Adds a new task to a slot. Unless `at_once` is set, the task is only prepared, not started,
+/// while another task in the slot is still running.
 fn add_task(
     view: &View<'_>,
     service: &Service,
@@ -165,7 +163,7 @@ fn add_task(
 ) {
     let cluster = view.state.cluster().map(|cluster| &**cluster);
     let id = (draft.ids)();
-    // Validation refuses services without a valid task.
+    // Validation rejects services that don't have a valid task spec.
     let Ok(mut task) = build_task(service, cluster, &slot.place, id, view.now) else {
         return;
     };
@@ -173,12 +171,12 @@ fn add_task(
         task.desired_state = TaskState::Ready as i32;
     }
     task.contents = versions::inherited(view.state, service, &slot.tasks, &task);
-    // The spec comes from the state, and a command needs it unsealed.
+    // The spec comes from the state, where it is sealed, but a command needs plaintext.
     view.state.open_in(task.spec.as_mut());
     draft.changes.create(task);
 }
 
-/// Starts the prepared task of a slot once the other one has stopped.
+/// Starts a slot's prepared task once its predecessor has stopped.
 fn release(view: &View<'_>, slot: &Slot<'_>, task: &Task, draft: &mut Draft<'_>) {
     if task.desired_state >= TaskState::Running as i32 {
         return;
@@ -190,8 +188,8 @@ fn release(view: &View<'_>, slot: &Slot<'_>, task: &Task, draft: &mut Draft<'_>)
     }
 }
 
-/// Maintains the slots that stay: starts prepared tasks, replaces ended ones when they are due,
-/// updates tasks, trims history. `takes_new` returns true if a place can get a new task now.
+/// Maintains the remaining slots: starts prepared tasks, replaces terminated tasks when due, rolls
+/// out updates, and trims history. `takes_new` returns true if a place can accept a new task now.
 fn maintain(
     view: &View<'_>,
     service: &Service,

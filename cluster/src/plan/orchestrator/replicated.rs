@@ -12,7 +12,6 @@ use crate::{
     plan::Place,
 };
 
-/// Plans a service with this number of replicas.
 pub(super) fn plan(view: &View<'_>, service: &Service, replicas: u64, draft: &mut Draft<'_>) {
     let tasks = view.state.tasks_of_service(&service.id);
     let slots = slots_of(tasks.map(|task| &**task), |task| Place::Slot(task.slot));
@@ -43,8 +42,8 @@ pub(super) fn plan(view: &View<'_>, service: &Service, replicas: u64, draft: &mu
     maintain(view, service, &settled, &|_| true, draft);
 }
 
-/// Removes the slots beyond `replicas`: first those in which nothing runs, then from the nodes with
-/// the most tasks of the service, then the highest.
+/// Removes and returns the slots in excess of `replicas`. It picks slots without a running task
+/// first, then slots on the nodes with the most tasks of this service, then the highest numbers.
 fn split_surplus<'a>(settled: &mut Vec<Settled<'a>>, replicas: usize) -> Vec<Settled<'a>> {
     let mut on_node: BTreeMap<&str, usize> = BTreeMap::new();
     let mut ranked = Vec::with_capacity(settled.len());
@@ -81,7 +80,7 @@ fn split_surplus<'a>(settled: &mut Vec<Settled<'a>>, replicas: usize) -> Vec<Set
     surplus.into_iter().map(|(_, one)| one).collect()
 }
 
-/// Adds a task to the lowest free slots, up to `replicas` in all.
+/// Adds tasks to the lowest free slots until there are `replicas` slots in total.
 fn fill<'a>(
     view: &View<'a>,
     service: &Service,

@@ -1,7 +1,6 @@
 //! The restart supervisor, which decides when a slot without a running task gets a new one.
 //!
-//! Earlier attempts are in the slot's history, which the reaper keeps for as long as they are
-//! needed here.
+//! Earlier attempts are read from the slot's history, which the reaper keeps as long as needed.
 
 use time::{Duration, OffsetDateTime};
 
@@ -20,23 +19,23 @@ use crate::{
     },
 };
 
-/// Delay before a restart if the service names none (swarmkit's default).
+/// Restart delay if the service doesn't set one (swarmkit's default).
 const DEFAULT_DELAY: Duration = Duration::seconds(5);
 
-/// The decision about a slot without a running task.
+/// The restart decision for a slot without a running task.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Verdict {
-    /// There is no new task until the service changes.
+    /// No new task is created until the service changes.
     Never,
     /// A new task is due at this time.
     At(OffsetDateTime),
 }
 
-/// Decides about a slot whose last task does not run, or must not.
+/// Decides whether and when to restart a slot whose last task has stopped or must stop.
 ///
-/// An ended task is replaced after the policy's delay, one that lost its node (removed, down or
-/// drained) immediately. With condition `none` it is never replaced, even after the loss of its
-/// node, since it may have completed unnoticed.
+/// A terminated task is replaced after the policy's delay. A task whose node was removed, is down,
+/// or is drained is replaced immediately. With condition `none`, a task is never replaced, even if
+/// it lost its node, because it may have completed unnoticed.
 pub(super) fn verdict(view: &View<'_>, slot: &Slot<'_>, last: &Task) -> Verdict {
     let policy = last.spec.as_ref().and_then(|spec| spec.restart.as_ref());
     let state = observed_state(last);
@@ -51,7 +50,7 @@ pub(super) fn verdict(view: &View<'_>, slot: &Slot<'_>, last: &Task) -> Verdict 
     }
     let ended = status_time(last);
     let due = match ended {
-        // This includes tasks that the node reports as stopped, so that no report avoids the delay.
+        // This includes tasks that the node reports as stopped, so no report can skip the delay.
         Some(ended) if is_final(last) && !is_displaced(view, last) => {
             let delay = policy.and_then(|policy| policy.delay.as_ref());
             after(ended, delay.map_or(DEFAULT_DELAY, span))
@@ -61,12 +60,12 @@ pub(super) fn verdict(view: &View<'_>, slot: &Slot<'_>, last: &Task) -> Verdict 
     Verdict::At(due)
 }
 
-/// Returns true if the tasks of the slot have ended as often as the policy allows: the first one,
-/// and its `max_attempts` successors. Only tasks of the same spec version and iteration count, and
-/// only since the slot last got that version, so a rollback starts again at zero. With a window,
-/// only ends within it count, back from the last one.
+/// Returns true if the slot has used up its restart attempts, meaning that the first task and
+/// `max_attempts` successors have terminated. Only the latest run of tasks with the same spec
+/// version and iteration is counted, so a rollback resets the count. If the policy has a window, it
+/// is measured back from the last task's exit, and earlier exits are ignored.
 fn is_exhausted(policy: &RestartPolicy, slot: &Slot<'_>, last: &Task) -> bool {
-    // The history is no longer than this, so a higher limit cannot be distinguished from none.
+    // The history is capped at this length, so a higher limit would behave like no limit.
     let allowed = policy.max_attempts.min(MAX_HISTORY - 1);
     if allowed == 0 {
         return false;

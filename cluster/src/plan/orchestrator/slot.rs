@@ -1,4 +1,4 @@
-//! A slot: the successive tasks of a service in one place, and their state.
+//! Slots. A slot holds a service's successive tasks for one replica or node.
 
 use std::collections::BTreeMap;
 
@@ -25,39 +25,38 @@ use crate::{
     },
 };
 
-/// Timeout beyond the grace period for a task that was told to stop; after it, its successor starts
-/// (swarmkit's value). For absent nodes the heartbeats decide instead.
+/// How long to wait for a stopping task beyond its grace period before starting its successor
+/// (swarmkit's value). For offline nodes, the heartbeat timeout applies instead.
 const STOP_TIMEOUT: Duration = Duration::minutes(1);
-/// Grace period between the stop signal and the kill if the service names none.
+/// Default grace period between the stop signal and killing the task.
 const DEFAULT_GRACE: Duration = Duration::seconds(10);
 
-/// The tasks of a service in one place.
+/// A service's tasks for one replica or node.
 #[derive(Debug)]
 pub(super) struct Slot<'a> {
     pub(super) place: Place,
     /// Tasks that are not marked for removal, oldest first.
     pub(super) tasks: Vec<&'a Task>,
-    /// Tasks that are marked for removal, and may still run.
+    /// Tasks that are marked for removal but may still be running.
     pub(super) leaving: Vec<&'a Task>,
 }
 
-/// The state of a slot after the tasks that cannot continue were told to stop.
+/// The state of a slot once all tasks that can't continue have been ordered to stop.
 #[derive(Debug)]
 pub(super) enum Standing<'a> {
-    /// A task runs or is about to: one of the current spec, one of an earlier one, or both while
-    /// the new one takes over.
+    /// A task is running or is about to run. It can have the current spec or an outdated one.
+    /// During a handover, the slot has one of each.
     Held {
         current: Option<&'a Task>,
         stale: Option<&'a Task>,
     },
-    /// Nothing runs; a new task is due at this time.
+    /// Nothing is running, and a new task is due at this time.
     Due(OffsetDateTime),
-    /// Nothing runs, and the restart policy allows no new task. The value is the last task.
+    /// Nothing is running, and the restart policy doesn't allow a new task. Holds the last task.
     Ended(&'a Task),
 }
 
 impl<'a> Slot<'a> {
-    /// An empty slot.
     pub(super) fn new(place: Place) -> Slot<'a> {
         Slot {
             place,
@@ -66,7 +65,7 @@ impl<'a> Slot<'a> {
         }
     }
 
-    /// The reason for a new task in this slot to wait for one that still runs.
+    /// Returns whether a new task in this slot must wait for a task that is still running.
     pub(super) fn blocked_until(&self, view: &View<'a>, except: Option<&Task>) -> Blocked {
         let mut blocked = Blocked::No;
         for other in self.tasks.iter().chain(&self.leaving) {
@@ -89,19 +88,18 @@ impl<'a> Slot<'a> {
     }
 }
 
-/// The obstacle for a task that is ready to start.
+/// The reason, if any, why a prepared task can't start yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Blocked {
-    /// Nothing.
     No,
-    /// A task that was told to stop; the wait for it ends at this time.
+    /// Another task is stopping. The wait times out at this time.
     Until(OffsetDateTime),
-    /// A task that should run.
+    /// Another task in the slot is still supposed to run.
     ByWanted,
 }
 
-/// The time at which the wait for a stopping task ends. Each report of the task extends it, as the
-/// node is still working on it.
+/// Returns when to give up waiting for a stopping task. Each status report extends the deadline,
+/// because it shows that the node is still working on the task.
 fn stop_deadline(task: &Task) -> Option<OffsetDateTime> {
     let spec = task.spec.as_ref();
     let container = spec.and_then(|spec| spec.container.as_ref());
@@ -134,8 +132,8 @@ pub(super) fn slots_of<'a>(
     slots
 }
 
-/// Stops the tasks of a slot that ended, whose node is not eligible, or that another task has
-/// replaced. Starts a task that waited for that. Returns the state of the slot.
+/// Stops the tasks in a slot that have terminated, are on an ineligible node, or have been
+/// replaced, and returns the slot's state.
 ///
 /// The slot must have at least one task that is not marked for removal.
 pub(super) fn settle<'a>(
@@ -158,8 +156,8 @@ pub(super) fn settle<'a>(
     }
     let current = keep_best(current, changes);
     let runs = |task: &Task| observed_state(task) == TaskState::Running;
-    // It was created to start once the earlier one has stopped. The same plan told that one to
-    // stop, which had no effect if its node reported at that moment; then neither would start.
+    // A waiting task starts once its predecessor has stopped. The plan that created it also stopped
+    // the predecessor, but a concurrent node report can cancel that change and stall the slot.
     let waits = |task: &Task| task.desired_state < TaskState::Running as i32;
     let stale = if current.is_some_and(|task| runs(task) || waits(task)) {
         for task in stale {
@@ -179,8 +177,8 @@ pub(super) fn settle<'a>(
     })
 }
 
-/// The task whose end is that of the slot: the newest, unless one of the current spec ended later,
-/// as after a start-first update that failed and was rolled back.
+/// Returns the task that the restart decision is based on. This is the newest task, unless a task
+/// with the current spec terminated later, as after a failed start-first update was rolled back.
 fn last_to_end<'a>(
     view: &View<'a>,
     service: &Service,
@@ -201,7 +199,7 @@ fn last_to_end<'a>(
     slot.tasks.iter().rev().find(outlived).unwrap_or(&newest)
 }
 
-/// Keeps one of several tasks: a running one if possible, else the oldest.
+/// Keeps one task and stops the rest. Prefers a running task, and then the oldest.
 pub(super) fn keep_best<'a>(tasks: Vec<&'a Task>, changes: &mut Changes) -> Option<&'a Task> {
     let best = *tasks.iter().min_by_key(|task| {
         let runs = observed_state(task) == TaskState::Running;
@@ -218,8 +216,8 @@ pub(super) fn keep_best<'a>(tasks: Vec<&'a Task>, changes: &mut Changes) -> Opti
 /// Returns true if a task's node was removed, is down or drained, or is active and no longer
 /// satisfies the constraints.
 ///
-/// A task keeps its old constraints when only the service's placement changes, so the node must fail
-/// the service's constraints too. If it fails only those, a rolling update moves the task.
+/// A task keeps its old constraints when only the service's placement changes, so the node must
+/// fail both sets. If it fails only the service's constraints, a rolling update moves the task.
 pub(super) fn is_displaced(view: &View<'_>, task: &Task) -> bool {
     if task.node_id.is_empty() {
         return false;
@@ -237,7 +235,7 @@ pub(super) fn is_displaced(view: &View<'_>, task: &Task) -> bool {
     !holds_tasks(node) || !(is_paused || allows(task.spec.as_deref()) || allows(wanted))
 }
 
-/// Returns true if a node may keep its tasks: it is neither down nor drained.
+/// Returns true if a node can keep its tasks, which means that it is neither down nor drained.
 pub(super) fn holds_tasks(node: &Node) -> bool {
     !has_availability(node, Availability::Drain) && node_state(node) != NodeState::Down
 }

@@ -1,4 +1,4 @@
-//! Scenarios of services on a small cluster.
+//! Tests service scenarios on a small cluster.
 
 mod generative;
 mod jobs;

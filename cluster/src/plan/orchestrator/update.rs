@@ -1,8 +1,8 @@
-//! Rolling updates: slots with a task of an earlier spec get a new one, a limited number at a time,
-//! and the service's status shows the progress.
+//! Rolling updates. Tasks with an outdated spec are replaced a limited number at a time, and the
+//! service's status shows the progress.
 //!
-//! The progress comes from the tasks of the current spec that were created since the update
-//! started. Failures come from the history of the slots.
+//! Progress is derived from the tasks with the current spec that were created since the update
+//! started. Failures are derived from each slot's history.
 
 use time::{Duration, OffsetDateTime};
 
@@ -29,17 +29,16 @@ use crate::{
     timestamp, version_of,
 };
 
-/// Default time for which a new task is monitored (the engine's default).
+/// How long a new task is monitored by default (Docker Engine's default).
 const DEFAULT_MONITOR: Duration = Duration::seconds(5);
-/// Limit for the preparation of a task (the pull of an image). The start time of an ended task is
-/// unknown if its node never reported it, and for tasks of managers before feature level 4. Such a
-/// task counts as an early failure if it ended within this and the monitored time after its
-/// creation.
+/// Assumed maximum time to prepare a task (pull its image). A task's start time is unknown if its
+/// node never reported it, or if its manager predates feature level 4. Such a task is an early
+/// failure if it terminated within this time plus the monitoring period after its creation.
 const MAX_PREPARATION: Duration = Duration::minutes(10);
 
 /// The update configuration with defaults filled in.
 struct Rules {
-    /// Limit on simultaneous slots; `None` means all.
+    /// Maximum number of slots to update concurrently, or `None` for no limit.
     parallelism: Option<usize>,
     delay: Duration,
     monitor: Duration,
@@ -69,30 +68,29 @@ impl Rules {
     }
 }
 
-/// The state of a slot in an update.
+/// The state of a slot during an update.
 enum Progress<'a> {
-    /// It has a task of an earlier spec, or ended with one, and is updated later.
+    /// The slot's running or last task has an outdated spec and still needs to be replaced.
     Stale(Option<&'a Task>),
-    /// Its new task is not running yet.
+    /// The new task is not running yet.
     UnderWay,
-    /// Its new task has been running since then.
+    /// A task with the current spec has been running since this time.
     Running { since: OffsetDateTime, new: bool },
-    /// The update has nothing more to do; the restart policy may have.
+    /// The update is done with this slot, although the restart policy may still act on it.
     Done,
-    /// It has nothing to do before this time.
+    /// Nothing can be done before this time.
     Waits(OffsetDateTime),
-    /// It waits for a change of the state.
+    /// Nothing can be done until the state changes.
     Stuck,
 }
 
-/// The data of a running update.
 struct Update {
     rules: Rules,
     started_at: OffsetDateTime,
     is_rollback: bool,
 }
 
-/// Starts, continues, pauses, rolls back or completes the update of a service.
+/// Starts, continues, pauses, rolls back, or completes a service update.
 pub(super) fn plan(
     view: &View<'_>,
     service: &Service,
@@ -106,7 +104,7 @@ pub(super) fn plan(
     let status = service.update_status.as_ref();
     let spec = service.spec.as_ref();
     let is_rollback = match status.map_or(State::Unknown, UpdateStatus::state) {
-        // It stays paused until the service changes, or the secret or config at fault.
+        // Stay paused until either the service or the faulty secret or config changes.
         State::Paused | State::RollbackPaused if !has_new_versions(view, service, settled) => {
             return;
         }
@@ -145,8 +143,8 @@ pub(super) fn plan(
     advance(view, service, settled, &update, takes_new, draft);
 }
 
-/// Returns true if a secret or config changed after the service did and calls for replacing a task,
-/// while no task of an earlier spec is still running.
+/// Returns true if a secret or config changed after the service did and requires replacing a task,
+/// and no task with an outdated spec is still running.
 fn has_new_versions(view: &View<'_>, service: &Service, settled: &[Settled<'_>]) -> bool {
     let matches_spec = |task: &Task| is_current(service, task, view.node(&task.node_id));
     outdated(view, service, settled).any(matches_spec)
@@ -154,7 +152,7 @@ fn has_new_versions(view: &View<'_>, service: &Service, settled: &[Settled<'_>])
         && versions::changed_after(view.state, service)
 }
 
-/// The tasks that an update would replace.
+/// Returns the tasks that an update would replace.
 fn outdated<'a>(
     view: &View<'_>,
     service: &Service,
@@ -186,7 +184,7 @@ fn is_stale(
         }
 }
 
-/// Updates as many slots as allowed at the same time, or completes the update.
+/// Updates as many slots as the parallelism allows, or completes the update.
 fn advance(
     view: &View<'_>,
     service: &Service,
@@ -228,7 +226,7 @@ fn advance(
         }
         return;
     }
-    // Slots without a running task come first, as they cost no availability.
+    // Update slots without a running task first, because that doesn't reduce availability.
     turns.sort_by_key(|(_, task)| {
         task.is_some_and(|task| observed_state(task) == TaskState::Running)
     });
@@ -275,7 +273,7 @@ fn progress<'a>(
             stale,
         } => {
             match last_attempt(view, service, &one.slot, update) {
-                // Start-first: the earlier task still runs, and the new one failed.
+                // With start-first, the old task is still running and the new one has failed.
                 Some(attempt) => match restart::verdict(view, &one.slot, attempt) {
                     Verdict::Never => Progress::Done,
                     Verdict::At(due) if due > view.now => Progress::Waits(due),
@@ -291,7 +289,7 @@ fn progress<'a>(
     }
 }
 
-/// The latest task of the current spec that the update created in the slot.
+/// Returns the latest task with the current spec that the update created in the slot.
 fn last_attempt<'a>(
     view: &View<'_>,
     service: &Service,
@@ -301,7 +299,7 @@ fn last_attempt<'a>(
     attempts(view, service, slot, update).last()
 }
 
-/// The tasks of the current spec created since the update started, oldest first.
+/// Returns the tasks with the current spec created since the update started, oldest first.
 fn attempts<'a>(
     view: &View<'_>,
     service: &Service,
@@ -314,7 +312,7 @@ fn attempts<'a>(
         .filter(move |task| created_at(task) >= update.started_at && view.is_current(service, task))
 }
 
-/// The first of the slot's new tasks that ended early.
+/// Returns the first of the slot's new tasks that terminated early.
 fn first_failure<'a>(
     view: &View<'_>,
     service: &Service,
@@ -329,8 +327,7 @@ fn first_failure<'a>(
     })
 }
 
-/// The latest failure, if there are more than the configuration allows. At most one counts for each
-/// slot.
+/// Returns the latest failure if the failure ratio is exceeded. Each slot counts at most once.
 fn decisive_failure<'a>(
     view: &View<'_>,
     service: &Service,
@@ -347,15 +344,15 @@ fn decisive_failure<'a>(
     latest.filter(|_| ratio > update.rules.max_failure_ratio)
 }
 
-/// Why the service cannot have its previous spec again: another one took its port since, or a
-/// network is gone.
+/// Returns the reason if the service can't roll back to its previous spec, either because another
+/// service has taken its port or because a network was removed.
 fn refused_rollback(view: &View<'_>, service: &Service) -> Option<Refusal> {
     let spec = service.previous_spec.as_ref()?;
     let endpoint = service.endpoint.as_ref();
     view.state.endpoint_for(&service.id, spec, endpoint).err()
 }
 
-/// Pauses the update or rolls it back. Returns false if the configuration says to continue.
+/// Pauses or rolls back the update. Returns false if the failure action is `continue`.
 fn act_on_failure(
     view: &View<'_>,
     service: &Service,
@@ -459,8 +456,8 @@ fn note(service: &Service, status: UpdateStatus, rollback: bool, draft: &mut Dra
     }));
 }
 
-/// Gives a slot a new task. The old one is told to stop now, or, with start-first, when the new one
-/// runs.
+/// Creates a new task in a slot. The old task is stopped now or, with start-first, once the new one
+/// is running.
 fn roll(
     view: &View<'_>,
     service: &Service,

@@ -1,4 +1,4 @@
-//! Free addresses in the networks of waiting tasks, while a plan places them.
+//! Tracks the free addresses in each network while a plan places tasks.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -11,12 +11,12 @@ use crate::{
     objects::{Network, Node, Task},
 };
 
-/// Counts the addresses that the placed tasks of a plan will take. The addresses themselves are
-/// given when the plan is applied.
+/// Counts the addresses that the tasks placed by a plan will use. The actual addresses are
+/// allocated when the plan is applied.
 pub(super) struct Addresses<'a> {
     state: &'a State,
     free: BTreeMap<&'a str, u32>,
-    /// Nodes that get their own address in a network with a task of this plan.
+    /// Pairs of network and node ID for which this plan also uses an address for the node itself.
     connected: BTreeSet<(&'a str, &'a str)>,
 }
 
@@ -29,15 +29,15 @@ impl<'a> Addresses<'a> {
         }
     }
 
-    /// The networks in which a task needs an address.
+    /// Returns the networks in which a task needs an address.
     pub(super) fn networks_of(&self, task: &'a Task) -> Vec<&'a Arc<Network>> {
         self.state.overlays_of(task).collect()
     }
 
-    /// Takes an address in each network for a task, and for its node where that has none.
+    /// Reserves an address in each network for a task, and for its node if the node has none yet.
     ///
     /// # Errors
-    /// The reason for the user, if a network has too few; nothing is taken then.
+    /// Returns a user-facing reason, and reserves nothing, if a network has too few addresses.
     pub(super) fn take(
         &mut self,
         networks: &[&'a Arc<Network>],

@@ -1,5 +1,5 @@
-//! Placement constraints: `key==value`, `key!=value`, compared without regard to case, except for
-//! the names of labels (swarmkit's rules).
+//! Placement constraints of the form `key==value` or `key!=value`. As in swarmkit, comparisons are
+//! case-insensitive, except for label names.
 
 use std::net::IpAddr;
 
@@ -8,7 +8,7 @@ use crate::objects::{Node, NodeRole};
 const KEY_NODE_LABEL: &str = "node.labels.";
 const KEY_ENGINE_LABEL: &str = "engine.labels.";
 
-/// The comparison of a constraint.
+/// A constraint's comparison operator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Operator {
     /// `==`
@@ -17,7 +17,7 @@ pub enum Operator {
     NotEqual,
 }
 
-/// One parsed constraint.
+/// A parsed constraint.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Constraint {
     key: String,
@@ -25,32 +25,32 @@ pub struct Constraint {
     value: String,
 }
 
-/// Reasons why a constraint is malformed, with swarmkit's texts.
+/// An error from parsing a constraint. The messages match swarmkit's.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ConstraintError {
-    /// It has neither `==` nor `!=`.
+    /// The constraint contains neither `==` nor `!=`.
     #[error("constraint expected one operator from ==, !=")]
     NoOperator,
     /// The part before the operator is malformed.
     #[error("key '{key}' is invalid")]
     Key {
-        /// The given key.
+        /// The invalid key.
         key: String,
     },
     /// The part after the operator is malformed.
     #[error("value '{value}' is invalid")]
     Value {
-        /// The given value.
+        /// The invalid value.
         value: String,
     },
 }
 
-/// Parses all constraints of a placement. As in swarmkit, an unknown key is accepted and matches no
+/// Parses a placement's constraints. As in swarmkit, an unknown key is accepted but matches no
 /// node.
 ///
 /// # Errors
-/// [`ConstraintError`] for the first malformed one.
+/// Returns a [`ConstraintError`] for the first malformed constraint.
 pub fn parse_constraints(constraints: &[String]) -> Result<Vec<Constraint>, ConstraintError> {
     constraints
         .iter()
@@ -58,7 +58,7 @@ pub fn parse_constraints(constraints: &[String]) -> Result<Vec<Constraint>, Cons
         .collect()
 }
 
-/// Returns true if a node satisfies all constraints; a malformed one is never satisfied.
+/// Returns true if a node satisfies all constraints. A malformed constraint is never satisfied.
 pub(crate) fn satisfies_all(constraints: &[String], node: &Node) -> bool {
     constraints
         .iter()
@@ -90,7 +90,7 @@ impl Constraint {
         })
     }
 
-    /// Returns true if the node satisfies the constraint. A missing label counts as empty.
+    /// Returns true if the node satisfies the constraint. A missing label is treated as empty.
     pub fn matches(&self, node: &Node) -> bool {
         let description = node.description.as_ref();
         let platform = description.and_then(|description| description.platform.as_ref());
@@ -113,7 +113,6 @@ impl Constraint {
         self.compare(actual.eq_ignore_ascii_case(&self.value))
     }
 
-    /// The value of the label in the key; `None` if the key does not name a label.
     fn label<'n>(&self, node: &'n Node, lower: &str) -> Option<&'n str> {
         label_value(node, &self.key, lower)
     }
@@ -122,7 +121,7 @@ impl Constraint {
         equal == (self.operator == Operator::Equal)
     }
 
-    /// Matches `node.ip` against an address or a network in CIDR form.
+    /// Matches `node.ip` against an address or a network in CIDR notation.
     fn matches_address(&self, node: &Node) -> bool {
         let address = node.status.as_ref().map_or("", |status| &status.addr);
         let address = address.parse::<IpAddr>().ok();
@@ -141,8 +140,8 @@ impl Constraint {
     }
 }
 
-/// The value of the node or engine label that `key` names, empty if the node lacks it; `None` if
-/// the key does not name a label. `lower` is the key in lower case.
+/// Returns the value of the node or engine label that `key` refers to, or an empty string if it
+/// isn't set. Returns `None` if `key` doesn't refer to a label. `lower` is `key` in lowercase.
 pub(super) fn label_value<'n>(node: &'n Node, key: &str, lower: &str) -> Option<&'n str> {
     let (labels, prefix) = if lower.starts_with(KEY_NODE_LABEL) {
         let annotations = node
@@ -162,7 +161,7 @@ pub(super) fn label_value<'n>(node: &'n Node, key: &str, lower: &str) -> Option<
     Some(value.map_or("", String::as_str))
 }
 
-/// Width of the address's family, and its bits.
+/// Returns the address's width in bits and its numeric value.
 fn address_bits(address: IpAddr) -> (u32, u128) {
     match address {
         IpAddr::V4(four) => (32, u128::from(four.to_bits())),
@@ -177,7 +176,7 @@ fn lies_in(address: IpAddr, network: IpAddr, length: u32) -> bool {
     width == network_width && shared(address) == shared(network)
 }
 
-/// A letter or underscore, then at least one more of letters, digits, `_-.`.
+/// A key is a letter or underscore followed by one or more letters, digits, or any of `_-.`.
 fn is_key(key: &str) -> bool {
     let mut bytes = key.bytes();
     let first = bytes.next();

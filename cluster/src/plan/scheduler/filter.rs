@@ -1,4 +1,4 @@
-//! Filters the nodes that can take a task, with the reasons why others cannot.
+//! Determines which nodes can run a task, and why the others can't.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -25,52 +25,50 @@ use crate::{
     versions::objects_of,
 };
 
-/// Reasons why a node cannot take a task, in the order of the checks.
+/// Reasons why a node can't run a task, in the order in which they are checked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Unfit {
-    /// It is not ready, not active, or not a member.
+    /// The node is not ready, not active, or not an accepted member.
     NotAvailable,
-    /// It only runs images.
+    /// The node runs only containers.
     NoNativeTasks,
-    /// It runs native tasks, but not as this user.
+    /// The node runs native tasks, but not as this user.
     NativeUser,
-    /// It only runs native tasks.
+    /// The node runs only native tasks.
     NativeOnly,
-    /// It cannot enforce limits of native tasks.
+    /// The node can't enforce resource limits on native tasks.
     NoLimits,
-    /// It cannot expand templates.
+    /// The node can't expand templates.
     NoTemplates,
-    /// It has too few free resources for the task's reservations.
+    /// The node doesn't have enough free resources for the task's reservations.
     Resources,
-    /// It lacks a log or volume driver.
+    /// The node lacks a required log, network, or volume driver.
     Plugin,
-    /// Tasks of a removed network are stopping there, and the task's network has its name.
+    /// The node is still stopping tasks in a removed network with the same name as the task's.
     FormerNetwork,
-    /// It does not satisfy the constraints.
     Constraint,
-    /// Its processor or operating system differs from the image's.
+    /// The node's architecture or operating system doesn't match the image.
     Platform,
-    /// A host port is in use.
     HostPort,
-    /// It has the maximum number of tasks of the service.
+    /// The node already runs the maximum number of tasks for this service.
     MaxReplicas,
 }
 
 impl Unfit {
-    /// The reason, with swarmkit's text if it has one.
+    /// Formats the reason, using swarmkit's message where there is one.
     pub(super) fn explain(self, nodes: usize) -> String {
         let nodes = counted(nodes, "node");
         let what = match self {
             Unfit::NotAvailable => return format!("{nodes} not available for new tasks"),
             Unfit::MaxReplicas => return "max replicas per node limit exceed".to_owned(),
             Unfit::NoNativeTasks => "native tasks (image host) not supported",
-            Unfit::NativeUser => "native tasks of this user not allowed",
+            Unfit::NativeUser => "native tasks not allowed for this user",
             Unfit::NativeOnly => "only native tasks (image host) supported",
-            Unfit::NoLimits => "limits of native tasks not enforceable",
-            Unfit::NoTemplates => "templates not supported (update waxseal there)",
+            Unfit::NoLimits => "resource limits for native tasks not supported",
+            Unfit::NoTemplates => "templates not supported (upgrade waxseal)",
             Unfit::Resources => "insufficient resources",
             Unfit::Plugin => "missing plugin",
-            Unfit::FormerNetwork => "a removed network of the same name still in use",
+            Unfit::FormerNetwork => "removed network with the same name still in use",
             Unfit::Constraint => "scheduling constraints not satisfied",
             Unfit::Platform => "unsupported platform",
             Unfit::HostPort => "host-mode port already in use",
@@ -79,24 +77,24 @@ impl Unfit {
     }
 }
 
-/// The requirements of a task, read once for all tasks of a spec.
+/// A task's requirements, computed once for all tasks with the same spec.
 pub(super) struct Needs<'a> {
     task: &'a Task,
     spec: &'a TaskSpec,
-    /// `None` if they are malformed, which no node satisfies.
+    /// `None` if the constraints are malformed, in which case no node satisfies them.
     constraints: Option<Vec<Constraint>>,
     max_replicas: u64,
     /// True if the task has templates.
     needs_expansion: bool,
     networks: Vec<&'a Arc<Network>>,
-    /// Nodes that still have a removed network with the name or subnet of one of these.
+    /// Nodes that still have a removed network with the same name or subnet as one of `networks`.
     nodes_in_former_networks: BTreeSet<&'a str>,
-    /// True if it needs a manager that runs containers, and there is none.
+    /// True if the task needs a manager that runs containers, but the cluster has none.
     lacks_manager: bool,
 }
 
 impl<'a> Needs<'a> {
-    /// `None` for a task without spec.
+    /// Returns `None` if the task has no spec.
     pub(super) fn of(task: &'a Task, state: &'a State) -> Option<Needs<'a>> {
         let spec = task.spec.as_ref()?;
         let placement = spec.placement.as_ref();
@@ -122,16 +120,18 @@ impl<'a> Needs<'a> {
         })
     }
 
-    /// The fix if no node can take the task because a Docker Engine is missing.
+    /// Returns a suggested fix if the task can't be placed because a Docker Engine is missing.
     pub(super) fn engine_hint(&self, has_native_only: bool) -> Option<&'static str> {
         if self.lacks_manager {
-            return Some("no manager runs containers: run `waxseal engine attach` on a manager");
+            return Some(
+                "none of the managers can run containers; run `waxseal engine attach` on a manager",
+            );
         }
         has_native_only
-            .then_some("to run containers on such a node, run `waxseal engine attach` there")
+            .then_some("to run containers on such a node, run `waxseal engine attach` on it")
     }
 
-    /// The reason why the node cannot take the task; `None` if it can.
+    /// Returns the reason why the node can't run the task, or `None` if it can.
     pub(super) fn unfit(&self, load: &Load<'_>) -> Option<Unfit> {
         let node = load.node;
         if !takes_new_tasks(node) || !is_member(node) {
@@ -140,7 +140,7 @@ impl<'a> Needs<'a> {
         if let Some(unfit) = unfit_for_image(self.spec, node) {
             return Some(unfit);
         }
-        // Engines expand templates, and native nodes if they say so.
+        // Docker Engines always expand templates. Waxseal nodes need a high enough feature level.
         if self.needs_expansion
             && described_level(node).is_some_and(|level| level < TEMPLATES_LEVEL)
         {
@@ -152,7 +152,7 @@ impl<'a> Needs<'a> {
         if !self.has_plugins(node) {
             return Some(Unfit::Plugin);
         }
-        // The engine would take the task into the old network, as the name is the same.
+        // The engine would attach the task to the old network, because it has the same name.
         if self.nodes_in_former_networks.contains(node.id.as_str()) {
             return Some(Unfit::FormerNetwork);
         }
@@ -170,7 +170,7 @@ impl<'a> Needs<'a> {
         self.unfit_now(load)
     }
 
-    /// As [`Needs::unfit`], but only for properties that change when other tasks are placed.
+    /// Like [`Needs::unfit`], but checks only what can change as other tasks are placed.
     pub(super) fn unfit_now(&self, load: &Load<'_>) -> Option<Unfit> {
         if !load.has_resources(reservations(self.spec)) {
             return Some(Unfit::Resources);
@@ -189,7 +189,7 @@ impl<'a> Needs<'a> {
         let own = self.spec.log_driver.as_ref();
         let log_driver = own.or(self.task.log_driver.as_ref());
         let log_driver = log_driver.map_or("", |driver| driver.name.as_str());
-        // The plugins of a node with an engine are those of the engine.
+        // A node with an engine reports the engine's plugins, which native tasks can't use.
         if !is_container(self.spec) && !matches!(log_driver, "" | "none" | "json-file" | "local") {
             return false;
         }
@@ -214,23 +214,21 @@ impl<'a> Needs<'a> {
     }
 }
 
-/// Returns true for everything but native tasks.
 fn is_container(spec: &TaskSpec) -> bool {
     let container = spec.container.as_ref();
     container.is_none_or(|container| !is_host_image(&container.image))
 }
 
-/// The reservations of a task.
 pub(super) fn reservations(spec: &TaskSpec) -> Option<&Resources> {
     spec.resources.as_ref()?.reservations.as_ref()
 }
 
-/// Returns true if a node can run such tasks at all, by its kind, policy and platform.
+/// Returns true if a node's kind, policy, and platform allow it to run tasks with this spec.
 pub(crate) fn is_capable(spec: &TaskSpec, node: &Node) -> bool {
     unfit_for_image(spec, node).is_none() && is_on_platform(spec, node)
 }
 
-/// Native tasks need a native node whose policy allows them; all others need an engine.
+/// Native tasks need a Waxseal node whose policy allows them. Other tasks need an engine.
 fn unfit_for_image(spec: &TaskSpec, node: &Node) -> Option<Unfit> {
     let container = spec.container.as_ref();
     let image = container.map_or("", |container| container.image.as_str());
@@ -261,8 +259,8 @@ fn native_policy(node: &Node) -> &str {
     label.map_or("", String::as_str)
 }
 
-/// Returns true if `user[:group]` is root. Another name may still have uid 0 on the node, which the
-/// node itself checks.
+/// Returns true if `user[:group]` is root. Other names can still map to UID 0 on the node, so the
+/// node checks again.
 fn is_root(user: &str) -> bool {
     let user = user.split_once(':').map_or(user, |(user, _)| user);
     matches!(user, "" | "root") || user.parse::<u64>() == Ok(0)
@@ -295,7 +293,7 @@ fn is_on_platform(spec: &TaskSpec, node: &Node) -> bool {
     actual.is_some_and(|actual| platforms.iter().any(|wanted| suits(wanted, actual)))
 }
 
-/// Normalizes the two most common names, which differ between kernels and images.
+/// Normalizes the two most common architectures, which kernels and images name differently.
 fn architecture(name: &str) -> &str {
     match name {
         "x86_64" => "amd64",

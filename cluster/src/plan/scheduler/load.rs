@@ -1,4 +1,4 @@
-//! The load of the nodes: tasks, reservations, ports, recent failures.
+//! Tracks each node's load: tasks, reservations, ports, and recent failures.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -15,13 +15,12 @@ use crate::{
     plan::task::status_time,
 };
 
-/// Time for which a failure counts (swarmkit's value).
+/// How long a task failure affects scheduling (swarmkit's value).
 const FAILURE_WINDOW: Duration = Duration::minutes(5);
 
-/// The load of one node.
 pub(super) struct Load<'a> {
     pub(super) node: &'a Node,
-    /// Tasks that should run here.
+    /// Number of tasks that should be running on this node.
     pub(super) tasks: u32,
     tasks_by_service: BTreeMap<&'a str, u32>,
     failures_by_service: BTreeMap<&'a str, u32>,
@@ -45,12 +44,12 @@ impl<'a> Load<'a> {
         }
     }
 
-    /// Number of tasks of a service that should run here.
+    /// Returns the number of a service's tasks that should be running on this node.
     pub(super) fn tasks_of(&self, service_id: &str) -> u32 {
         self.tasks_by_service.get(service_id).copied().unwrap_or(0)
     }
 
-    /// Number of recent failures of a service here.
+    /// Returns the number of a service's recent failures on this node.
     pub(super) fn failures_of(&self, service_id: &str) -> u32 {
         self.failures_by_service
             .get(service_id)
@@ -78,19 +77,19 @@ impl<'a> Load<'a> {
         host_ports(task).any(|port| self.ports.contains(&port))
     }
 
-    /// The generic resources that the task would get on this node.
+    /// Returns the generic resources that a task would get on this node.
     pub(super) fn pick(&self, wanted: Option<&Resources>) -> Vec<GenericResource> {
         let picked = wanted.and_then(|wanted| self.generic.pick(&wanted.generic));
         picked.unwrap_or_default()
     }
 
-    /// Adds a task that was assigned to the node with these generic resources, and has not ended.
+    /// Adds a live task that was assigned to the node with the given generic resources.
     pub(super) fn add(&mut self, task: &'a Task, given: &[GenericResource]) {
         if is_wanted(task) {
             self.tasks += 1;
             *self.tasks_by_service.entry(&task.service_id).or_default() += 1;
         }
-        // A task that was told to stop keeps these until it has stopped.
+        // A stopping task keeps its resources and ports until it has exited.
         let spec: Option<&TaskSpec> = task.spec.as_deref();
         if let Some(reserved) = spec.and_then(reservations) {
             self.nano_cpus = self.nano_cpus.saturating_add(reserved.nano_cpus.max(0));
@@ -117,7 +116,7 @@ impl<'a> Load<'a> {
     }
 }
 
-/// Ports that the node itself opens for the task. Ports that the node chooses cannot conflict.
+/// Returns the fixed host ports that a task publishes. Ports that the node picks can't conflict.
 pub(super) fn host_ports(task: &Task) -> impl Iterator<Item = (i32, u32)> {
     let ports = task
         .endpoint
@@ -132,7 +131,7 @@ pub(super) fn host_ports(task: &Task) -> impl Iterator<Item = (i32, u32)> {
         .map(|port| (port.protocol, port.published_port))
 }
 
-/// All nodes and their loads, by node id.
+/// All nodes and their loads, indexed by node ID.
 pub(super) struct Fleet<'a> {
     pub(super) loads: Vec<Load<'a>>,
     index: HashMap<&'a str, usize>,
@@ -143,7 +142,7 @@ impl<'a> Fleet<'a> {
         Fleet::with_tasks(state, state.tasks().map(AsRef::as_ref), now)
     }
 
-    /// Counts only these tasks.
+    /// Builds a fleet whose loads include only the given tasks.
     pub(super) fn with_tasks(
         state: &'a State,
         tasks: impl Iterator<Item = &'a Task>,
@@ -168,7 +167,7 @@ impl<'a> Fleet<'a> {
         Fleet { loads, index }
     }
 
-    /// The position of a node in `loads`.
+    /// Returns a node's index in `loads`.
     pub(super) fn position(&self, node_id: &str) -> Option<usize> {
         self.index.get(node_id).copied()
     }

@@ -1,8 +1,8 @@
 //! Assigns tasks to nodes.
 //!
-//! Waiting tasks are grouped by service and spec, with the longest waiting first. The eligible
-//! nodes are determined once per group, and its tasks are spread over them. If no node is eligible,
-//! the task's status has the reason.
+//! Waiting tasks are grouped by service and spec, oldest group first. The scheduler finds the
+//! eligible nodes once per group and spreads the group's tasks across them. If no node is eligible,
+//! it records the reason in the task's status.
 
 mod addresses;
 pub(super) mod constraint;
@@ -37,8 +37,8 @@ use crate::{
     observed_state, timestamp,
 };
 
-/// Finds a node for every waiting task. It becomes ASSIGNED, or stays PENDING with the reasons. A
-/// task that must not be sent to any node is REJECTED.
+/// Finds a node for every waiting task. Each task becomes ASSIGNED, or stays PENDING with the
+/// reason in its status. A task that is unsafe to send to any node is REJECTED.
 pub fn schedule(state: &State, now: OffsetDateTime) -> Vec<TaskChange> {
     let mut changes = Changes::default();
     let groups = waiting(state, now, &mut changes);
@@ -61,21 +61,20 @@ pub fn schedule(state: &State, now: OffsetDateTime) -> Vec<TaskChange> {
     changes.into_list()
 }
 
-/// The reason why no node could take a task of `service` now, with the text of a waiting task;
-/// empty if there are no nodes. Returns `None` if a node could, or if the service has no desired
-/// tasks.
+/// Returns the reason why no node could currently run a task of `service`, worded as in a pending
+/// task's status. The reason is empty if there are no nodes. Returns `None` if some node could run
+/// it, or if the service has no desired tasks.
 ///
-/// Resources of the service's own tasks count as free, as an update releases them for their
-/// successors.
+/// Resources used by the service's own tasks are treated as free, because an update releases them.
 pub fn unplaceable(state: &State, service: &Service, now: OffsetDateTime) -> Option<String> {
     if !asks_for_tasks(service) {
         return None;
     }
     let cluster = state.cluster().map(AsRef::as_ref);
-    // Another check refuses invalid specs.
+    // Invalid specs are rejected elsewhere.
     let task = build_task(service, cluster, &Place::Slot(1), String::new(), now).ok()?;
     let needs = Needs::of(&task, state)?;
-    // The load of the nodes only matters for these.
+    // Node load matters only for tasks with reservations or host ports.
     let takes = task
         .spec
         .as_ref()
@@ -91,7 +90,7 @@ pub fn unplaceable(state: &State, service: &Service, now: OffsetDateTime) -> Opt
     Some(reasons(&unfit, &needs))
 }
 
-/// Returns true if the service should have tasks, given nodes.
+/// Returns true if the service should have tasks, provided that there are nodes.
 fn asks_for_tasks(service: &Service) -> bool {
     let mode = service.spec.as_ref().and_then(|spec| spec.mode.as_ref());
     match mode {
@@ -102,8 +101,8 @@ fn asks_for_tasks(service: &Service) -> bool {
     }
 }
 
-/// Tasks without a node, and those of global services that are not assigned to theirs yet, in
-/// groups of one service, spec and kind.
+/// Returns the tasks that aren't assigned yet, grouped by service, spec version, and whether they
+/// already have a node, as tasks of global services do.
 fn waiting<'a>(state: &'a State, now: OffsetDateTime, changes: &mut Changes) -> Vec<Vec<&'a Task>> {
     let mut groups: BTreeMap<_, Vec<&Task>> = BTreeMap::new();
     for task in state.tasks() {
@@ -128,7 +127,7 @@ fn waiting<'a>(state: &'a State, now: OffsetDateTime, changes: &mut Changes) -> 
     groups
 }
 
-/// Spreads tasks of one spec over the eligible nodes.
+/// Spreads tasks with the same spec across the eligible nodes.
 fn place_group<'a>(
     state: &State,
     tasks: &[&'a Task],
@@ -162,7 +161,7 @@ fn place_group<'a>(
                 *unfit.entry(reason).or_default() += 1;
                 return false;
             }
-            // A node that already takes part in the network needs one address less.
+            // A node that is already attached to the network needs one fewer address.
             if let Err(reason) = addresses.take(&networks, load.node) {
                 full = Some(reason);
                 return false;
@@ -177,7 +176,7 @@ fn place_group<'a>(
     }
 }
 
-/// Assigns tasks of global services to their nodes, if those can take them now.
+/// Assigns tasks of global services to their nodes, if the nodes can run them now.
 fn confirm_group<'a>(
     state: &State,
     tasks: &[&'a Task],
@@ -215,7 +214,7 @@ fn assign_to<'a>(task: &'a Task, load: &mut Load<'a>, now: OffsetDateTime, chang
     changes.assign(task, &load.node.id, given, assigned(now));
 }
 
-/// Writes the reason why a task waits, if it has changed.
+/// Records why a task is pending, unless the reason is unchanged.
 fn set_wait_reason(task: &Task, reason: String, now: OffsetDateTime, changes: &mut Changes) {
     let known = task.status.as_ref();
     let is_known = observed_state(task) == TaskState::Pending
@@ -234,7 +233,7 @@ fn explain(unfit: &BTreeMap<Unfit, usize>, needs: &Needs<'_>) -> String {
     }
 }
 
-/// The reasons, the most frequent first; empty if there are no nodes.
+/// Joins the reasons, most frequent first. Returns an empty string if there are no nodes.
 fn reasons(unfit: &BTreeMap<Unfit, usize>, needs: &Needs<'_>) -> String {
     let mut reasons: Vec<(&Unfit, &usize)> = unfit.iter().collect();
     reasons.sort_by(|(_, one), (_, other)| other.cmp(one));

@@ -1,5 +1,5 @@
-//! Chooses among eligible nodes: tasks are first spread over the values of the preferred labels,
-//! then over nodes.
+//! Chooses among eligible nodes. Tasks are spread first across the values of the labels in the
+//! placement preferences, and then across nodes.
 
 use std::{
     cmp::Reverse,
@@ -9,13 +9,13 @@ use std::{
 use super::{constraint::label_value, load::Load};
 use crate::objects::{Node, Placement};
 
-/// Recent failures from which on other nodes are preferred (swarmkit's value).
+/// Number of recent failures at which other nodes become preferred (swarmkit's value).
 const FAILURE_LIMIT: u32 = 5;
-/// Limit on placement preferences; each adds a level to the tree of nodes.
+/// Maximum number of placement preferences. Each adds a level to the tree of nodes.
 const MAX_PREFERENCES: usize = 16;
 
-/// The rank of a node for a service's next task, best first: few failures, few tasks of the
-/// service, few tasks in all, then the position in the fleet.
+/// A node's rank for a service's next task, where lower is better. Nodes are compared by failures,
+/// then tasks of the service, then total tasks, and finally position in the fleet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Rank {
     many_failures: u32,
@@ -42,10 +42,10 @@ impl Rank {
     }
 }
 
-/// Eligible nodes, in branches by the placement preferences.
+/// A tree of eligible nodes that branches on the placement preferences.
 #[derive(Default)]
 pub(super) struct Spread {
-    /// Tasks of the service in this branch.
+    /// Number of the service's tasks in this branch.
     tasks: u32,
     branches: BTreeMap<String, Spread>,
     nodes: BinaryHeap<Reverse<Rank>>,
@@ -74,8 +74,8 @@ impl Spread {
             .push(Reverse(Rank::of(load, position, service_id)));
     }
 
-    /// Places one task on the best node. `take` gets the positions of nodes until it accepts one; a
-    /// refused node is never offered again.
+    /// Places one task on the best node. Nodes are offered to `take` in rank order until it accepts
+    /// one. A rejected node is never offered again.
     pub(super) fn place<'a>(
         &mut self,
         loads: &mut [Load<'a>],
@@ -108,7 +108,7 @@ impl Spread {
     }
 }
 
-/// The labels that a service prefers to spread over. As in swarmkit, anything else is ignored.
+/// Returns the labels to spread a service across. As in swarmkit, other descriptors are ignored.
 pub(super) fn descriptors(placement: Option<&Placement>) -> Vec<String> {
     let preferences = placement.map_or(&[][..], |placement| &placement.preferences);
     let nobody = Node::default();

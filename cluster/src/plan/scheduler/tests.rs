@@ -1,4 +1,4 @@
-//! Placement of tasks, and the reasons if no node fits.
+//! Tests task placement, and the reasons given when no node fits.
 
 mod generic;
 
@@ -25,7 +25,7 @@ use crate::{
     },
 };
 
-/// The reason why the only task of `spec` waits on these nodes; empty if it does not wait.
+/// Returns the reason that the only task of `spec` is pending on these nodes, or an empty string.
 fn reason(nodes: Vec<Node>, spec: ServiceSpec) -> String {
     let mut world = World::new();
     for node in nodes {
@@ -140,7 +140,7 @@ fn no_node_fits() {
     const NOT_AVAILABLE: &str = "no suitable node (2 nodes not available for new tasks)";
     let manager = "1 node not available for new tasks";
     let also_manager = |what: &str| format!("no suitable node ({manager}; {what})");
-    // The drained manager without description counts like any other node.
+    // The drained manager has no description, but is counted like any other node.
     let one = |node: Node| vec![node];
     let table: Vec<(Vec<Node>, ServiceSpec, String)> = vec![
         (
@@ -254,7 +254,7 @@ fn no_node_fits() {
             wanting("web", 1, vec![discrete("tpu", 0)]),
             also_manager("insufficient resources on 1 node"),
         ),
-        // The request is by name, which is not allowed.
+        // Requesting a resource by name isn't allowed.
         (
             one(offering("n1", vec![named("gpu", "a")])),
             wanting("web", 1, vec![named("gpu", "a")]),
@@ -341,7 +341,7 @@ fn the_node_fits() {
             web(|spec| container(spec).user = "www-data:0".to_owned()),
         ),
         (limiting_node("n1"), limited(|limits| limits.nano_cpus = 5)),
-        // An engine enforces limits without saying so.
+        // Docker Engine enforces limits without advertising that it does.
         (
             engine_node("n1"),
             web(|spec| {
@@ -382,7 +382,7 @@ fn the_node_fits() {
     }
 }
 
-/// As [`super::unplaceable`], for a service that does not exist yet.
+/// Like [`super::unplaceable`], for a service that doesn't exist yet.
 fn unplaceable(world: &World, spec: ServiceSpec) -> Option<String> {
     let service = Service {
         spec: Some(spec),
@@ -410,7 +410,7 @@ fn an_unplaceable_service_is_known_before_it_has_tasks() {
         unplaceable(&world, image("busybox")).unwrap(),
         format!("{manager}; {NATIVE_ONLY}")
     );
-    // Two and a half of four processors fit once.
+    // Four CPUs have room for only one reservation of 2.5 CPUs.
     assert_eq!(unplaceable(&world, half("b")), None);
     world.add_service(half("a"));
     world.run();
@@ -419,7 +419,7 @@ fn an_unplaceable_service_is_known_before_it_has_tasks() {
         unplaceable(&world, half("b")).unwrap(),
         format!("{manager}; insufficient resources on 1 node")
     );
-    // Its own task's resources count as free.
+    // Resources held by the service's own task are treated as free.
     let service = world.service("a").clone();
     assert_eq!(super::unplaceable(&world.state, &service, world.now), None);
 }
@@ -462,7 +462,7 @@ fn a_task_that_would_harm_a_node_is_rejected() {
          malformed template: an action without its end"
     );
     assert!(task.node_id.is_empty());
-    // It is tried again after the restart delay, not in a loop.
+    // The task is retried after the restart delay, not in a tight loop.
     assert!(due > world.now + Duration::seconds(4));
 }
 
@@ -631,7 +631,7 @@ fn a_host_port_is_given_once_on_a_node() {
         reason.contains("host-mode port already in use on 2 nodes"),
         "{reason}"
     );
-    // A port that the node chooses cannot conflict.
+    // A port that the node picks can't conflict.
     world.add_service(publishing("any", 4, 0));
     world.run();
     assert_eq!(world.running("any"), 4);

@@ -1,4 +1,4 @@
-//! Traces a task's failure to the changes that it received, and rejects or reverts them.
+//! Traces task failures to the new versions that the tasks received, and rejects or reverts those.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,23 +25,23 @@ use crate::{
     versions::{UNKNOWN_VERSION, is_confirmed, objects_of, report_of},
 };
 
-/// The start of every reason that a task failure gives for a rejection.
+/// Prefix of the rejection reason when a version is rejected because a task failed.
 const FAILED_TASK: &str = "task ";
 
-/// A version that a task failed with soon after receiving it.
+/// A version that is blamed because a task failed soon after receiving it.
 struct Blame<'a> {
     kind: Kind,
     history: &'a VersionHistory,
     task: &'a Task,
     held: u64,
-    /// What the task held before.
+    /// The version that the task held before.
     previous: u64,
 }
 
-/// Records in a new task which versions it replaces. `slot` has the earlier tasks, oldest first.
+/// Returns the versions that a new task replaces. `slot` holds the earlier tasks, oldest first.
 ///
-/// This is decided when the task is created, because its predecessor may be deleted, or still be
-/// stopping, when it fails.
+/// This is recorded when the task is created, because by the time it fails, its predecessor may
+/// have been deleted or may still be stopping.
 pub(crate) fn inherited(
     state: &State,
     service: &Service,
@@ -50,7 +50,7 @@ pub(crate) fn inherited(
 ) -> Option<Box<TaskVersions>> {
     let runs = |task: &&&Task| is_wanted(task) && observed_state(task) == TaskState::Running;
     let old = *slot.iter().find(runs).or(slot.last())?;
-    // Anything else ended for its own reasons, possibly long before the change.
+    // Any other terminated task stopped for unrelated reasons, possibly long before the change.
     let is_restart = ended_by_itself(old) && old.spec_version == new.spec_version;
     if is_job(service) || is_final(old) && !is_restart {
         return None;
@@ -81,8 +81,8 @@ pub(crate) fn inherited(
     })
 }
 
-/// Returns true if a task that has ended gets a successor with the current versions, although its
-/// restart policy allows none. That happens only after a failure that the new data may fix.
+/// Returns true if a terminated task is replaced by one with the current versions, even though its
+/// restart policy forbids a restart. This happens only after a failure that the new data may fix.
 pub(crate) fn is_retried(state: &State, service: &Service, last: &Task) -> bool {
     let held_rejected = || {
         objects_of(last).any(|(kind, id)| {
@@ -95,7 +95,7 @@ pub(crate) fn is_retried(state: &State, service: &Service, last: &Task) -> bool 
         && (held_rejected() || ServiceView::new(state, service).lacks_deployed_version(last))
 }
 
-/// Returns true if the update in which a task failed was started by secrets or configs alone.
+/// Returns true if a task failed in an update that only secret or config changes triggered.
 pub(crate) fn caused_update(state: &State, service: &Service, failed: &Task) -> bool {
     if state.records_version_history() {
         return service
@@ -110,7 +110,7 @@ pub(crate) fn caused_update(state: &State, service: &Service, failed: &Task) -> 
     })
 }
 
-/// Why the leader is about to reject an object's current version, if it is.
+/// Returns the reason if the leader is about to reject an object's current version.
 pub fn pending_rejection(state: &State, kind: Kind, id: &str) -> Option<String> {
     let users: BTreeSet<&str> = state.services_with(kind, id).collect();
     users.into_iter().find_map(|service| {
@@ -138,7 +138,7 @@ fn has_failed(task: &Task) -> bool {
     )
 }
 
-/// The latest change that a task received for an object.
+/// Returns the latest change that a task received for an object.
 fn received(state: &State, task: &Task, id: &str) -> Option<ReceivedChange> {
     let order = task.contents.as_ref()?;
     if state.records_version_history() {
@@ -158,7 +158,7 @@ fn received(state: &State, task: &Task, id: &str) -> Option<ReceivedChange> {
 }
 
 impl<'a> ServiceView<'a> {
-    /// Rejects versions that tasks failed with and that are no longer current.
+    /// Rejects versions that are blamed for task failures and are no longer current.
     pub(super) fn reject_earlier_versions(&self) -> Option<Op> {
         let blamed = self.blamed(|history, held| {
             let is_kept = held != history.present && history.version(held).is_some();
@@ -170,7 +170,7 @@ impl<'a> ServiceView<'a> {
         command(changes.collect())
     }
 
-    /// Reverts or pauses current versions that tasks failed with, unless that has been done.
+    /// Reverts or pauses current versions that are blamed for task failures, if not already done.
     pub(super) fn reject_current_versions(&self) -> Option<Op> {
         let blamed = self.blamed(|history, held| held == history.present);
         command(self.rollback(&blamed).unwrap_or_else(|| {
@@ -182,8 +182,8 @@ impl<'a> ServiceView<'a> {
         }))
     }
 
-    /// A failure rejects all files of a deploy, although one of them may be at fault. When a later
-    /// deploy has replaced one, this gives the others another chance.
+    /// Retries the other files of a failed deploy once a later deploy has replaced one of them. A
+    /// failure rejects all files in a deploy, even though only one may be at fault.
     pub(super) fn retry_deployed_versions(&self, now: OffsetDateTime) -> Option<Op> {
         let histories = || {
             let objects = objects_of_service(self.service);
@@ -216,12 +216,12 @@ impl<'a> ServiceView<'a> {
             })
         });
         let retried: BTreeMap<_, _> = retried.collect();
-        // The deploy may still be about to replace these files too.
+        // The deploy may be about to replace these files too.
         command(retried.into_values().collect())
             .filter(|_| deploy_settles_at(self.state, self.service, now).is_none())
     }
 
-    /// One blamed version for each object, among the versions that `is_relevant` selects.
+    /// Returns one blamed version per object, from the versions that `is_relevant` selects.
     fn blamed(
         &self,
         is_relevant: impl Fn(&VersionHistory, u64) -> bool,
@@ -238,14 +238,14 @@ impl<'a> ServiceView<'a> {
             .collect()
     }
 
-    /// Reverts all blamed objects together. Returns `None` if the service doesn't ask for that, or
-    /// if one of them has no version to return to.
+    /// Reverts all blamed objects together. Returns `None` if the service isn't configured to roll
+    /// back, or if any of the objects has no version to roll back to.
     fn rollback(&self, blamed: &BTreeMap<&str, Blame<'_>>) -> Option<Vec<VersionChange>> {
         if self.rules.on_failure != OnFailure::Rollback {
             return None;
         }
         let changes = blamed.iter().map(|(id, blame)| {
-            // After a restore, the version that last worked is not among the kept ones.
+            // After a restore, the last working version is not among the retained versions.
             let target = blame
                 .history
                 .rollback_target()
@@ -266,7 +266,7 @@ impl<'a> ServiceView<'a> {
             let began = moment(change.at.as_ref()).map_or(running, |at| at.max(running));
             ended <= after(began, signed(self.rules.monitor))
         });
-        // The managers hear of a failure late after an election. The node's own times are exact.
+        // After an election, managers learn of a failure late. The node's own timestamps are exact.
         let is_latest = change.at.is_some() && change.at == task.contents.as_ref()?.confirmed_at;
         let written = report_of(task).and_then(|report| moment(report.at.as_ref()));
         let exited = moment(task.status.as_ref()?.timestamp.as_ref());
@@ -275,13 +275,13 @@ impl<'a> ServiceView<'a> {
                 is_latest
                     && (written..=after(written, signed(self.rules.monitor))).contains(&exited)
             });
-        // An operator may have chosen this version again, knowing about the failure.
+        // An operator may have deliberately selected this version again after the failure.
         let accepted_at = moment(history.version(held)?.accepted_at.as_ref());
         let is_overruled = accepted_at.is_some_and(|at| ended < at);
         // New labels don't apply to a failure that was handled before they were set.
         let is_handled = task.desired_state() == TaskState::Remove
             || !is_wanted(task) && version_of(task.meta.as_ref()) < self.service.spec_changed;
-        // A failure after a rollback must not hand out ever older data.
+        // A failure after a rollback must not trigger further rollbacks to even older data.
         let is_newer = held > change.previous;
         (is_early && is_newer && !is_overruled && !is_handled).then_some(Blame {
             kind,
@@ -302,7 +302,7 @@ impl Blame<'_> {
             expected: self.history.present,
             change: Some(change),
             problem: format!(
-                "{FAILED_TASK}{} failed with it: {error}",
+                "{FAILED_TASK}{} failed with this version: {error}",
                 task_name(self.task)
             ),
         }

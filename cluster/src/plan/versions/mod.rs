@@ -1,8 +1,8 @@
-//! Delivers new versions of secrets and configs to tasks, following their service's labels.
+//! Delivers new versions of secrets and configs to tasks, according to their service's labels.
 //!
 //! This plan orders in-place changes and reacts to failures. Tasks that can't change in place are
-//! replaced by an update of their service ([`is_replaced`]). [`crate::versions`] describes the
-//! facts that these decisions use.
+//! replaced by a service update ([`is_replaced`]). [`crate::versions`] describes the state that
+//! these decisions are based on.
 
 mod failure;
 #[cfg(test)]
@@ -40,16 +40,16 @@ const DEPLOY_QUIET_TIME: Duration = Duration::seconds(2);
 /// The commands that are due, and when to plan again.
 #[derive(Debug, Default)]
 pub struct VersionPlan {
-    /// `ChangeVersions` after failures, or else `OrderVersions` for the tasks that are next.
+    /// Either a `ChangeVersions` for a failure, or `OrderVersions` for the next tasks to change.
     pub ops: Vec<Op>,
-    /// Time of the next run if nothing happens before.
+    /// When to plan again if nothing changes in the meantime.
     pub wake_at: Option<OffsetDateTime>,
 }
 
-/// Checks the labels that say how a service's tasks get new versions.
+/// Validates the labels that control how a service's tasks receive new versions.
 ///
 /// # Errors
-/// [`Refusal::Invalid`] with the label and its allowed values.
+/// Returns [`Refusal::Invalid`] with the label and its allowed values.
 pub fn check_version_labels(spec: &ServiceSpec) -> Result<(), Refusal> {
     let checked = parse_labels(spec).map(drop);
     checked.map_err(|error| Refusal::invalid(error.to_string()))
@@ -65,8 +65,8 @@ pub fn plan_versions(state: &State, now: OffsetDateTime) -> VersionPlan {
     let services: Vec<_> = services
         .map(|service| ServiceView::new(state, service))
         .collect();
-    // Failures come first and one at a time, because each affects all services. Earlier versions
-    // are rejected before current ones, so that a rollback doesn't return to one of them.
+    // Handle failures first, and one at a time, because each affects all services. Reject earlier
+    // versions before current ones, so that a rollback doesn't land on a bad version.
     let rejection = services
         .iter()
         .find_map(ServiceView::reject_earlier_versions);
@@ -91,13 +91,13 @@ pub fn plan_versions(state: &State, now: OffsetDateTime) -> VersionPlan {
     plan
 }
 
-/// Returns true if a secret or config of the service has changed after the service itself.
+/// Returns true if any of the service's secrets or configs changed after the service last did.
 pub(super) fn changed_after(state: &State, service: &Service) -> bool {
     let changed = version_of(service.meta.as_ref());
     objects_of_service(service).any(|(kind, id)| version_of(state.payload_meta(kind, id)) > changed)
 }
 
-/// The end of the quiet time, if a deploy has just changed one of the service's files.
+/// Returns when the quiet time ends, if a deploy has just changed one of the service's files.
 pub(super) fn deploy_settles_at(
     state: &State,
     service: &Service,
@@ -108,7 +108,7 @@ pub(super) fn deploy_settles_at(
         let current = history.version(history.present)?;
         moment(current.created_at.as_ref()).filter(|_| current.deployed)
     });
-    // A time far in the future comes from a wrong clock.
+    // Ignore times far in the future, which come from an incorrect clock.
     let deployed_at = deployed_at.filter(|at| *at < after(now, DEPLOY_QUIET_TIME));
     let until = after(deployed_at.max()?, DEPLOY_QUIET_TIME);
     (until > now).then_some(until)
@@ -128,7 +128,7 @@ fn signed(duration: std::time::Duration) -> Duration {
     Duration::try_from(duration).unwrap_or(Duration::MAX)
 }
 
-/// A service with the rules from its labels.
+/// A service together with the rules parsed from its labels.
 struct ServiceView<'a> {
     state: &'a State,
     service: &'a Service,
@@ -149,7 +149,8 @@ impl<'a> ServiceView<'a> {
         }
     }
 
-    /// Orders the current versions for tasks that don't run yet, and for the next running ones.
+    /// Orders the current versions for all tasks that aren't running yet, and for the next batch of
+    /// running tasks.
     fn order_changes(&self, now: OffsetDateTime, plan: &mut VersionPlan) {
         let tasks = self.state.tasks_of_service(&self.service.id);
         let live = tasks

@@ -1,5 +1,5 @@
-//! Decides whether a task gets the current versions, and how. The plans and the status output use
-//! the same decision.
+//! Decides whether and how a task gets the current versions. Plans and status output share this
+//! logic.
 
 use waxseal_secrets::{Kind, Mode, OnFailure};
 
@@ -21,34 +21,34 @@ use crate::{
 /// Whether a task has the current version of a secret or config, and if not, what happens next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outlook {
-    /// It holds the current version.
+    /// The task holds the current version.
     Current,
-    /// It is starting with the current version.
+    /// The task is starting with the current version.
     Starting,
-    /// Its files will change in place.
+    /// The task's files will change in place.
     InPlace,
-    /// It will be replaced.
+    /// The task will be replaced.
     Replaced,
-    /// It was told to stop.
+    /// The task is being stopped.
     Stopping,
-    /// It will get the version when its node reconnects.
+    /// The task will get the version when its node reconnects.
     Offline,
-    /// Its files haven't been checked since a restore.
+    /// The task's files haven't been checked since a restore.
     Unchecked,
-    /// It holds data that is newer than the managers', and keeps it until an operator decides.
+    /// The task has newer data than the managers and keeps it until an operator intervenes.
     Newer,
-    /// Its service keeps the versions that each task started with.
+    /// The service pins each task to the versions that it started with.
     Pinned,
-    /// Its files can't change in place, and its service doesn't allow replacing it.
+    /// The task's files can't change in place, and its service doesn't allow replacing it.
     Unable,
-    /// Another task failed with a version that this task lacks.
+    /// Another task failed with a version that this task hasn't received yet.
     Paused,
-    /// It must be replaced, but the update of its service is paused.
+    /// The task must be replaced, but the service's update is paused.
     UpdatePaused,
 }
 
 impl Outlook {
-    /// Returns true if the task gets the version, or ends, without any action by an operator.
+    /// Returns true if the task will get the version, or stop, without operator action.
     pub fn is_pending(self) -> bool {
         use Outlook::{InPlace, Offline, Replaced, Starting, Stopping, Unchecked};
         matches!(
@@ -58,7 +58,7 @@ impl Outlook {
     }
 }
 
-/// The outlook of a task that hasn't ended, for one of its secrets or configs.
+/// Returns the outlook for one secret or config of a task that hasn't terminated.
 pub fn outlook(state: &State, task: &Task, kind: Kind, id: &str) -> Outlook {
     let doubts = state.doubts(task);
     let current = state.current_version(kind, id);
@@ -116,7 +116,7 @@ fn is_update_paused(state: &State, service: &Service) -> bool {
 }
 
 impl ServiceView<'_> {
-    /// How a task gets the current versions that it lacks.
+    /// Returns how a task will get the current versions that it doesn't have yet.
     pub(super) fn method(&self, task: &Task) -> Outlook {
         if observed_state(task) < TaskState::Assigned {
             return Outlook::InPlace;
@@ -137,16 +137,17 @@ impl ServiceView<'_> {
             Mode::InPlace => Some(Outlook::Unable),
             Mode::Automatic | Mode::Rolling => None,
         };
-        // Replacing a task that hasn't started costs nothing, and leaves no doubt about its files.
+        // Replacing a task that hasn't started is free, and guarantees that its files are current.
         match kept {
             Some(kept) if has_started || is_job(self.service) => kept,
-            // A job would repeat its work.
+            // Replacing a job's task would repeat its work.
             None if is_job(self.service) => Outlook::Unable,
             _ => Outlook::Replaced,
         }
     }
 
-    /// A deploy replaces tasks by default, because most programs read their files only once.
+    /// Returns the mode for a task. Deploys default to replacing tasks, because most programs read
+    /// their files only once.
     fn mode(&self, task: &Task) -> Mode {
         let has_no_rules = self.rules.mode == Mode::Automatic && self.rules.signal.is_none();
         if has_no_rules && !is_job(self.service) && self.lacks_deployed_version(task) {
@@ -163,7 +164,7 @@ impl ServiceView<'_> {
         })
     }
 
-    /// Returns true if the task lacks a current version that has been rejected.
+    /// Returns true if a current version was rejected and the task doesn't have it yet.
     fn is_held_back(&self, task: &Task) -> bool {
         self.rules.on_failure != OnFailure::Continue
             && objects_of(task).any(|(kind, id)| {

@@ -17,7 +17,8 @@ fn now(seconds: i64) -> OffsetDateTime {
     OffsetDateTime::from_unix_timestamp(seconds).unwrap()
 }
 
-/// A service with these labels, whose tasks `t1` to `t3` run on a node that can change their files.
+/// Creates a service with these labels. Its tasks `t1` to `t3` run on a node that can change their
+/// files.
 fn world(labels: &[(&str, &str)]) -> State {
     let mut state = with_running_service();
     let mut worker: Node = node("w1", crate::objects::NodeRole::Worker);
@@ -70,7 +71,7 @@ fn update(state: &mut State, data: &[u8]) {
     run(state, Op::ChangeVersions(op)).unwrap();
 }
 
-/// Carries the plan out; the tasks that follow.
+/// Executes the plan, and returns the IDs of the tasks that it moves to new versions.
 fn follows(state: &mut State, seconds: i64) -> Vec<String> {
     let mut tasks = Vec::new();
     for op in plan_versions(state, now(seconds)).ops {
@@ -123,7 +124,7 @@ fn pinned_tasks_and_those_that_are_replaced_do_not_follow() {
         let (service, task) = (state.service("svc1").unwrap(), state.task("t1").unwrap());
         assert_eq!(is_replaced(&state, service, task), replaced, "{mode}");
     }
-    // A Docker Engine that is a node of its own.
+    // A stock Docker Engine that joined as a node of its own.
     let mut state = world(&[]);
     state.set_node("w1", Some(node("w1", crate::objects::NodeRole::Worker)));
     update(&mut state, b"two");

@@ -1,8 +1,8 @@
-//! A set of IPv4 addresses that finds free ones quickly.
+//! A set of IPv4 addresses that can find a free address quickly.
 
 use std::collections::BTreeMap;
 
-/// Addresses in groups of 64, one bit each: dense subnets take little memory, and full groups are
+/// A bitmap of addresses in groups of 64. Dense subnets take little memory, and full groups are
 /// skipped in one step.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct AddressSet {
@@ -11,7 +11,6 @@ pub(super) struct AddressSet {
 }
 
 impl AddressSet {
-    /// Number of addresses.
     pub(super) fn len(&self) -> u32 {
         self.len
     }
@@ -38,7 +37,7 @@ impl AddressSet {
         }
     }
 
-    /// Number of addresses from `first` to `last`.
+    /// Counts the addresses from `first` to `last`, inclusive.
     pub(super) fn count(&self, first: u32, last: u32) -> u32 {
         let groups = self.groups.range(first >> 6..=last >> 6);
         let inner = groups.map(|(group, bits)| {
@@ -55,7 +54,7 @@ impl AddressSet {
         inner.sum()
     }
 
-    /// The first address from `first` to `last` that is not in the set.
+    /// Returns the first address from `first` to `last` that isn't in the set.
     pub(super) fn first_free(&self, first: u32, last: u32) -> Option<u32> {
         let mut from = first;
         while from <= last {

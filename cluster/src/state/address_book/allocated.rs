@@ -40,21 +40,21 @@ impl Allocated {
     }
 }
 
-/// The last address of each range, by its first address.
+/// Maps the first address of each range to its last address.
 pub(crate) type Ranges = BTreeMap<u32, u32>;
 
-/// The subnets of a network.
+/// Returns a network's subnets.
 pub(crate) fn nets(network: &Network) -> impl Iterator<Item = Ipv4Net> {
     let configs = network.ipam.iter().flat_map(|ipam| &ipam.configs);
     configs.filter_map(|config| config.subnet.parse().ok())
 }
 
-/// The first and last address of a subnet.
+/// Returns the first and last address of a subnet.
 pub(crate) fn bounds(net: Ipv4Net) -> (u32, u32) {
     (net.network().to_bits(), net.broadcast().to_bits())
 }
 
-/// The VXLAN ids of a network.
+/// Returns a network's VXLAN IDs.
 pub(crate) fn ids_of(network: &Network) -> impl Iterator<Item = u32> {
     let options = network.driver_state.iter().map(|driver| &driver.options);
     options

@@ -1,8 +1,9 @@
-//! Which addresses are in use in each network.
+//! Tracks the addresses in use in each network.
 //!
-//! An index over nodes, tasks and services, like those in `state/index.rs`: the setters of the
-//! state keep it, and it holds nothing that the objects do not say, but for what was given last.
-//! Addresses are given in turn, since engines keep entries for an old address for a while.
+//! This is an index over nodes, tasks, and services, like those in `state/index.rs`. The state's
+//! setters maintain it, and everything except the last allocated values is derived from the
+//! objects. Addresses are allocated round-robin, because engines cache entries for an old address
+//! for a while.
 
 mod address_set;
 pub(crate) mod allocated;
@@ -17,43 +18,43 @@ use allocated::Allocated;
 use ports::PublishedPorts;
 use subnet::{Subnet, subnets};
 
-/// Addresses in use, and published ports.
+/// The addresses and published ports in use.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct AddressBook {
     networks: BTreeMap<String, InUse>,
     pub(crate) ports: PublishedPorts,
     pub(crate) cursors: NetworkCursors,
     pub(crate) allocated: Allocated,
-    /// The id of the ingress network.
+    /// ID of the ingress network.
     pub(crate) ingress: Option<String>,
 }
 
-/// The use of a subnet, in addresses.
+/// Address usage in a subnet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SubnetUsage {
-    /// In CIDR notation.
+    /// The subnet in CIDR notation.
     pub subnet: String,
-    /// Addresses that cannot be given, with those of the network itself, its gateway and broadcast.
+    /// Number of unavailable addresses, including the network, gateway, and broadcast addresses.
     pub in_use: u64,
-    /// Addresses that can be given.
+    /// Number of addresses that can still be allocated.
     pub free: u64,
 }
 
-/// The use of one network.
+/// Address usage in one network.
 #[derive(Clone, Debug, Default)]
 struct InUse {
-    /// Empty before the network itself is on record.
+    /// Empty until the network itself is recorded.
     subnets: Vec<Subnet>,
     addresses: AddressSet,
-    /// The address that was given last.
+    /// The most recently allocated address.
     last: u32,
-    /// Numbers of task records by node, ended tasks included.
+    /// Number of task records on each node, including tasks that have ended.
     tasks_by_node: BTreeMap<String, u32>,
 }
 
 impl AddressBook {
-    /// The next free address in a network: after the one that was given last, in the first subnet
-    /// that has one. `None` if the network is full.
+    /// Returns the next free address after the most recently allocated one, from the first subnet
+    /// that has a free address. Returns `None` if the network is full.
     pub(crate) fn next_address(&self, network_id: &str) -> Option<u32> {
         let in_use = self.networks.get(network_id)?;
         in_use.subnets.iter().find_map(|subnet| {
@@ -69,7 +70,7 @@ impl AddressBook {
         })
     }
 
-    /// Number of free addresses in a network's IP ranges.
+    /// Returns the number of free addresses in a network's IP ranges.
     pub(crate) fn free(&self, network_id: &str) -> u32 {
         let Some(in_use) = self.networks.get(network_id) else {
             return 0;
@@ -85,7 +86,7 @@ impl AddressBook {
         capacity.saturating_sub(in_use.addresses.len().saturating_sub(outside))
     }
 
-    /// The use of each subnet of a network.
+    /// Returns the usage of each subnet in a network.
     pub(crate) fn usage(&self, network_id: &str) -> Vec<SubnetUsage> {
         let Some(in_use) = self.networks.get(network_id) else {
             return Vec::new();
@@ -103,7 +104,7 @@ impl AddressBook {
         in_use.subnets.iter().map(usage).collect()
     }
 
-    /// Number of addresses in use in a network.
+    /// Returns the number of addresses in use in a network.
     pub(crate) fn in_use(&self, network_id: &str) -> u32 {
         let in_use = self.networks.get(network_id);
         in_use.map_or(0, |in_use| in_use.addresses.len())
@@ -115,25 +116,25 @@ impl AddressBook {
         in_use.is_some_and(|in_use| in_use.addresses.contains(address))
     }
 
-    /// The nodes that have records of tasks in this network. Engines keep the network until the last
-    /// of these is deleted.
+    /// Returns the nodes that have task records in this network. An engine keeps the network until
+    /// the last of those records is deleted.
     pub(crate) fn nodes(&self, network_id: &str) -> impl Iterator<Item = &str> {
         let in_use = self.networks.get(network_id).into_iter();
         in_use.flat_map(|in_use| in_use.tasks_by_node.keys().map(String::as_str))
     }
 
-    /// Returns true if a node has records of tasks in this network.
+    /// Returns true if a node has task records in this network.
     pub(crate) fn has_tasks(&self, network_id: &str, node_id: &str) -> bool {
         let in_use = self.networks.get(network_id);
         in_use.is_some_and(|in_use| in_use.tasks_by_node.contains_key(node_id))
     }
 
-    /// Returns true if nobody has an address in this network, and no engine has it.
+    /// Returns true if no address in this network is in use and no engine has the network.
     pub(crate) fn is_unused(&self, network_id: &str) -> bool {
         self.in_use(network_id) == 0 && self.nodes(network_id).next().is_none()
     }
 
-    /// Replaces the addresses of an object.
+    /// Replaces an object's addresses.
     pub(crate) fn shift(&mut self, from: &[NetworkAddress], to: &[NetworkAddress]) {
         for given_up in from.iter().filter(|address| !to.contains(address)) {
             if let Some(in_use) = self.networks.get_mut(&given_up.network_id) {
@@ -148,7 +149,7 @@ impl AddressBook {
         }
     }
 
-    /// Counts a task's record on its node.
+    /// Increments a node's task count in each network.
     pub(crate) fn add_task<'a>(
         &mut self,
         node_id: &str,
@@ -164,7 +165,7 @@ impl AddressBook {
         }
     }
 
-    /// Counts a task's record no longer.
+    /// Decrements a node's task count in each network.
     pub(crate) fn remove_task<'a>(
         &mut self,
         node_id: &str,
@@ -183,25 +184,25 @@ impl AddressBook {
         }
     }
 
-    /// The address that was given last in a network; 0 for none.
+    /// Returns the most recently allocated address in a network, or 0 if there is none.
     pub(crate) fn last_address(&self, network_id: &str) -> u32 {
         self.networks
             .get(network_id)
             .map_or(0, |in_use| in_use.last)
     }
 
-    /// Continues after this address.
+    /// Makes allocation continue after this address.
     pub(crate) fn set_last_address(&mut self, network_id: &str, address: u32) {
         self.record(network_id, |in_use| in_use.last = address);
     }
 
-    /// Takes in a new network, or what has changed in one.
+    /// Records the subnets of a new or changed network.
     pub(crate) fn set_subnets(&mut self, network: &Network) {
         let subnets = subnets(network).collect();
         self.record(&network.id, |in_use| in_use.subnets = subnets);
     }
 
-    /// Changes the record of a network. Its id is copied only for a new record.
+    /// Updates a network's entry. The ID is only copied when the entry is new.
     fn record(&mut self, network_id: &str, change: impl FnOnce(&mut InUse)) {
         match self.networks.get_mut(network_id) {
             Some(in_use) => change(in_use),
@@ -209,7 +210,7 @@ impl AddressBook {
         }
     }
 
-    /// Forgets a network that no longer exists.
+    /// Drops a network that no longer exists.
     pub(crate) fn forget(&mut self, network_id: &str) {
         self.networks.remove(network_id);
     }

@@ -1,4 +1,4 @@
-//! Published ports of the cluster: one space for each protocol.
+//! Tracks the cluster's published ports, with a separate port space for each protocol.
 
 use std::{collections::BTreeMap, ops::RangeInclusive};
 
@@ -7,10 +7,10 @@ use crate::objects::{
     port_config::{Protocol, PublishMode},
 };
 
-/// Ports for services that leave the choice to the managers (the Docker Engine's range).
+/// The range for automatically assigned ports, as in Docker Engine.
 const DYNAMIC_PORTS: RangeInclusive<u32> = 30000..=32767;
 
-/// Services by the ports that they publish, on all nodes or on the nodes of their tasks.
+/// Services by the ports that they publish, in either ingress or host mode.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct PublishedPorts(BTreeMap<(i32, u32), BTreeMap<String, PublishMode>>);
 
@@ -22,8 +22,8 @@ pub(crate) struct Conflict<'a> {
 }
 
 impl PublishedPorts {
-    /// The service that keeps `service_id` from publishing this port. Ports on the nodes of tasks
-    /// do not exclude each other, as the scheduler looks for nodes where they are free.
+    /// Returns the service that prevents `service_id` from publishing this port. Host-mode ports
+    /// don't conflict with each other, because the scheduler looks for nodes where they are free.
     pub(crate) fn conflict(&self, service_id: &str, port: &PortConfig) -> Option<Conflict<'_>> {
         let publishers = self.0.get(&(port.protocol, port.published_port))?;
         let is_ingress = port.publish_mode() == PublishMode::Ingress;
@@ -37,7 +37,7 @@ impl PublishedPorts {
             })
     }
 
-    /// A port that nobody publishes, other than those in `taken`.
+    /// Returns a port that no service publishes and that isn't in `taken`.
     pub(crate) fn free(&self, protocol: Protocol, taken: &[PortConfig]) -> Option<u32> {
         let is_taken = |port: u32| {
             let mut others = taken.iter();
@@ -48,7 +48,7 @@ impl PublishedPorts {
             .find(|port| !self.0.contains_key(&(protocol as i32, *port)) && !is_taken(*port))
     }
 
-    /// Replaces the ports of a service.
+    /// Replaces a service's ports.
     pub(crate) fn shift(&mut self, service_id: &str, from: &[PortConfig], to: &[PortConfig]) {
         for port in fixed(from) {
             let place = (port.protocol, port.published_port);
@@ -68,7 +68,7 @@ impl PublishedPorts {
     }
 }
 
-/// Ports that are known; nodes choose the others.
+/// Returns the ports that have a published port number. Nodes choose the others.
 fn fixed(ports: &[PortConfig]) -> impl Iterator<Item = &PortConfig> {
     ports.iter().filter(|port| port.published_port != 0)
 }

@@ -1,4 +1,4 @@
-//! The subnets of a network, and which of their addresses can be given.
+//! A network's subnets and their allocatable addresses.
 
 use std::net::Ipv4Addr;
 
@@ -6,7 +6,7 @@ use ipnet::Ipv4Net;
 
 use crate::objects::{IpamConfig, Network, Summary};
 
-/// A subnet with its gateway and the addresses for tasks, nodes and virtual IPs.
+/// A subnet with its gateway and its address range for tasks, nodes, and virtual IPs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Subnet {
     pub(crate) net: Ipv4Net,
@@ -16,7 +16,7 @@ pub struct Subnet {
 }
 
 impl Subnet {
-    /// `None` if the config is not complete, or leaves no address to give.
+    /// Returns `None` if the config is incomplete or has no allocatable address.
     pub(crate) fn of(config: &IpamConfig) -> Option<Subnet> {
         let net: Ipv4Net = config.subnet.parse().ok()?;
         let gateway: Ipv4Addr = config.gateway.parse().ok()?;
@@ -35,7 +35,7 @@ impl Subnet {
         (first <= last && subnet.capacity() > 0).then_some(subnet)
     }
 
-    /// Number of addresses that can be given.
+    /// Returns the number of allocatable addresses.
     pub(crate) fn capacity(&self) -> u32 {
         self.last - self.first + 1 - u32::from(self.covers(self.gateway))
     }
@@ -52,7 +52,7 @@ impl Subnet {
         self.covers(address) && address != self.gateway
     }
 
-    /// The address with the subnet's prefix length, as engines expect it.
+    /// Formats the address with the subnet's prefix length, as engines expect.
     pub(crate) fn with_prefix(&self, address: u32) -> String {
         format!("{}/{}", Ipv4Addr::from_bits(address), self.net.prefix_len())
     }
@@ -70,14 +70,14 @@ impl Summary for Network {
     }
 }
 
-/// The subnets of a network in their order.
+/// Returns a network's subnets in order.
 pub(crate) fn subnets(network: &Network) -> impl Iterator<Item = Subnet> {
     let configs = network.ipam.iter().flat_map(|ipam| &ipam.configs);
     configs.filter_map(Subnet::of)
 }
 
-/// The address in the form `10.0.1.9/24`. An address outside all subnets gets the length 32, which
-/// no engine accepts.
+/// Formats an address as `10.0.1.9/24`. An address outside all subnets gets the prefix length 32,
+/// which no engine accepts.
 pub(crate) fn with_prefix(subnets: &[Subnet], address: u32) -> String {
     let host = Ipv4Addr::from_bits(address);
     match subnets.iter().find(|subnet| subnet.net.contains(&host)) {
@@ -86,7 +86,7 @@ pub(crate) fn with_prefix(subnets: &[Subnet], address: u32) -> String {
     }
 }
 
-/// The address of `10.0.1.9/24` or `10.0.1.9`.
+/// Parses the address from `10.0.1.9/24` or `10.0.1.9`.
 pub(crate) fn without_prefix(text: &str) -> Option<u32> {
     let address = text.split_once('/').map_or(text, |(address, _)| address);
     address.parse().ok().map(Ipv4Addr::to_bits)

@@ -1,8 +1,8 @@
-//! Records of all requested certificates, kept until some time after their end and indexed by
-//! serial, by node, and by the time when they may be deleted.
+//! Records of all requested certificates, kept for some time after they expire. They are indexed by
+//! serial number, by node, and by the time when they can be deleted.
 //!
-//! A cluster has many, because every node keeps renewing, so records in memory are small:
-//! [`Record`] is the form in memory, `CertificateRecord` the one in snapshots.
+//! Every node renews regularly, so a cluster has many records. [`Record`] is the compact in-memory
+//! form, and `CertificateRecord` is the form in snapshots.
 
 mod record;
 
@@ -16,26 +16,25 @@ pub use record::{Record, Revoked, Standing, serial_of};
 
 use crate::objects::{Certificate, CertificateOrigin, NodeRole, RequestSource};
 
-/// Grace period for a node's older certificates after its first session with a newer one, in which
-/// its other connections move over.
+/// How long a node's older certificates stay valid after its first session with a newer one, so
+/// that its other connections can switch over.
 pub const SUPERSEDED_GRACE_SECS: i64 = 60;
-/// Time for which an expired certificate stays on record, so that a leader whose clock was ahead
-/// deletes nothing too early. swarmkit keeps the bans of removed nodes for the same extra time.
+/// How long the record of an expired certificate is kept, so that a leader whose clock is ahead
+/// doesn't delete it too early. swarmkit keeps bans of removed nodes for the same extra time.
 pub(crate) const RETENTION_SECS: i64 = 7 * 24 * 60 * 60;
-/// Most records that one command deletes, so that no command takes long.
+/// Maximum number of records that one command deletes, which keeps commands fast.
 const MAX_DELETED_AT_ONCE: usize = 256;
 
-/// A certificate's serial number in the form that records are indexed by: big-endian, padded.
+/// A certificate's serial number as an index key, big-endian and zero-padded.
 pub type SerialKey = [u8; SERIAL_BYTES];
 
-/// The certificate records of a state.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Certificates {
     by_serial: BTreeMap<SerialKey, Arc<Record>>,
-    /// In the order of their requests.
+    /// Each node's serial numbers, in request order.
     by_node: BTreeMap<Arc<str>, Box<[SerialKey]>>,
     by_end: BTreeSet<(i64, SerialKey)>,
-    /// Values that many records share.
+    /// Interned values that many records share.
     issuers: BTreeSet<Arc<[u8]>>,
     tokens: BTreeSet<Arc<str>>,
 }
@@ -45,24 +44,24 @@ impl Certificates {
         self.by_serial.get(serial)
     }
 
-    /// All records, by serial.
+    /// Returns all records, ordered by serial number.
     pub(crate) fn iter(&self) -> impl Iterator<Item = &Arc<Record>> {
         self.by_serial.values()
     }
 
-    /// All records, grouped by node, in the order of their requests.
+    /// Returns all records, grouped by node and in request order.
     pub(crate) fn by_nodes(&self) -> impl Iterator<Item = &Arc<Record>> {
         let serials = self.by_node.values().flatten();
         serials.filter_map(|serial| self.by_serial.get(serial))
     }
 
-    /// The records of a node, in the order of their requests.
+    /// Returns a node's records in request order.
     pub(crate) fn of_node(&self, node_id: &str) -> impl DoubleEndedIterator<Item = &Arc<Record>> {
         let serials = self.by_node.get(node_id).into_iter().flatten();
         serials.filter_map(|serial| self.by_serial.get(serial))
     }
 
-    /// The node's newest certificate that was issued.
+    /// Returns the node's most recently issued certificate.
     pub(crate) fn newest_of(&self, node_id: &str) -> Option<&Arc<Record>> {
         self.of_node(node_id).rfind(|record| record.is_issued())
     }
@@ -88,7 +87,6 @@ impl Certificates {
         record
     }
 
-    /// Deletes a record.
     pub(crate) fn remove(&mut self, serial: &SerialKey) {
         let Some(record) = self.by_serial.remove(serial) else {
             return;
@@ -114,8 +112,7 @@ impl Certificates {
         }
     }
 
-    /// Deletes records whose retention is over at `now`, except those for which `keep` returns
-    /// true.
+    /// Deletes records whose retention period has passed at `now`, unless `keep` returns true.
     pub(crate) fn forget_ended(&mut self, now: i64, keep: impl Fn(&Record) -> bool) {
         let ended: Vec<_> = self
             .by_end
@@ -130,9 +127,9 @@ impl Certificates {
         }
     }
 
-    /// The time since which there has always been a manager with a valid certificate, if that is
-    /// recent: before it, all managers were off. Without such an outage, the validity periods of
-    /// certificates overlap.
+    /// Returns the start of the current unbroken period in which some manager had a valid
+    /// certificate, if that start is recent. Validity periods normally overlap, so a break means
+    /// that all managers were offline.
     pub(crate) fn managed_since(&self, now: i64) -> Option<i64> {
         let is_managers = |record: &&Arc<Record>| record.role == NodeRole::Manager;
         let mut lives: Vec<_> = self
@@ -147,12 +144,11 @@ impl Certificates {
                 false => since,
             }
         });
-        // Some of the older records are deleted already, so an older time means nothing.
+        // Some older records have already been deleted, so an earlier time would be meaningless.
         (now.saturating_sub(since) <= RETENTION_SECS).then_some(since)
     }
 
-    /// Adds a serial to a node's list, and returns the copy of the node's id that its records
-    /// share.
+    /// Adds a serial number to a node's list, and returns the node ID that its records share.
     fn add_serial(&mut self, node_id: &Arc<str>, serial: &SerialKey) -> Arc<str> {
         let Some((interned, serials)) = self.by_node.remove_entry(node_id) else {
             self.by_node
@@ -168,7 +164,7 @@ impl Certificates {
     }
 }
 
-/// The copy of a value that all records share.
+/// Returns the shared copy of a value, adding it if it is new.
 fn interned<T: Ord + ?Sized>(known: &mut BTreeSet<Arc<T>>, value: Arc<T>) -> Arc<T> {
     if let Some(known) = known.get(&value) {
         return Arc::clone(known);
@@ -185,7 +181,8 @@ fn release<T: Ord + ?Sized>(known: &mut BTreeSet<Arc<T>>, value: &Arc<T>) {
     }
 }
 
-/// The record of a new request. Issuer and validity follow when the certificate is stored.
+/// Creates the record for a new request. Issuer and validity are set once the certificate is
+/// stored.
 pub(crate) fn requested(
     node_id: &str,
     certificate: &Certificate,
@@ -247,10 +244,10 @@ mod tests {
         let back = [(0, 90), (60, 150), (300, 390), (302, 392)];
         assert_eq!(since(&back, 307), Some(300 * DAY));
         assert_eq!(since(&back, 308), None);
-        // Renewed at the last moment; older records are deleted in time.
+        // Renewing at the last moment isn't an outage, even once the older records are deleted.
         assert_eq!(since(&[(0, 90), (90, 180)], 91), None);
         assert_eq!(since(&[(90, 180)], 98), None);
-        // Issued by a manager whose clock was ahead.
+        // This certificate was issued by a manager whose clock was ahead.
         assert_eq!(since(&[(0, 90), (900, 990)], 80), None);
     }
 }

@@ -1,4 +1,4 @@
-//! The record of one certificate.
+//! The record of a single certificate.
 
 use std::{net::IpAddr, sync::Arc};
 
@@ -11,74 +11,73 @@ use crate::{
     state::certificates::{RETENTION_SECS, SUPERSEDED_GRACE_SECS, SerialKey},
 };
 
-/// Bytes of a serial (RFC 5280 §4.1.2.2).
+/// Maximum length of a serial number (RFC 5280 §4.1.2.2).
 pub(super) const SERIAL_BYTES: usize = 20;
-/// Bytes of a SHA-256 digest.
+/// Length of a SHA-256 digest.
 const DIGEST_BYTES: usize = 32;
 
-/// A certificate on record, as it is held in memory. Times are in seconds since the Unix
-/// epoch, 0 for none.
+/// The in-memory record of a certificate. Times are in seconds since the Unix epoch, or 0 if unset.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Record {
     /// The serial number, which was chosen when the certificate was requested.
     pub serial: SerialKey,
-    /// The node that it belongs to.
+    /// ID of the node that the certificate belongs to.
     pub node_id: Arc<str>,
-    /// The role that it certifies.
+    /// The role in the certificate.
     pub role: NodeRole,
     /// The reason for the request.
     pub origin: CertificateOrigin,
     /// The address that the request came from.
     pub address: Option<IpAddr>,
-    /// The token that a join was admitted by: `worker`, `manager`, or the id of a limited one.
+    /// The token that the node joined with: `worker`, `manager`, or the ID of a limited token.
     pub token: Option<Arc<str>>,
     /// SHA-256 of the SubjectPublicKeyInfo.
     pub public_key: [u8; DIGEST_BYTES],
-    /// The time of the request.
+    /// When the certificate was requested.
     pub requested_at: i64,
-    /// SHA-256 of its issuer's SubjectPublicKeyInfo; `None` until it is issued, and for
-    /// certificates that are older than these records.
+    /// SHA-256 of the issuer's SubjectPublicKeyInfo. `None` until the certificate is issued, and
+    /// for certificates that predate these records.
     pub issuer: Option<Arc<[u8]>>,
-    /// Start of validity.
+    /// Start of the validity period.
     pub not_before: i64,
-    /// End of validity; 0 while it is not issued.
+    /// End of the validity period, or 0 if the certificate hasn't been issued.
     pub not_after: i64,
-    /// The time of the first session with it.
+    /// When the node first opened a session with this certificate.
     pub used_at: i64,
-    /// The time of the node's first session with a later one.
+    /// When the node first opened a session with a newer certificate.
     pub superseded_at: i64,
     /// The revocation, if there was one.
     pub revoked: Option<Box<Revoked>>,
 }
 
-/// The revocation of a certificate.
+/// Details of a certificate's revocation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Revoked {
-    /// The time, in seconds since the Unix epoch.
+    /// Time of the revocation, in seconds since the Unix epoch.
     pub at: i64,
-    /// The author: `uid 0`, `node …`, or a part of the manager.
+    /// The actor that revoked the certificate: `uid 0`, `node …`, or a manager component.
     pub by: String,
-    /// The reason that the author gave.
+    /// The reason given for the revocation.
     pub reason: String,
 }
 
-/// The state of a certificate.
+/// The status of a certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Standing {
-    /// It was requested and is not signed yet.
+    /// The certificate was requested but hasn't been signed yet.
     Requested,
-    /// It is accepted.
+    /// The certificate is accepted.
     Valid,
-    /// The node uses a newer one, and the grace period is over.
+    /// The node uses a newer certificate, and the grace period has passed.
     Superseded,
-    /// It was revoked.
+    /// The certificate was revoked.
     Revoked,
-    /// It has expired.
+    /// The certificate has expired.
     Expired,
 }
 
 impl Standing {
-    /// The state in one word.
+    /// Returns the status as a single word.
     pub fn as_str(self) -> &'static str {
         match self {
             Standing::Requested => "requested",
@@ -90,7 +89,7 @@ impl Standing {
     }
 }
 
-/// A serial in the form that records are indexed by; `None` if the bytes are not a serial.
+/// Converts a serial number to an index key. Returns `None` if it is not a valid serial number.
 pub fn serial_of(bytes: &[u8]) -> Option<SerialKey> {
     let significant = &bytes[bytes.iter().position(|byte| *byte != 0)?..];
     let padding = SERIAL_BYTES.checked_sub(significant.len())?;
@@ -100,7 +99,7 @@ pub fn serial_of(bytes: &[u8]) -> Option<SerialKey> {
 }
 
 impl Record {
-    /// The record of the certificate in a node's object.
+    /// Creates a record from the certificate in a node object.
     pub(crate) fn of_certificate(node_id: &str, certificate: &Certificate) -> Option<Record> {
         Some(Record {
             serial: serial_of(&certificate.serial)?,
@@ -120,12 +119,12 @@ impl Record {
         })
     }
 
-    /// Returns true if it was signed.
+    /// Returns true if the certificate has been signed.
     pub fn is_issued(&self) -> bool {
         self.not_after != 0
     }
 
-    /// Its state at `now`.
+    /// Returns the certificate's status at `now`.
     pub fn standing(&self, now: i64) -> Standing {
         if self.revoked.is_some() {
             Standing::Revoked
@@ -140,7 +139,7 @@ impl Record {
         }
     }
 
-    /// The time from which it is refused because a newer one is in use; `None` if none is.
+    /// Returns when the certificate stops being accepted because a newer one is in use, if any is.
     pub fn superseded_from(&self) -> Option<i64> {
         (self.superseded_at != 0).then(|| self.superseded_at + SUPERSEDED_GRACE_SECS)
     }
@@ -149,14 +148,14 @@ impl Record {
         self.superseded_from().is_some_and(|from| from <= now)
     }
 
-    /// The time when the record may be deleted. The record of a request that was never signed is
-    /// deleted with its node or by the next request.
+    /// Returns when the record can be deleted. The record of a request that was never signed is
+    /// instead deleted with its node or by the node's next request.
     pub(crate) fn forgotten_at(&self) -> Option<i64> {
         self.is_issued()
             .then(|| self.not_after.saturating_add(RETENTION_SECS))
     }
 
-    /// The form that snapshots contain.
+    /// Converts the record to its snapshot form.
     pub(crate) fn to_object(&self) -> CertificateRecord {
         let address = self.address.map(|address| address.to_string());
         let token = self.token.as_deref().map(str::to_owned);
@@ -185,7 +184,7 @@ impl Record {
         }
     }
 
-    /// The record from a snapshot; `None` if it lacks serial or node.
+    /// Converts a record from a snapshot. Returns `None` if it has no serial number or node ID.
     pub(crate) fn of_object(object: CertificateRecord) -> Option<Record> {
         if object.node_id.is_empty() {
             return None;
@@ -216,7 +215,7 @@ impl Record {
     }
 }
 
-/// All zeros if the bytes are not a digest.
+/// Returns all zeros if `bytes` has the wrong length.
 fn digest(bytes: &[u8]) -> [u8; DIGEST_BYTES] {
     bytes.try_into().unwrap_or_default()
 }

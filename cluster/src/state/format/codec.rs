@@ -1,7 +1,7 @@
-//! The encoding of commands: one by one, and as batches that become one log entry.
+//! Encodes commands, both individually and in batches that each become one log entry.
 //!
-//! The bytes go only to the sealer or into an mTLS stream. Buffers are allocated once at their
-//! final size and wiped when dropped.
+//! The bytes are only ever sealed or sent over mTLS. Buffers are allocated once, at their final
+//! size, and wiped on drop.
 
 use std::ops::Range;
 
@@ -15,16 +15,16 @@ use crate::{
 
 /// The newest command format that this binary writes and reads.
 pub const COMMAND_FORMAT: u32 = 1;
-/// Largest command, in bytes: swarmkit's limit of one transaction, 1.5 MiB.
+/// Maximum command size in bytes. This is swarmkit's transaction limit of 1.5 MiB.
 pub const MAX_COMMAND_BYTES: usize = 1_572_864;
-/// No command is added to a batch that has this many bytes; a larger one is a
-/// batch of its own (256 KiB keeps a fan-out of entries within the message limit).
+/// Maximum batch size in bytes. A larger command gets a batch of its own. 256 KiB keeps the entries
+/// that are sent to followers within the message size limit.
 pub const MAX_BATCH_BYTES: usize = 256 * 1024;
 /// The newest batch format that this binary writes and reads.
 const BATCH_FORMAT: u8 = 1;
-/// Bytes of a batch before its first command: the format.
+/// Size of the batch header, which holds the format.
 const BATCH_HEADER_BYTES: usize = 1;
-/// Bytes before each command of a batch: its length, little-endian.
+/// Size of the little-endian length that precedes each command in a batch.
 const LENGTH_BYTES: usize = 4;
 
 /// An error while encoding or decoding commands.
@@ -32,35 +32,36 @@ const LENGTH_BYTES: usize = 4;
 #[non_exhaustive]
 pub enum CodecError {
     /// The command is too large.
-    #[error("the command has {bytes} bytes, at most {limit} are allowed")]
+    #[error("the command is {bytes} bytes, which exceeds the limit of {limit} bytes")]
     TooLarge {
-        /// Its size.
+        /// The command's size in bytes.
         bytes: usize,
-        /// The limit.
+        /// The limit in bytes.
         limit: usize,
     },
-    /// The bytes do not have the expected form.
+    /// The bytes can't be decoded.
     #[error("malformed {what}")]
     Malformed {
-        /// `command`, `batch of commands`, `snapshot`.
+        /// `command`, `batch of commands`, or `snapshot`.
         what: &'static str,
     },
-    /// A newer binary wrote it.
+    /// The data was written by a newer binary.
     #[error(
-        "{what} has format {found}, this binary reads up to {supported}; start a newer version of it"
+        "{what} uses format {found}, but this binary supports only up to format {supported}; \
+         upgrade waxseal"
     )]
     TooNew {
-        /// `command`, `batch of commands`, `snapshot`.
+        /// `the command` or `the batch of commands`.
         what: &'static str,
-        /// The format found.
+        /// The data's format.
         found: u32,
-        /// The newest format that this binary reads.
+        /// The newest format that this binary can read.
         supported: u32,
     },
 }
 
 impl Command {
-    /// A command in the current format.
+    /// Creates a command in the current format.
     pub fn new(actor: Actor, time: Timestamp, op: Op) -> Command {
         Command {
             format: COMMAND_FORMAT,
@@ -71,20 +72,20 @@ impl Command {
     }
 }
 
-/// A command as bytes, at most [`MAX_COMMAND_BYTES`].
+/// Encodes a command.
 ///
 /// # Errors
-/// [`CodecError::TooLarge`].
+/// Returns [`CodecError::TooLarge`] if the encoding exceeds [`MAX_COMMAND_BYTES`].
 pub fn encode_command(command: &Command) -> Result<Wiped, CodecError> {
     check_size(command.encoded_len())?;
     Ok(Wiped::new(command.encode_to_vec()))
 }
 
-/// The command in these bytes.
+/// Decodes a command.
 ///
 /// # Errors
-/// [`CodecError::TooLarge`], [`CodecError::Malformed`], and
-/// [`CodecError::TooNew`] also for an operation that this binary does not know.
+/// Returns [`CodecError::TooLarge`] or [`CodecError::Malformed`] for bad input, and
+/// [`CodecError::TooNew`] for a newer format or an unknown operation.
 pub fn decode_command(bytes: &[u8]) -> Result<Command, CodecError> {
     check_size(bytes.len())?;
     let command = Command::decode(bytes).map_err(|_| CodecError::Malformed { what: "command" })?;
@@ -96,30 +97,30 @@ pub fn decode_command(bytes: &[u8]) -> Result<Command, CodecError> {
     match command.format {
         0 => Err(CodecError::Malformed { what: "command" }),
         found if found > COMMAND_FORMAT => Err(too_new(found)),
-        // The field of an unknown operation is dropped while decoding.
+        // Decoding drops the field of an unknown operation.
         _ if command.op.is_none() => Err(too_new(COMMAND_FORMAT + 1)),
         _ => Ok(command),
     }
 }
 
-/// Returns true if a command of this size fits into a batch that has `batch_bytes` already. An
-/// empty batch takes any command.
+/// Returns true if a command of this size fits in a batch that already holds `batch_bytes`. An
+/// empty batch accepts any command.
 pub fn batch_takes(batch_bytes: usize, command_bytes: usize) -> bool {
     batch_bytes == 0 || batch_bytes.saturating_add(command_bytes) <= MAX_BATCH_BYTES
 }
 
 /// Joins encoded commands into one batch:
 ///
-/// | offset | length | meaning |
+/// | Offset | Length | Meaning |
 /// |---|---|---|
-/// | 0 | 1 | format, 1 |
-/// | 1 | 4 | length *n* of the first command, little-endian |
-/// | 5 | *n* | the first command, as [`encode_command`] makes it |
-/// | … | | the others likewise |
+/// | 0 | 1 | Format (1) |
+/// | 1 | 4 | Length *n* of the first command, little-endian |
+/// | 5 | *n* | The first command, as encoded by [`encode_command`] |
+/// | … | | Each remaining command, in the same layout |
 ///
 /// # Errors
-/// [`CodecError::TooLarge`] if a command is too large; [`CodecError::Malformed`] if there are no
-/// commands.
+/// Returns [`CodecError::TooLarge`] if a command is too large, or [`CodecError::Malformed`] if
+/// there are no commands.
 pub fn encode_batch<C: AsRef<[u8]>>(commands: &[C]) -> Result<Wiped, CodecError> {
     if commands.is_empty() {
         return Err(MALFORMED_BATCH);
@@ -140,11 +141,11 @@ pub fn encode_batch<C: AsRef<[u8]>>(commands: &[C]) -> Result<Wiped, CodecError>
     Ok(batch)
 }
 
-/// The commands of a batch, in order. All lengths are checked before the first command is decoded,
-/// and no allocation depends on a length that the bytes claim.
+/// Decodes the commands in a batch, in order. All lengths are checked before the first command is
+/// decoded, and no allocation depends on a length read from the input.
 ///
 /// # Errors
-/// [`CodecError`] if the lengths do not fit the bytes. Each command has a result of its own.
+/// Returns a [`CodecError`] if the lengths don't match the input. Each command has its own result.
 pub fn decode_batch(
     bytes: &[u8],
 ) -> Result<impl ExactSizeIterator<Item = Result<Command, CodecError>>, CodecError> {
@@ -237,7 +238,8 @@ mod tests {
         let mut unknown = command(1, create_secret("id", "a", b"x"));
         unknown.op = None;
         let mut bytes = unknown.encode_to_vec();
-        // Field 1000, length-delimited, empty: an operation that does not exist yet.
+        // Append an empty, length-delimited field 1000, which is an operation that doesn't exist
+        // yet.
         bytes.extend_from_slice(&[0xc2, 0x3e, 0x00]);
         assert!(matches!(
             decode_command(&bytes),

@@ -1,8 +1,8 @@
-//! Snapshots: the whole state as one message.
+//! Snapshots, which hold the entire state in one message.
 //!
-//! Nowhere else do many payloads leave the vault at once, so a snapshot can be written in pieces of
-//! which only one is open at a time. Each piece is a `StateSnapshot` message too, and decoding the
-//! pieces one after the other, or joined, gives the same state.
+//! This is the only place where many payloads leave the vault together, so a snapshot can be
+//! written in pieces, with only one piece in plaintext at a time. Each piece is itself a
+//! `StateSnapshot` message. Decoding the pieces one by one or concatenated gives the same state.
 
 use std::{iter, sync::Arc};
 
@@ -31,11 +31,11 @@ use crate::{
 
 /// The newest snapshot format that this binary writes and reads.
 pub const SNAPSHOT_FORMAT: u32 = 1;
-/// A piece of a snapshot ends after the object that brings it to this size, in bytes.
+/// Target size of a snapshot piece in bytes. A piece ends with the object that reaches this size.
 const PIECE_BYTES: usize = 256 * 1024;
 
-/// The objects of a state at one moment, without the indices. It is quick to make, because objects
-/// and sealed payloads are shared, and a snapshot is written from it while further commands are
+/// A point-in-time copy of the state's objects, without the indexes. It is cheap to create because
+/// objects and sealed payloads are shared. A snapshot is written from it while further commands are
 /// applied.
 pub struct FrozenState {
     vault: Arc<dyn Vault>,
@@ -52,15 +52,15 @@ pub struct FrozenState {
     bans: Vec<Ban>,
     certificates: Vec<Arc<Record>>,
     join_tokens: Vec<Arc<LimitedToken>>,
-    /// Each with the address that was given last.
+    /// Each network includes its most recently allocated address.
     networks: Vec<Network>,
     network_cursors: NetworkCursors,
     credentials: SealedCredentials,
 }
 
 impl FrozenState {
-    /// The encoded state in pieces, which joined are the encoding of [`State::snapshot`]. Payloads
-    /// of only one piece are open at a time.
+    /// Returns the encoded state in pieces, with only one piece's payloads in plaintext at a time.
+    /// Concatenated, the pieces are the encoding of [`State::snapshot`].
     pub fn pieces(&self) -> impl Iterator<Item = Wiped> {
         let objects = iter::once_with(|| encode(&self.head()))
             .chain(parts(&self.nodes, |p, node| {
@@ -123,7 +123,7 @@ impl FrozenState {
         whole
     }
 
-    /// Absent while no network was ever created, as in snapshots of earlier releases.
+    /// Returns `None` if no network was ever created, to match snapshots from earlier releases.
     fn cursors(&self) -> Option<NetworkCursors> {
         (self.network_cursors != NetworkCursors::default()).then_some(self.network_cursors)
     }
@@ -136,7 +136,7 @@ impl FrozenState {
         head
     }
 
-    /// A service with the credentials that its specs hold.
+    /// Returns a copy of a service with plaintext credentials in its specs.
     fn opened_service(&self, service: &Service) -> Service {
         let mut service = service.clone();
         for spec in [&mut service.spec, &mut service.previous_spec] {
@@ -146,14 +146,14 @@ impl FrozenState {
         service
     }
 
-    /// A task with the credentials that it holds.
+    /// Returns a copy of a task with plaintext credentials.
     fn opened_task(&self, task: &Task) -> Task {
         let mut task = task.clone();
         self.credentials.open_in(&*self.vault, task.spec.as_mut());
         task
     }
 
-    /// A secret with its payload.
+    /// Returns a copy of a secret with its plaintext payload.
     fn opened(&self, stored: &StoredSecret) -> Secret {
         let mut secret = (*stored.object).clone();
         let mut payload = self.vault.open(&stored.data.sealed);
@@ -165,7 +165,7 @@ impl FrozenState {
 }
 
 impl State {
-    /// The objects as they are now.
+    /// Returns a point-in-time copy of the objects.
     pub fn freeze(&self) -> FrozenState {
         FrozenState {
             vault: Arc::clone(&self.vault),
@@ -199,17 +199,17 @@ impl State {
         }
     }
 
-    /// The whole state, payloads opened, for the sealed snapshot file only.
-    /// Wiped when dropped. [`FrozenState::pieces`] needs less memory.
+    /// Returns the entire state with plaintext payloads, to be written only to the sealed snapshot
+    /// file. It is wiped on drop. [`FrozenState::pieces`] uses less memory.
     pub fn snapshot(&self) -> StateSnapshot {
         self.freeze().whole()
     }
 
-    /// The state that [`State::snapshot`] was taken of.
+    /// Rebuilds the state from the result of [`State::snapshot`].
     ///
     /// # Errors
-    /// [`Refusal::TooNew`] for a newer format; [`Refusal::Invalid`] if objects lack
-    /// ids or specs, or share an id or name.
+    /// Returns [`Refusal::TooNew`] for a newer format, or [`Refusal::Invalid`] if objects lack IDs
+    /// or specs, or share an ID or name.
     pub fn restore(mut snapshot: StateSnapshot, vault: Arc<dyn Vault>) -> Result<State, Refusal> {
         let mut restorer = Restorer::new(vault);
         restorer.take(&mut snapshot)?;
@@ -224,7 +224,7 @@ pub struct Restorer {
 }
 
 impl Restorer {
-    /// A restorer without any pieces yet.
+    /// Creates an empty restorer.
     pub fn new(vault: Arc<dyn Vault>) -> Restorer {
         Restorer {
             state: State::new(vault),
@@ -232,11 +232,11 @@ impl Restorer {
         }
     }
 
-    /// Adds the next piece, as [`FrozenState::pieces`] made it (or several, joined).
+    /// Adds the next piece from [`FrozenState::pieces`], or several concatenated pieces.
     ///
     /// # Errors
-    /// [`Refusal`] as for [`State::restore`]; [`Refusal::Invalid`] also for bytes that are not a
-    /// snapshot. After an error the restorer cannot be used any further.
+    /// Returns the same [`Refusal`] as [`State::restore`], or [`Refusal::Invalid`] if the bytes are
+    /// not a snapshot. The restorer must not be used after an error.
     pub fn add(&mut self, piece: &[u8]) -> Result<(), Refusal> {
         let mut piece = StateSnapshot::decode(piece).map_err(|_| {
             Refusal::invalid(CodecError::Malformed { what: "snapshot" }.to_string())
@@ -244,10 +244,10 @@ impl Restorer {
         self.take(&mut piece)
     }
 
-    /// The whole state.
+    /// Returns the restored state.
     ///
     /// # Errors
-    /// [`Refusal::Invalid`] if no piece contained the format.
+    /// Returns [`Refusal::Invalid`] if none of the pieces contained the format.
     pub fn finish(self) -> Result<State, Refusal> {
         match self.format {
             0 => Err(malformed("format")),
@@ -265,7 +265,7 @@ impl Restorer {
         if piece.format != 0 {
             self.format = piece.format;
         }
-        // A cut between fields can separate the version from the format.
+        // The version and the format can end up in different pieces.
         if piece.version != 0 {
             self.state.version = piece.version;
         }
@@ -294,7 +294,8 @@ impl Restorer {
             checked_id(&token.id, taken, "join token")?;
             self.state.set_join_token(token);
         }
-        // After the objects that have addresses, which would move the cursors.
+        // Networks come after the objects that hold addresses, which would otherwise move the
+        // cursors.
         for mut network in std::mem::take(&mut piece.networks) {
             let taken = self.state.networks.contains_key(&network.id);
             let id = checked_id(&network.id, taken, "network")?;
@@ -386,7 +387,7 @@ fn parts<T>(
     })
 }
 
-/// Encodes into a buffer of the final size: a growing buffer would leave copies of payloads behind.
+/// Encodes into an exactly sized buffer, because growing it would leave copies of payloads behind.
 fn encode(piece: &StateSnapshot) -> Wiped {
     Wiped::new(piece.encode_to_vec())
 }
@@ -493,7 +494,7 @@ mod tests {
         );
     }
 
-    /// A reader cuts where a chunk of the file ends.
+    /// A reader splits the snapshot wherever a chunk of the file ends.
     #[test]
     fn pieces_may_be_cut_between_any_fields() {
         let state = with_running_service();

@@ -1,4 +1,4 @@
-//! `Debug` without contents, for objects that hold keys, payloads or environment variables.
+//! Redacted `Debug` output for objects that hold keys, payloads, or environment variables.
 
 use std::fmt;
 
@@ -47,7 +47,7 @@ impl fmt::Debug for objects::ContainerSpec {
 }
 
 impl Op {
-    /// The operation's name, as in the schema.
+    /// Returns the operation's name as it appears in the schema.
     pub fn kind(&self) -> &'static str {
         op_kind(self)
     }
@@ -61,7 +61,7 @@ impl fmt::Debug for Op {
     }
 }
 
-/// Shows kind and size only, because openraft logs every command.
+/// Shows only the kind and size, because openraft logs every command.
 impl fmt::Display for objects::Command {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let kind = self.op.as_ref().map_or("unknown", Op::kind);
@@ -90,7 +90,7 @@ mod tests {
     };
 
     const MARKER: &str = "hunter2";
-    /// The marker as a derived `Debug` would show it.
+    /// The marker as a derived `Debug` would print it.
     const MARKER_BYTES: &str = "104, 117, 110, 116, 101, 114, 50";
 
     fn assert_hidden(what: &str, shown: &[String]) {

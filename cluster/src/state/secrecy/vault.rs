@@ -4,23 +4,25 @@ use zeroize::Zeroizing;
 
 /// Seals secret payloads in the state and opens them for sending.
 ///
-/// A manager's vault uses a key that exists only in this process, in a page that is neither dumped
-/// nor swapped, so a core file shows no payload.
+/// A manager's vault uses a key that exists only in this process, in a page that is excluded from
+/// core dumps and swap, so core files never reveal payloads.
 pub trait Vault: Send + Sync {
     /// Seals `plain`.
     fn seal(&self, plain: &[u8]) -> Vec<u8>;
-    /// Opens a payload that [`Vault::seal`] of the same process sealed.
+    /// Opens a payload that was sealed by [`Vault::seal`] in the same process.
     ///
     /// # Panics
-    /// If `sealed` was not made by this vault: the state holds only what it sealed.
+    /// Panics if `sealed` didn't come from this vault. The state holds only payloads that it
+    /// sealed.
     fn open(&self, sealed: &[u8]) -> Zeroizing<Vec<u8>>;
-    /// A warning for the operator if somebody can read the key, and how to prevent that.
+    /// Returns a warning for the operator, including the fix, if others may be able to read the
+    /// key.
     fn weakness(&self) -> Option<&'static str> {
         None
     }
 }
 
-/// Keeps payloads as they are; for tests and tools that hold no secrets.
+/// A vault that doesn't encrypt, for tests and for tools that hold no secrets.
 #[derive(Debug, Default)]
 pub struct PlainVault;
 

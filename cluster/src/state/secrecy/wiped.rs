@@ -1,4 +1,4 @@
-//! Bytes that are wiped when they are dropped.
+//! A byte buffer that is wiped on drop.
 
 use std::{
     fmt,
@@ -7,11 +7,11 @@ use std::{
 
 use zeroize::{ZeroizeOnDrop, optimization_barrier};
 
-/// A buffer for secrets, wiped when it is dropped.
+/// A buffer for secrets that is wiped on drop.
 ///
-/// Unlike `Zeroizing<Vec<u8>>` it is wiped as a block and not byte by byte: every write of a
-/// manager goes through several buffers of a whole batch. A buffer that grows leaves unwiped copies
-/// behind, so allocate it at its final size.
+/// Unlike `Zeroizing<Vec<u8>>`, it is wiped as a block rather than byte by byte. This matters
+/// because every write on a manager passes through several batch-sized buffers. Growing a buffer
+/// leaves unwiped copies behind, so allocate it at its final size.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Wiped(Vec<u8>);
 
@@ -57,7 +57,7 @@ impl Drop for Wiped {
 
 impl ZeroizeOnDrop for Wiped {}
 
-/// Overwrites a buffer with zeros up to its capacity, where truncated bytes remain.
+/// Zeroes a buffer up to its capacity, because truncated bytes remain beyond its length.
 pub(crate) fn wipe(bytes: &mut Vec<u8>) {
     let capacity = bytes.capacity();
     bytes.clear();

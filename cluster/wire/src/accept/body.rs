@@ -1,8 +1,8 @@
 //! Limits on request bodies.
 //!
-//! A unary call is read whole before the service sees it, so its bytes are counted here: against a
-//! small limit for callers without a certificate, against the node's budget for members. Members'
-//! streams have a limit for each message.
+//! A unary call is read in full before the service sees it, so its bytes are counted here. Callers
+//! without a certificate get a small fixed limit, and members draw on their node's budget.
+//! Streaming calls from members have a per-message limit instead.
 
 use std::{
     pin::Pin,
@@ -26,10 +26,10 @@ use crate::limits::{
     SERVER_MESSAGE_LIMIT, STREAMS_PER_MANAGER, STREAMS_PER_NODE,
 };
 
-/// Length of the prefix of each message in a gRPC body: one byte of flags, four of length.
+/// Length of the gRPC message prefix: a one-byte flag and a four-byte length.
 const MESSAGE_HEADER: usize = 5;
 
-/// Concurrent streams and bytes that one node's calls may use.
+/// The concurrent streams and bytes available to one node's calls.
 #[derive(Debug)]
 pub(super) struct Budget {
     streams: Arc<Semaphore>,
@@ -37,12 +37,11 @@ pub(super) struct Budget {
 }
 
 impl Budget {
-    /// The budget of a worker.
     pub(super) fn of_node() -> Budget {
         Budget::new(STREAMS_PER_NODE, REQUEST_BYTES_PER_NODE)
     }
 
-    /// The budget of a manager, which makes calls for the clients of its API.
+    /// Managers get a larger budget because they make calls for their API clients.
     pub(super) fn of_manager() -> Budget {
         Budget::new(STREAMS_PER_MANAGER, REQUEST_BYTES_PER_MANAGER)
     }
@@ -54,20 +53,18 @@ impl Budget {
         }
     }
 
-    /// Reserves a stream for as long as the call lasts.
+    /// Reserves a stream for the duration of a call.
     ///
     /// # Errors
-    /// `ResourceExhausted` if the node has too many calls open.
+    /// Returns `ResourceExhausted` if the node has too many open calls.
     pub(super) fn stream(&self) -> Result<OwnedSemaphorePermit, Status> {
         Arc::clone(&self.streams).try_acquire_owned().map_err(|_| {
-            Status::resource_exhausted(
-                "this node has too many calls open; wait until one has ended",
-            )
+            Status::resource_exhausted("this node has too many open calls; wait for one to finish")
         })
     }
 }
 
-/// Bytes of an unanswered call, returned to the node's budget on drop.
+/// The bytes held by a pending call. They return to the node's budget on drop.
 #[derive(Debug)]
 pub(super) struct HeldBytes {
     pool: Arc<Semaphore>,
@@ -85,7 +82,7 @@ impl HeldBytes {
     fn take(&self, bytes: usize) -> Result<(), Status> {
         let exhausted = || {
             Status::resource_exhausted(
-                "calls of this node hold too many bytes; wait until they are answered",
+                "this node's pending calls hold too much data; wait for them to finish",
             )
         };
         let count = u32::try_from(bytes).map_err(|_| exhausted())?;
@@ -102,15 +99,14 @@ impl Drop for HeldBytes {
     }
 }
 
-/// The limit of a body.
+/// The size limit that applies to a request body.
 #[derive(Debug)]
 pub(super) enum Bound {
-    /// A call without a certificate: the bytes that it may still send.
+    /// The remaining bytes for a call without a certificate.
     Anonymous(usize),
-    /// A member's unary call: the bytes that it may still send, which also count against the node's
-    /// budget.
+    /// The remaining bytes for a member's unary call, which also draws on the node's budget.
     Unary(usize, Arc<HeldBytes>),
-    /// A member's stream, with a limit for each message.
+    /// A member's streaming call, which has a per-message limit.
     Stream(Messages),
 }
 
@@ -123,7 +119,6 @@ impl Bound {
         Bound::Unary(MESSAGE_HEADER + SERVER_MESSAGE_LIMIT, held)
     }
 
-    /// Limits each message to `message_limit` bytes.
     pub(super) fn stream(message_limit: usize) -> Bound {
         Bound::Stream(Messages::of(message_limit))
     }
@@ -141,13 +136,13 @@ impl Bound {
 }
 
 fn shrink(left: &mut usize, bytes: usize) -> Result<(), Status> {
-    *left = left
-        .checked_sub(bytes)
-        .ok_or_else(|| Status::resource_exhausted("the request is larger than this call may be"))?;
+    *left = left.checked_sub(bytes).ok_or_else(|| {
+        Status::resource_exhausted("the request exceeds the size limit for this call")
+    })?;
     Ok(())
 }
 
-/// Position in the messages of a streamed body.
+/// Tracks message boundaries in a streamed body.
 #[derive(Debug)]
 pub(super) struct Messages {
     limit: usize,
@@ -167,7 +162,7 @@ impl Messages {
     }
 
     /// # Errors
-    /// `ResourceExhausted` as soon as a header announces too large a message.
+    /// Returns `ResourceExhausted` as soon as a header announces a message over the limit.
     fn follow(&mut self, mut data: &[u8]) -> Result<(), Status> {
         while !data.is_empty() {
             if self.message_left > 0 {
@@ -185,8 +180,8 @@ impl Messages {
                 let limit = self.limit;
                 if length > limit {
                     return Err(Status::resource_exhausted(format!(
-                        "a message of this stream has {length} bytes, and at most {limit} are \
-                         allowed"
+                        "a message in this stream is {length} bytes, which exceeds the limit of \
+                         {limit} bytes"
                     )));
                 }
                 self.message_left = length;
@@ -201,8 +196,8 @@ impl Messages {
 pub(super) struct Bounded<B> {
     body: B,
     bound: Bound,
-    /// Deadline for the whole body of a caller without a certificate, which otherwise occupies its
-    /// slot for nothing. Members' bytes and calls are counted per node instead.
+    /// Deadline for receiving the entire body from a caller without a certificate, which could
+    /// otherwise tie up its slot. Members are limited by their node's budget instead.
     deadline: Option<Pin<Box<Sleep>>>,
 }
 
@@ -226,7 +221,7 @@ impl<B> Bounded<B> {
         };
         deadline.as_mut().poll(cx).map(|()| {
             Status::deadline_exceeded(
-                "the request did not arrive completely within 5 s; send it again",
+                "the request was not fully received within 5 s; send it again",
             )
         })
     }
@@ -314,7 +309,7 @@ mod tests {
             }
             Ok(frames)
         };
-        // Frequent pieces do not extend the deadline.
+        // Sending frequent chunks doesn't extend the deadline.
         let expired = read(Bound::anonymous(), 5).await;
         assert_eq!(expired, Err(Code::DeadlineExceeded));
         assert_eq!(read(Bound::anonymous(), 3).await, Ok(4));
@@ -334,7 +329,7 @@ mod tests {
         }
         let mut next = Bound::unary(HeldBytes::of(&budget));
         assert_eq!(code(next.admit(&[0])), Some(Code::ResourceExhausted));
-        // An answered call returns its bytes.
+        // A completed call returns its bytes to the budget.
         calls.pop();
         next.admit(&message).unwrap();
         assert_eq!(code(next.admit(&[0; 6])), Some(Code::ResourceExhausted));

@@ -1,7 +1,7 @@
-//! Limits on connections of unidentified callers.
+//! Limits on connections from unauthenticated callers.
 //!
-//! Anybody who reaches the port can fill any fixed number of slots, so newcomers are not refused
-//! when all are taken: the address that holds most loses a connection.
+//! Anyone who can reach the port can fill a fixed number of slots. So when all slots are in use,
+//! the address with the most connections loses one, and the new caller gets its slot.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -21,11 +21,11 @@ use tracing::warn;
 
 use crate::limits::{ANONYMOUS_IDLE_AFTER, ANONYMOUS_IDLE_TIMEOUT};
 
-/// Least interval between warnings that all slots are taken.
+/// Minimum interval between warnings that all slots are in use.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Callers that count as one: an IPv4 address, or the /64 that an IPv6 host commonly
-/// has to itself.
+/// Addresses that are treated as one caller: a single IPv4 address, or an IPv6 /64, which often
+/// belongs to a single host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Group(IpAddr);
 
@@ -50,17 +50,16 @@ impl fmt::Display for Group {
     }
 }
 
-/// Bounds of a [`ConnectionLimit`].
+/// The settings of a [`ConnectionLimit`].
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Bounds {
-    /// Purpose of the slots, for the log.
+    /// What the slots are used for, for log messages.
     pub(super) what: &'static str,
-    /// Number of slots.
     pub(super) total: usize,
-    /// Slots of one address whose callers have been idle for longer than [`ANONYMOUS_IDLE_AFTER`].
+    /// Maximum slots per group for callers that have been idle for over [`ANONYMOUS_IDLE_AFTER`].
     pub(super) idle_per_group: usize,
-    /// Time that a caller must have been idle to be evicted for a newcomer whose address holds as
-    /// many slots as any other.
+    /// How long a caller must have been idle to be evicted for a new caller whose own address has
+    /// the most slots.
     pub(super) min_idle: Duration,
 }
 
@@ -77,7 +76,7 @@ pub(super) struct ConnectionLimit {
 struct State {
     next: u64,
     count: usize,
-    /// The callers of each group, oldest first; no group is empty.
+    /// Each group's callers, oldest first. Groups are never empty.
     groups: HashMap<Group, BTreeMap<u64, Entry>>,
     warned: Option<Instant>,
 }
@@ -85,7 +84,7 @@ struct State {
 #[derive(Debug)]
 struct Entry {
     calls: usize,
-    /// Start of the idle time, if there is no call.
+    /// When the caller became idle. Meaningful only if it has no calls.
     idle_since: Instant,
     closed: CancellationToken,
 }
@@ -102,11 +101,11 @@ pub(super) struct Slot {
     limit: Arc<ConnectionLimit>,
     group: Group,
     number: u64,
-    /// Cancelled when the caller is evicted.
+    /// Canceled when the caller is evicted.
     pub(super) closed: CancellationToken,
 }
 
-/// A running call; while there is one, its caller is not idle.
+/// A call in progress, which keeps its caller from being idle.
 #[derive(Debug)]
 pub(super) struct Call {
     slot: Arc<Slot>,
@@ -121,8 +120,8 @@ impl ConnectionLimit {
         })
     }
 
-    /// Waits for a slot for a caller from `address`: retries [`ConnectionLimit::try_acquire`] as
-    /// others are released. The number of waiting callers must be limited elsewhere.
+    /// Waits for a slot for a caller from `address`, retrying [`ConnectionLimit::try_acquire`] as
+    /// slots are released. The number of waiting callers must be limited elsewhere.
     pub(super) async fn acquire(self: &Arc<Self>, address: IpAddr) -> Arc<Slot> {
         loop {
             if let Some(slot) = self.try_acquire(address, Instant::now()) {
@@ -133,10 +132,10 @@ impl ConnectionLimit {
         }
     }
 
-    /// Takes a slot for a caller from `address`, and evicts another caller if necessary.
+    /// Acquires a slot for a caller from `address`, evicting another caller if necessary.
     ///
-    /// `None` if no caller can be evicted: the newcomer's own address holds most slots, and all its
-    /// callers are busy.
+    /// Returns `None` if no caller can be evicted, which happens when the new caller's own address
+    /// has the most slots and all of its callers are busy.
     pub(super) fn try_acquire(
         self: &Arc<Self>,
         address: IpAddr,
@@ -144,9 +143,9 @@ impl ConnectionLimit {
     ) -> Option<Arc<Slot>> {
         let group = Group::of(address);
         let mut state = self.state.lock();
-        // 1. Surplus idle callers are closed before others are evicted.
+        // 1. Close surplus idle callers before evicting any others.
         state.close_surplus_idle(group, self.bounds.idle_per_group, now);
-        // 2. All slots are taken: somebody must be evicted.
+        // 2. If all slots are in use, evict a caller.
         if state.count >= self.bounds.total {
             let evictee = state.evictee(group, self.bounds.min_idle, now);
             state.warn(&self.bounds, evictee.map_or(group, |(group, _)| group), now);
@@ -173,7 +172,7 @@ impl ConnectionLimit {
 }
 
 impl State {
-    /// Closes the longest idle callers of a group beyond `idle_per_group`.
+    /// Closes a group's longest-idle callers in excess of `idle_per_group`.
     fn close_surplus_idle(&mut self, group: Group, idle_per_group: usize, now: Instant) {
         let Some(open) = self.groups.get(&group) else {
             return;
@@ -190,9 +189,10 @@ impl State {
         }
     }
 
-    /// Chooses the caller that is evicted for one more of `newcomer`: of the groups that hold most,
-    /// the newcomer counted, the longest idle caller, else the oldest. If the newcomer's own group
-    /// is one of them, only callers idle for at least `min_idle` are evicted.
+    /// Chooses a caller to evict for a new caller from `newcomer`. Among the largest groups,
+    /// counting the new caller, picks the longest-idle caller, or else the oldest. If `newcomer` is
+    /// one of the largest groups, only callers that have been idle for at least `min_idle` can be
+    /// evicted.
     fn evictee(&self, newcomer: Group, min_idle: Duration, now: Instant) -> Option<(Group, u64)> {
         let size = |group: &Group, open: &BTreeMap<u64, Entry>| {
             open.len() + usize::from(*group == newcomer)
@@ -250,13 +250,14 @@ impl State {
         if is_due {
             self.warned = Some(now);
             let Bounds { what, total, .. } = bounds;
-            warn!(%most, "all {total} slots for {what} are taken; closing connections of the address that holds most");
+            warn!(%most, "all {total} slots for {what} are in use; closing connections from the address \
+                 that has the most");
         }
     }
 }
 
 impl Slot {
-    /// Registers a call until it is dropped.
+    /// Registers a call until the returned guard is dropped.
     pub(super) fn call(self: &Arc<Self>) -> Call {
         if let Some(entry) = self.limit.state.lock().entry(self.group, self.number) {
             entry.calls += 1;
@@ -357,13 +358,13 @@ mod tests {
         let first = try_acquire(&limit, address(1), 1);
         let mut second = try_acquire(&limit, address(2), 1);
         assert!(limit.try_acquire(address(3), Instant::now()).is_none());
-        // An idle caller is evicted after the minimum time; a busy one is not.
+        // An idle caller is evicted after the minimum time, but a busy caller isn't.
         let call = second[0].call();
         let begin = Instant::now();
         let third = limit.acquire(address(3)).await;
         assert!(begin.elapsed() >= ANONYMOUS_IDLE_AFTER);
         assert_eq!((open(&first), open(&second)), (0, 1));
-        // A released slot is taken at once.
+        // A released slot is reused immediately.
         drop((call, second.pop()));
         let begin = Instant::now();
         let fourth = limit.acquire(address(4)).await;
@@ -389,7 +390,7 @@ mod tests {
         assert_eq!((open(&few), open(&late)), (2, 2));
         assert_eq!(open(&many), 4);
         assert_eq!(open(&many[..2]), 0);
-        // Newcomers of that address evict only its own callers.
+        // New callers from that address evict only other callers from the same address.
         let more = try_acquire(&limit, MANY, 20);
         assert_eq!((open(&few), open(&late)), (2, 2));
         assert_eq!((open(&many), open(&more[..16]), open(&more)), (0, 0, 4));
@@ -422,7 +423,7 @@ mod tests {
         let slots = try_acquire(&limit, MANY, 200);
         let others = try_acquire(&limit, FEW, 16);
         let calls: Vec<_> = slots[..128].iter().map(Slot::call).collect();
-        // Callers that are idle only briefly stay.
+        // Callers that have been idle only briefly aren't evicted.
         assert_eq!(open(&slots), 200);
         let later = Instant::now() + ANONYMOUS_IDLE_AFTER;
         assert!(slots[0].may_stay(later));
@@ -454,7 +455,7 @@ mod tests {
             let slot = limit.try_acquire(address, Instant::now()).unwrap();
             let call = slot.call();
             drop(slot);
-            // A call keeps the slot of its connection.
+            // An open call holds on to its connection's slot.
             assert_eq!(limit.state.lock().count, 1);
             drop(call);
             assert_eq!(limit.state.lock().count, 0);

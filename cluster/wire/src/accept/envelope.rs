@@ -14,23 +14,25 @@ use waxseal_ca::reclaim::ChannelBinding;
 
 use crate::{limits::ENVELOPE_LIMIT, peer::Peer, waxseal::Envelope};
 
-/// Header with the [`Envelope`] of a relayed call.
+/// The header that holds a relayed call's [`Envelope`].
 const ENVELOPE: HeaderName = HeaderName::from_static("waxseal-envelope-bin");
-/// Headers in which swarmkit's managers name the caller of a forwarded call. Waxseal never trusts
-/// them.
+/// Headers that swarmkit managers use to identify the caller of a forwarded call. Waxseal never
+/// trusts them.
 const SWARMKIT_HEADERS: [&str; 2] = ["redirect", "remote_addr"];
-/// Prefix of further such headers.
+/// Prefix of swarmkit's other forwarding headers.
 const FORWARDED_PREFIX: &str = "forwarded";
 
-/// A call cannot be relayed, or has no readable envelope.
+/// A call can't be relayed, or its envelope can't be read.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum EnvelopeError {
     #[error(
-        "the caller's certificates fill an envelope of {bytes} bytes, and at most {ENVELOPE_LIMIT} \
-         are relayed; connect to the leader"
+        "the caller's certificates take up {bytes} bytes, which exceeds the relay limit of \
+         {ENVELOPE_LIMIT} bytes; connect directly to the leader"
     )]
     TooLarge { bytes: usize },
-    #[error("a relayed call has one envelope of at most {ENVELOPE_LIMIT} bytes")]
+    #[error(
+        "a relayed call must have exactly one valid envelope of at most {ENVELOPE_LIMIT} bytes"
+    )]
     Malformed,
 }
 
@@ -43,9 +45,9 @@ impl From<EnvelopeError> for Status {
     }
 }
 
-/// Removes all headers that name another caller, since a client speaks only for itself.
+/// Removes all headers that claim a different caller, so that clients can't impersonate others.
 ///
-/// Returns the envelope if there is exactly one, for relayed calls from managers.
+/// Returns the envelope if there is exactly one, for use with calls that managers relay.
 pub(crate) fn take_envelope(headers: &mut HeaderMap) -> Option<HeaderValue> {
     let is_claim = |name: &HeaderName| {
         let name = name.as_str();
@@ -71,10 +73,10 @@ pub(crate) fn take_envelope(headers: &mut HeaderMap) -> Option<HeaderValue> {
     envelope
 }
 
-/// Adds an envelope with the caller to the headers.
+/// Adds an envelope that identifies the caller to the headers.
 ///
 /// # Errors
-/// [`EnvelopeError::TooLarge`].
+/// Returns [`EnvelopeError::TooLarge`] if the envelope exceeds the size limit.
 pub(crate) fn enclose(
     headers: &mut HeaderMap,
     peer: &Peer,
@@ -101,7 +103,7 @@ pub(crate) fn enclose(
     Ok(())
 }
 
-/// Content of an envelope, not yet verified.
+/// The unverified contents of an envelope.
 pub(crate) struct UnverifiedCaller {
     pub(crate) address: SocketAddr,
     pub(crate) chain: Vec<CertificateDer<'static>>,
@@ -109,17 +111,17 @@ pub(crate) struct UnverifiedCaller {
     pub(crate) binding: Option<ChannelBinding>,
 }
 
-/// Reads an envelope.
+/// Decodes an envelope.
 ///
 /// # Errors
-/// [`EnvelopeError::Malformed`].
+/// Returns [`EnvelopeError::Malformed`] if the envelope is too large or invalid.
 pub(crate) fn open(envelope: &HeaderValue) -> Result<UnverifiedCaller, EnvelopeError> {
-    // Base64 takes four characters for three bytes.
+    // Base64 encodes three bytes as four characters.
     if envelope.len() > ENVELOPE_LIMIT.div_ceil(3) * 4 {
         return Err(EnvelopeError::Malformed);
     }
     let malformed = || EnvelopeError::Malformed;
-    // Uses tonic's decoding of binary metadata.
+    // Reuse tonic's decoder for binary metadata.
     let headers = HeaderMap::from_iter([(ENVELOPE, envelope.clone())]);
     let metadata = MetadataMap::from_headers(headers);
     let encoded = metadata.get_bin(ENVELOPE.as_str()).ok_or_else(malformed)?;

@@ -1,5 +1,5 @@
-//! Limits on concurrent handshakes. Addresses that members use have their own slots, so that a
-//! flood from elsewhere does not keep members out.
+//! Limits on concurrent handshakes. Known member addresses have their own slots, so that a flood
+//! from other addresses can't lock members out.
 
 use std::{net::IpAddr, sync::Arc, time::Duration};
 
@@ -13,7 +13,7 @@ use super::{
 };
 use crate::limits;
 
-/// A handshake counts as idle, so that a newcomer always gets a slot.
+/// Handshakes are always treated as idle, so that a new caller always gets a slot.
 const OTHERS: Bounds = Bounds {
     what: "handshakes",
     total: limits::HANDSHAKES,
@@ -21,13 +21,13 @@ const OTHERS: Bounds = Bounds {
     min_idle: Duration::ZERO,
 };
 const MEMBERS: Bounds = Bounds {
-    what: "handshakes from members' addresses",
+    what: "handshakes from member addresses",
     ..OTHERS
 };
-/// Each of the two limits uses a quarter of the descriptors.
+/// Each of the two limits uses at most a quarter of the file descriptors.
 const DESCRIPTOR_SHARE: u64 = 4;
 
-/// Concurrent handshakes of a process with this descriptor limit; `None` is unlimited.
+/// Returns the handshake limit for a file descriptor limit, where `None` means unlimited.
 fn handshake_limit(descriptors: Option<u64>) -> usize {
     let share = descriptors.map(|count| usize::try_from(count / DESCRIPTOR_SHARE));
     match share {
@@ -36,12 +36,12 @@ fn handshake_limit(descriptors: Option<u64>) -> usize {
     }
 }
 
-/// Concurrent handshakes of this process, for members' addresses and for others each.
+/// Returns this process's handshake limit, which applies separately to members and to others.
 pub(super) fn process_handshake_limit() -> usize {
     handshake_limit(getrlimit(Resource::Nofile).current)
 }
 
-/// Connections whose handshake is not finished.
+/// Connections with a handshake in progress.
 pub(super) struct Handshakes {
     connections: Connections,
     members: Arc<ConnectionLimit>,
@@ -49,7 +49,7 @@ pub(super) struct Handshakes {
 }
 
 impl Handshakes {
-    /// `connections` knows the addresses that members use.
+    /// `connections` provides the known member addresses.
     pub(super) fn new(connections: Connections) -> Handshakes {
         let total = process_handshake_limit();
         let here = |bounds: Bounds| Bounds { total, ..bounds };
@@ -64,7 +64,7 @@ impl Handshakes {
         }
     }
 
-    /// Takes a slot for a caller from `address`, and evicts another caller if necessary.
+    /// Acquires a slot for a caller from `address`, evicting another caller if necessary.
     pub(super) fn try_acquire(&self, address: IpAddr, now: Instant) -> Option<Arc<Slot>> {
         let limit = match self.connections.is_known_address(address, now) {
             true => &self.members,
@@ -99,7 +99,7 @@ mod tests {
         let few = |bounds: Bounds| Bounds { total: 4, ..bounds };
         let handshakes = Handshakes::bounded(connections.clone(), few(MEMBERS), few(OTHERS));
         let now = Instant::now();
-        // From an unknown address it is one of many, and evicted first as the oldest.
+        // A handshake from an unknown address gets no priority, and is evicted first as the oldest.
         let unknown = handshakes.try_acquire(MEMBER, now).unwrap();
         let _flood: Vec<_> = (0..4)
             .map(|last| handshakes.try_acquire(address(last), now))
@@ -111,7 +111,7 @@ mod tests {
             .map(|last| handshakes.try_acquire(address(last), now))
             .collect();
         assert!(!known.closed.is_cancelled());
-        // The address of a removed node is unknown again.
+        // A removed node's address becomes unknown again.
         connections.close_node("node");
         let unknown = handshakes.try_acquire(MEMBER, now).unwrap();
         let _flood: Vec<_> = (0..4)

@@ -1,5 +1,5 @@
-//! Addresses from which members connected recently, so that a flood from elsewhere does not keep
-//! members out.
+//! Remembers the addresses that members recently connected from, so that a flood from other
+//! addresses can't lock members out.
 
 use std::{collections::HashMap, net::IpAddr, time::Duration};
 
@@ -7,14 +7,14 @@ use tokio::time::Instant;
 
 use super::connection_limit::Group;
 
-/// Time for which the address of a disconnected member is remembered. Nodes keep a connection open;
-/// one that was away for longer queues with unknown callers.
+/// How long a disconnected member's address is remembered. Nodes normally stay connected. A node
+/// that has been offline for longer is queued with unknown callers.
 const REMEMBER_TIMEOUT: Duration = Duration::from_secs(24 * 60 * 60);
-/// Limit on the nodes whose address is remembered, more than a cluster has in practice.
+/// Maximum number of nodes to remember, which is more than any real cluster has.
 const MAX_NODES: usize = 16_384;
 
-/// The last address of each member. A member has one entry, however many addresses it uses, so that
-/// it cannot displace others.
+/// Each member's most recent address. A member gets only one entry, no matter how many addresses it
+/// uses, so it can't displace others.
 #[derive(Debug, Default)]
 pub(super) struct KnownAddresses {
     by_node: HashMap<String, (Group, Instant)>,

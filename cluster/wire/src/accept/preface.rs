@@ -1,4 +1,4 @@
-//! Checks the HTTP/2 preface before the HTTP/2 server takes the connection.
+//! Checks the HTTP/2 preface before handing the connection to the HTTP/2 server.
 
 use std::{
     io,
@@ -13,7 +13,7 @@ use crate::writes::forward_writes;
 /// RFC 9113 section 3.4.
 const PREFACE: &[u8; 24] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
-/// A stream whose HTTP/2 preface was checked, and is replayed to the reader.
+/// A stream whose HTTP/2 preface has been checked and is replayed to the reader.
 #[derive(Debug)]
 pub(super) struct Prefaced<S> {
     stream: S,
@@ -21,12 +21,13 @@ pub(super) struct Prefaced<S> {
 }
 
 impl<S: AsyncRead + Unpin> Prefaced<S> {
-    /// Reads the preface.
+    /// Reads and checks the preface.
     ///
-    /// ALPN is not required: engines offer none after they have reloaded their TLS settings.
+    /// ALPN is not required, because engines stop offering it after they reload their TLS settings.
     ///
     /// # Errors
-    /// `InvalidData` if the peer sent something else, `UnexpectedEof` if it disconnected.
+    /// Returns `InvalidData` if the peer sent something else, or `UnexpectedEof` if it
+    /// disconnected.
     pub(super) async fn read(mut stream: S) -> io::Result<Prefaced<S>> {
         let mut received = [0; PREFACE.len()];
         stream.read_exact(&mut received).await?;

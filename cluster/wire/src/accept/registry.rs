@@ -1,4 +1,4 @@
-//! Registry of members' open connections, so that removing a node closes them at once.
+//! Tracks members' open connections, so that removing a node closes them immediately.
 
 use std::{
     collections::HashMap,
@@ -15,27 +15,27 @@ use waxseal_ca::{NodeIdentity, Role, serial::Serial};
 use super::{body::Budget, known_addresses::KnownAddresses};
 use crate::limits::CONNECTIONS_PER_NODE;
 
-/// Decision about an open connection.
+/// What to do with an open connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Retain {
-    /// Keep it open.
+    /// Keep the connection open.
     Keep,
-    /// Accept no more calls, but let running ones finish. A relayed call closes.
+    /// Stop accepting calls, but let calls in progress finish. A relayed call is closed instead.
     Drain,
-    /// Close it at once, with all calls.
+    /// Close the connection and all of its calls immediately.
     Close,
 }
 
 /// Returns true if the holder of a verified certificate is still a member.
 pub type Admit = dyn Fn(&NodeIdentity) -> bool + Send + Sync;
 
-/// The open connections of members, by node.
+/// Members' open connections, by node.
 ///
 /// Clones share the registry.
 #[derive(Clone, Default)]
 pub struct Connections {
     shared: Arc<Mutex<Registry>>,
-    /// Checks each new connection; if absent, all are admitted.
+    /// Checks each new connection. If `None`, all connections are admitted.
     admit: Option<Arc<Admit>>,
 }
 
@@ -49,11 +49,11 @@ impl fmt::Debug for Connections {
 struct Registry {
     next: u64,
     nodes: HashMap<String, Node>,
-    /// Recent addresses of members, connected or not.
+    /// Recent member addresses, whether or not the member is still connected.
     known_addresses: KnownAddresses,
 }
 
-/// The connections of one node, and its calls relayed by other managers.
+/// A node's connections, along with its calls that other managers are relaying.
 #[derive(Debug)]
 struct Node {
     /// Oldest first.
@@ -72,7 +72,6 @@ struct Entry {
     draining: Option<CancellationToken>,
 }
 
-/// Kind of an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kind {
     Connection,
@@ -85,12 +84,12 @@ pub(super) struct Registration {
     connections: Connections,
     node_id: String,
     number: u64,
-    /// Budget shared by all connections of the node.
+    /// The budget shared by all of the node's connections.
     pub(super) budget: Arc<Budget>,
-    /// Cancelled to close the connection at once.
+    /// Canceled to close the connection immediately.
     pub(super) closed: CancellationToken,
-    /// Cancelled to accept no more calls. Present only for managers' connections, which also carry
-    /// calls of others.
+    /// Canceled to stop accepting calls. Set only for connections from managers, which also carry
+    /// other callers' calls.
     pub(super) draining: Option<CancellationToken>,
 }
 
@@ -107,7 +106,7 @@ impl Node {
         }
     }
 
-    /// Closes the oldest connection if the node has as many as it may have.
+    /// Closes the oldest connection if the node is at its connection limit.
     fn make_room(&mut self) {
         let is_connection = |entry: &Entry| entry.kind == Kind::Connection;
         let open = self.open.iter();
@@ -121,16 +120,16 @@ impl Node {
 }
 
 impl Connections {
-    /// An empty registry that admits every caller with a certificate.
+    /// Creates an empty registry that admits every caller with a certificate.
     pub fn new() -> Connections {
         Connections::default()
     }
 
-    /// An empty registry that asks `admit` about each caller. Callers that are not admitted are
-    /// served as if they had no certificate.
+    /// Creates an empty registry that checks each caller with `admit`. Callers that are not
+    /// admitted are served as if they had no certificate.
     ///
-    /// `admit` is called after the connection is registered, so that a node which is removed
-    /// meanwhile is either refused by `admit` or closed by [`close_node`].
+    /// `admit` is called after the connection is registered, so a node that is removed concurrently
+    /// is either rejected by `admit` or closed by [`close_node`].
     ///
     /// [`close_node`]: Connections::close_node
     pub fn admitting(admit: Arc<Admit>) -> Connections {
@@ -140,7 +139,7 @@ impl Connections {
         }
     }
 
-    /// Closes all connections and relayed calls of a node at once, and returns their number.
+    /// Closes all of a node's connections and relayed calls, and returns how many were closed.
     pub fn close_node(&self, node_id: &str) -> usize {
         let mut registry = self.shared.lock();
         registry.known_addresses.forget(node_id);
@@ -152,7 +151,7 @@ impl Connections {
         node.open.len()
     }
 
-    /// Closes the connections made with the certificate of this serial, and returns their number.
+    /// Closes the connections that use this certificate serial number, and returns how many.
     pub fn close_certificate(&self, node_id: &str, serial: &Serial) -> usize {
         let mut registry = self.shared.lock();
         let Some(node) = registry.nodes.get_mut(node_id) else {
@@ -169,7 +168,7 @@ impl Connections {
         before - node.open.len()
     }
 
-    /// Keeps, drains or closes each connection according to its identity. Returns the nodes whose
+    /// Keeps, drains, or closes each connection based on its identity. Returns the nodes whose
     /// connections were closed.
     pub fn retain(&self, decide: impl Fn(&NodeIdentity) -> Retain) -> Vec<String> {
         let mut closed_nodes = Vec::new();
@@ -210,7 +209,7 @@ impl Connections {
         self.shared.lock().known_addresses.knows(address, now)
     }
 
-    /// Remote addresses of a node's open connections and relayed calls, the newest last.
+    /// Returns the remote addresses of a node's open connections and relayed calls, oldest first.
     #[cfg(test)]
     pub(super) fn addresses_of_node(&self, node_id: &str) -> Vec<SocketAddr> {
         self.shared
@@ -221,7 +220,7 @@ impl Connections {
             .unwrap_or_default()
     }
 
-    /// Number of open connections.
+    /// Returns the number of open connections.
     #[cfg(test)]
     pub(super) fn count(&self) -> usize {
         let registry = self.shared.lock();
@@ -229,7 +228,7 @@ impl Connections {
         open.filter(|entry| entry.kind == Kind::Connection).count()
     }
 
-    /// Registers a connection; `None` if its certificate is no longer admitted.
+    /// Registers a connection. Returns `None` if its certificate is no longer admitted.
     pub(super) fn register(
         &self,
         identity: &NodeIdentity,
@@ -238,7 +237,7 @@ impl Connections {
         self.register_admitted(identity, address, Kind::Connection)
     }
 
-    /// Registers a relayed call; `None` if its caller's certificate is no longer admitted.
+    /// Registers a relayed call. Returns `None` if the caller's certificate is no longer admitted.
     pub(super) fn register_relayed(
         &self,
         identity: &NodeIdentity,
@@ -254,7 +253,7 @@ impl Connections {
         kind: Kind,
     ) -> Option<Registration> {
         let registration = self.insert(identity, address, kind);
-        // Not under the lock: `admit` takes locks of its own.
+        // Call `admit` outside the lock, because it takes its own locks.
         let is_admitted = self.admit.as_ref().is_none_or(|admit| admit(identity));
         if !is_admitted {
             return None;

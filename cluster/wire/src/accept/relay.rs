@@ -1,8 +1,8 @@
-//! Relays calls of nodes from a manager that does not lead to the leader.
+//! Relays node calls from a follower to the leader.
 //!
-//! A call is sent on as the same HTTP/2 request with its messages unchanged, in both directions and
-//! as fast as the slower end reads. The caller's certificates are sent with it; the leader verifies
-//! them and trusts nothing else that the relaying manager says of the caller's identity.
+//! A call is forwarded as the same HTTP/2 request, with its messages unchanged and with
+//! backpressure in both directions. The caller's certificates are attached. The leader verifies
+//! them itself and trusts no other claim from the relaying manager about the caller's identity.
 
 use std::{
     fmt,
@@ -26,7 +26,7 @@ use waxseal_ca::{NodeIdentity, reclaim::ChannelBinding};
 use super::{body::Bounded, envelope};
 use crate::{dial::ManagerChannel, peer::Peer};
 
-/// Path prefix of relayed calls, before their own path.
+/// Prefix added to the original path of a relayed call.
 pub(super) const RELAY_PREFIX: &str = "/waxseal.v1.Relay/";
 /// The services that only the leader serves.
 pub const LEADER_SERVICES: [&str; 5] = [
@@ -36,7 +36,7 @@ pub const LEADER_SERVICES: [&str; 5] = [
     "docker.swarmkit.v1.Dispatcher",
     "docker.swarmkit.v1.LogBroker",
 ];
-/// The headers that services read; others are not relayed.
+/// The headers that services read. Other headers are not relayed.
 const HEADERS: [HeaderName; 6] = [
     header::CONTENT_TYPE,
     header::TE,
@@ -47,31 +47,31 @@ const HEADERS: [HeaderName; 6] = [
 ];
 
 const NO_LEADER: &str = "the swarm does not have a leader; try again";
-const LEADER_GONE: &str = "the leader of the swarm changed; try again";
+const LEADER_GONE: &str = "the swarm leader changed; try again";
 
 /// Returns true if only the leader serves this path.
 pub(super) fn is_for_leader(path: &str) -> bool {
     super::request::service_of(path).is_some_and(|name| LEADER_SERVICES.contains(&name))
 }
 
-/// The manager that serves the calls of nodes.
+/// Identifies the manager that serves node calls.
 #[derive(Clone)]
 pub enum LeaderRoute {
-    /// This manager, which leads.
+    /// This manager is the leader.
     Local,
-    /// Another manager, to which calls are relayed.
+    /// Another manager is the leader, and calls are relayed to it.
     Remote(Arc<RemoteLeader>),
     /// No leader is known.
     Unknown,
 }
 
-/// The connection to the leader, valid while it leads.
+/// The connection to the leader, valid for as long as that manager is the leader.
 pub struct RemoteLeader {
-    /// The connection.
+    /// The channel to the leader.
     pub channel: ManagerChannel,
-    /// The cluster's incarnation, for the envelopes.
+    /// The cluster incarnation to put in envelopes.
     pub incarnation: u64,
-    /// Cancelled when the leader or the connection has changed, which ends relayed calls.
+    /// Canceled when the leader or the connection changes, which ends all relayed calls.
     pub over: CancellationToken,
 }
 
@@ -85,22 +85,22 @@ impl fmt::Debug for LeaderRoute {
     }
 }
 
-/// A relaying manager's statement about a caller. The certificates are not yet verified.
+/// A relaying manager's claim about a caller. The certificates haven't been verified yet.
 pub struct RelayClaim<'a> {
-    /// The caller's certificates, leaf first; empty if it presented none.
+    /// The caller's certificates, leaf first. Empty if it presented none.
     pub chain: &'a [CertificateDer<'static>],
-    /// The cluster's incarnation as the relaying manager knows it.
+    /// The relaying manager's view of the cluster incarnation.
     pub incarnation: u64,
 }
 
 /// Verifies the caller of a relayed call.
 pub trait CallerVerifier: Send + Sync + 'static {
-    /// Verifies that `relayer`, whose certificate is a manager's, is a manager now, and checks the
+    /// Verifies that `relayer`, which has a manager certificate, is still a manager, and checks the
     /// caller's certificates as a handshake would. Returns the caller's identity, or `None` if it
     /// presented no certificate.
     ///
     /// # Errors
-    /// The status with which the call is answered.
+    /// Returns the status to send to the caller.
     fn verify(
         &self,
         relayer: &NodeIdentity,
@@ -108,31 +108,31 @@ pub trait CallerVerifier: Send + Sync + 'static {
     ) -> Result<Option<NodeIdentity>, Status>;
 }
 
-/// Relays calls to the leader, and accepts calls relayed by others.
+/// Relays calls to the leader, and accepts calls relayed by other managers.
 #[derive(Clone)]
 pub struct Relay {
-    /// The manager that serves calls now.
+    /// The current route to the leader.
     pub route: watch::Receiver<LeaderRoute>,
     /// Verifies relayed calls.
     pub verifier: Arc<dyn CallerVerifier>,
 }
 
 impl Relay {
-    /// Serves all calls locally and accepts no relayed ones.
+    /// Creates a relay that serves all calls locally and rejects relayed calls.
     pub fn none() -> Relay {
         Relay {
-            // Without a sender the value never changes.
+            // With the sender dropped, the value never changes.
             route: watch::channel(LeaderRoute::Local).1,
             verifier: Arc::new(NoRelay),
         }
     }
 
-    /// Returns the route to the leader, and waits up to [`LEADER_TIMEOUT`](crate::limits::LEADER_TIMEOUT)
-    /// until there is one.
+    /// Returns the route to the leader, waiting up to
+    /// [`LEADER_TIMEOUT`](crate::limits::LEADER_TIMEOUT) for one.
     ///
     /// # Errors
-    /// `Unavailable` if no leader is known, or if the call was already relayed and this manager
-    /// does not lead.
+    /// Returns `Unavailable` if no leader is known, or if the call was already relayed and this
+    /// manager is not the leader.
     pub(super) async fn route(&self, was_relayed: bool) -> Result<LeaderRoute, Status> {
         let is_known = |route: &LeaderRoute| match route {
             LeaderRoute::Local => true,
@@ -163,14 +163,14 @@ impl CallerVerifier for NoRelay {
         _claim: &RelayClaim<'_>,
     ) -> Result<Option<NodeIdentity>, Status> {
         Err(Status::permission_denied(
-            "this server accepts no relayed calls",
+            "this server does not accept relayed calls",
         ))
     }
 }
 
 /// A relayed call, as described by its envelope.
 pub(super) struct Relayed {
-    /// The call's own path.
+    /// The call's original path.
     pub(super) path: String,
     pub(super) address: SocketAddr,
     pub(super) chain: Arc<[CertificateDer<'static>]>,
@@ -181,22 +181,22 @@ pub(super) struct Relayed {
 }
 
 impl Relayed {
-    /// Opens the envelope of a call under [`RELAY_PREFIX`].
+    /// Decodes and verifies the envelope of a call under [`RELAY_PREFIX`].
     ///
     /// # Errors
-    /// `PermissionDenied` and the like: the call is refused.
+    /// Returns the status to reject the call with, such as `PermissionDenied`.
     pub(super) fn open(
         relay: &Relay,
         relayer: &NodeIdentity,
         path: &str,
         sealed: Option<&http::HeaderValue>,
     ) -> Result<Relayed, Status> {
-        // 1. Only services of the leader are relayed, and a relayed call is never relayed again.
+        // 1. Only leader services are relayed, and a relayed call is never relayed again.
         let path = path.strip_prefix(RELAY_PREFIX).unwrap_or_default();
         let path = format!("/{path}");
         if !is_for_leader(&path) {
             return Err(Status::permission_denied(
-                "calls of this service are not relayed",
+                "calls to this service cannot be relayed",
             ));
         }
         // 2. The caller is identified by its own certificates.
@@ -217,7 +217,7 @@ impl Relayed {
     }
 }
 
-/// Relays a call. Answers `Unavailable` if the leader does not answer.
+/// Relays a call to the leader. Responds with `Unavailable` if the leader doesn't respond.
 pub(super) async fn forward(
     leader: &RemoteLeader,
     peer: &Peer,
@@ -241,14 +241,13 @@ pub(super) async fn forward(
         }
         Some(Err(error)) => {
             tracing::debug!(%error, "a relayed call failed");
-            Status::unavailable("the connection to the leader of the swarm ended; try again")
+            Status::unavailable("lost the connection to the swarm leader; try again")
         }
         None => Status::unavailable(LEADER_GONE),
     };
     refused.get().cloned().unwrap_or(unavailable).into_http()
 }
 
-/// Builds the relayed request from the call.
 fn relay_request(
     leader: &RemoteLeader,
     peer: &Peer,
@@ -268,12 +267,12 @@ fn relay_request(
     *request.method_mut() = Method::POST;
     *request.uri_mut() = format!("{RELAY_PREFIX}{path}")
         .parse()
-        .map_err(|_| Status::invalid_argument("the path of the call is not valid"))?;
+        .map_err(|_| Status::invalid_argument("the request path is invalid"))?;
     *request.headers_mut() = headers;
     Ok(request)
 }
 
-/// A request body that records why it was refused; the leader only sees the stream break off.
+/// A request body that records why it was rejected, because the leader sees only a broken stream.
 struct RecordingBody {
     body: Bounded<Incoming>,
     refused: Arc<OnceLock<Status>>,
@@ -291,7 +290,7 @@ impl Body for RecordingBody {
         if let Poll::Ready(Some(Err(error))) = &frame
             && let Some(status) = error.downcast_ref::<Status>()
         {
-            // Keeps the first status, which is the cause.
+            // Keep the first status, which is the root cause.
             let _ = self.refused.set(status.clone());
         }
         frame
@@ -306,7 +305,7 @@ impl Body for RecordingBody {
     }
 }
 
-/// A response body that ends with `Unavailable` when it is cancelled or breaks off.
+/// A response body that ends with `Unavailable` if it is canceled or interrupted.
 pub(super) struct CancellableBody<B> {
     body: B,
     over: Pin<Box<WaitForCancellationFutureOwned>>,
@@ -354,7 +353,7 @@ where
                 Poll::Ready(None) => return Poll::Ready(None),
                 Poll::Pending => return Poll::Pending,
                 Poll::Ready(Some(Err(error))) => {
-                    tracing::debug!(%error, "the connection of a relayed call was lost");
+                    tracing::debug!(%error, "lost the connection for a relayed call");
                     LEADER_GONE
                 }
             },

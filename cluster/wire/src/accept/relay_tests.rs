@@ -1,4 +1,4 @@
-//! Tests relayed calls with two servers, the leader's and a follower's.
+//! Tests relayed calls with two servers, a leader and a follower.
 
 use std::{
     collections::BTreeSet,
@@ -44,7 +44,7 @@ use crate::{
     },
 };
 
-/// Answers with the caller's identity and headers, and counts open calls.
+/// Services that respond with the caller's identity and headers, and count open calls.
 #[derive(Clone, Default)]
 struct Services {
     sessions: Arc<AtomicUsize>,
@@ -128,7 +128,7 @@ impl Dispatcher for Services {
         &self,
         _: Request<AssignmentsRequest>,
     ) -> Result<Response<Self::AssignmentsStream>, Status> {
-        // Two large messages, then the stream ends.
+        // Send two large messages, then end the stream.
         let (sender, receiver) = mpsc::channel(3);
         for count in [1, 2] {
             let message = AssignmentsMessage {
@@ -173,7 +173,7 @@ impl LogBroker for Services {
         Err(Status::unimplemented("not here"))
     }
 
-    /// Reads only as many messages as the test asks for.
+    /// Reads messages until one has the subscription ID `stop`, and then stalls.
     async fn publish_logs(
         &self,
         request: Request<Streaming<PublishLogsMessage>>,
@@ -191,7 +191,7 @@ impl LogBroker for Services {
     }
 }
 
-/// Verifies callers as a manager does: the node table first, then the chain.
+/// Verifies callers as a manager does, checking the node table first and then the chain.
 struct Table {
     trust: waxseal_ca::TrustBundle,
     clock: Arc<ManualClock>,
@@ -345,7 +345,7 @@ fn with_headers<T>(message: T, headers: &[(&str, &str)]) -> Request<T> {
     request
 }
 
-/// Sends a heartbeat with any headers and path, and returns the caller that the service saw.
+/// Sends a heartbeat with the given path and headers, and returns the caller that the service saw.
 async fn beat(
     channel: &ManagerChannel,
     path: &str,
@@ -372,7 +372,7 @@ async fn beat(
 const BEAT: &str = "/docker.swarmkit.v1.Dispatcher/Heartbeat";
 const RELAYED_BEAT: &str = "/waxseal.v1.Relay/docker.swarmkit.v1.Dispatcher/Heartbeat";
 
-/// An envelope with these certificates, as a relaying manager makes it.
+/// Builds an envelope with these certificates, as a relaying manager would.
 fn envelope_of(credentials: Option<&NodeCredentials>) -> String {
     let mut headers = http::HeaderMap::new();
     let chain = credentials
@@ -425,7 +425,7 @@ async fn headers_cannot_claim_another_caller() {
     let relayed = world.dial(&world.follower, "worker", Role::Worker).await;
     let seen = beat(&relayed, BEAT, &claims).await.unwrap();
     assert_eq!(seen, "worker follower 127.0.0.1 0 false true");
-    // A manager cannot claim another caller either.
+    // A manager can't impersonate another caller either.
     let direct = world.dial(&world.leader, "other", Role::Manager).await;
     let seen = beat(&direct, BEAT, &claims).await.unwrap();
     assert_eq!(seen, "other - 127.0.0.1 0 false true");
@@ -468,7 +468,7 @@ async fn services_for_managers_refuse_other_callers() {
             "{path}"
         );
     }
-    // A manager passes the check, though this server does not implement them.
+    // A manager passes the check, although this server doesn't implement these services.
     let manager = world.dial(&world.leader, "follower", Role::Manager).await;
     let answer = beat(&manager, "/waxseal.v1.Control/Propose", &[]).await;
     assert_eq!(code(answer), Code::Unimplemented);
@@ -490,7 +490,7 @@ async fn a_demoted_manager_relays_nothing() {
     table.demoted.lock().insert("demoted".to_owned());
     let refused = beat(&demoted, RELAYED_BEAT, &headers).await;
     assert_eq!(code(refused), Code::PermissionDenied);
-    // Callers of that manager are not served either.
+    // Calls relayed through a demoted manager aren't served either.
     table.demoted.lock().insert("follower".to_owned());
     let worker = world.dial(&world.follower, "worker", Role::Worker).await;
     let refused = beat(&worker, BEAT, &[]).await;
@@ -511,10 +511,10 @@ async fn the_leader_believes_certificates_alone() {
         relayed(&good).await.unwrap(),
         "worker follower 192.0.2.9 0 false false"
     );
-    // 1. Of another cluster.
+    // 1. A certificate from another cluster.
     let foreign = envelope_of(Some(&issue(&other.root, now, "worker", Role::Worker)));
     assert_eq!(code(relayed(&foreign).await), Code::Unauthenticated);
-    // 2. No certificate, garbage, and none at all.
+    // 2. An envelope without a certificate, a garbage envelope, and no envelope at all.
     assert_eq!(
         code(relayed(&envelope_of(None)).await),
         Code::Unauthenticated
@@ -532,10 +532,10 @@ async fn the_leader_believes_certificates_alone() {
         code(beat(&manager, RELAYED_BEAT, &twice).await),
         Code::InvalidArgument
     );
-    // 3. Larger than an envelope may be.
+    // 3. An oversized envelope.
     let large = "A".repeat(limits::ENVELOPE_LIMIT * 4 / 3 + 8);
     assert_eq!(code(relayed(&large).await), Code::InvalidArgument);
-    // 4. Other services, relaying itself among them.
+    // 4. Other services, including the relay service itself.
     let headers = [("waxseal-envelope-bin", good.as_str())];
     for service in [
         "waxseal.v1.Relay/docker.swarmkit.v1.Dispatcher/Heartbeat",
@@ -549,7 +549,7 @@ async fn the_leader_believes_certificates_alone() {
             "{path}"
         );
     }
-    // 5. Expired. The relaying manager's own would be too: it has a longer one.
+    // 5. An expired certificate. It is short-lived so that the relaying manager's stays valid.
     let key = NodeKey::generate().unwrap();
     let csr = Csr::parse(key.csr_pem().unwrap().as_bytes()).unwrap();
     let profile = NodeProfile {
@@ -571,7 +571,7 @@ async fn the_leader_believes_certificates_alone() {
 async fn streams_and_refusals_are_relayed_unchanged() {
     let world = World::new().await;
     let channel = world.dial(&world.follower, "worker", Role::Worker).await;
-    // A refusal without messages.
+    // An error status without any messages.
     let request = UpdateTaskStatusRequest::default();
     let refused = channel
         .dispatcher()
@@ -580,7 +580,7 @@ async fn streams_and_refusals_are_relayed_unchanged() {
         .unwrap_err();
     assert_eq!(refused.code(), Code::FailedPrecondition);
     assert_eq!(refused.message(), "a refusal in trailers");
-    // Messages larger than the receive windows, and a status after them.
+    // Messages larger than the receive windows, followed by a status.
     let request = AssignmentsRequest::default();
     let mut messages = channel
         .dispatcher()
@@ -641,7 +641,7 @@ async fn an_unread_stream_does_not_block_the_others() {
         }
     };
     assert!(timeout(Duration::from_secs(2), flood).await.is_err());
-    // The bytes are limited by the buffers of both connections.
+    // The buffers of the two connections limit how much can be sent.
     assert!(sent < 8 * 1024 * 1024, "{sent} bytes were taken");
     let seen = timeout(Duration::from_secs(5), beat(&channel, BEAT, &[])).await;
     assert!(seen.unwrap().is_ok());
@@ -662,7 +662,7 @@ async fn stalled_streams_of_short_lines_do_not_end_the_connection() {
             let mut log_broker = channel.log_broker();
             let call = async move { log_broker.publish_logs(ReceiverStream::new(receiver)).await };
             let call = tokio::spawn(call);
-            // The line is accepted until every buffer on the way is full.
+            // Lines are accepted until every buffer along the way is full.
             let stalled = Duration::from_millis(300);
             while let Ok(sent) = timeout(stalled, sender.send(lines("stop", 120))).await {
                 sent.unwrap();
@@ -696,7 +696,7 @@ async fn an_end_on_either_side_ends_the_other() {
     becomes(open, 1).await;
     drop(messages);
     becomes(open, 0).await;
-    // 2. The node is removed. The leader acts at once, before the relaying manager knows.
+    // 2. The node is removed. The leader acts immediately, before the relaying manager finds out.
     let mut messages = session().await;
     assert_eq!(
         world.leader.connections.addresses_of_node("worker").len(),
@@ -718,7 +718,7 @@ async fn an_end_on_either_side_ends_the_other() {
     let end = messages.next().await.unwrap().unwrap_err();
     assert_eq!(end.code(), Code::Unavailable);
     becomes(open, 0).await;
-    // 4. Without a leader no call is answered.
+    // 4. Without a leader, every call fails.
     let answer = timeout(Duration::from_secs(5), beat(&channel, BEAT, &[])).await;
     assert_eq!(code(answer.unwrap()), Code::Unavailable);
 }
@@ -726,7 +726,7 @@ async fn an_end_on_either_side_ends_the_other() {
 #[tokio::test]
 async fn a_relayed_call_is_not_relayed_again() {
     let world = World::new().await;
-    // The leader has lost its leadership to the manager that relays to it.
+    // The leader has lost leadership to the manager that is relaying to it.
     let channel = world.dial(&world.follower, "leader", Role::Manager).await;
     let leader = RemoteLeader {
         channel,
@@ -777,8 +777,8 @@ async fn a_nodes_budget_applies_to_relayed_calls() {
     }
     let other = world.dial(&world.follower, "other", Role::Worker).await;
     assert!(beat(&other, BEAT, &[]).await.is_ok());
-    // Bytes are limited too: without a certificate the first manager already refuses large
-    // requests.
+    // Size is limited too: the first manager already rejects large requests from callers without a
+    // certificate.
     let joiner = world.joiner(&world.follower).await;
     let request = IssueNodeCertificateRequest {
         csr: vec![b'x'; limits::JOIN_MESSAGE_LIMIT],

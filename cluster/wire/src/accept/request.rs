@@ -1,4 +1,4 @@
-//! Checks and limits around each request of a connection.
+//! Per-request checks and limits.
 
 use std::{
     pin::Pin,
@@ -45,7 +45,7 @@ const ANONYMOUS_SERVICES: [&str; 6] = [
 ];
 /// Services that accept managers only.
 const MANAGER_SERVICES: [&str; 3] = ["waxseal.v1.Relay", "waxseal.v1.Raft", "waxseal.v1.Control"];
-/// Calls in which a member sends a stream, and the largest message in it, in bytes.
+/// Client-streaming calls from members, with their maximum message sizes in bytes.
 const CLIENT_STREAMS: [(&str, usize); 2] = [
     (
         "/docker.swarmkit.v1.LogBroker/PublishLogs",
@@ -55,10 +55,10 @@ const CLIENT_STREAMS: [(&str, usize); 2] = [
 ];
 
 const EXPIRED: &str =
-    "the certificate of this connection has expired; connect with the renewed one";
-const CUT_OFF: &str = "the node was removed, or its role or certificate changed; connect again";
+    "this connection's certificate has expired; reconnect with the renewed certificate";
+const CUT_OFF: &str = "the node was removed, or its role or certificate changed; reconnect";
 
-/// Returns the service in a call's path.
+/// Returns the service name from a call's path.
 pub(super) fn service_of(path: &str) -> Option<&str> {
     path.strip_prefix('/')?.split('/').next()
 }
@@ -69,11 +69,10 @@ pub(super) struct ListenerContext {
     pub(super) clock: Arc<dyn Clock>,
     pub(super) connections: Connections,
     pub(super) relay: Relay,
-    /// Limits relayed calls of callers that are not members.
+    /// Limits relayed calls from callers that are not members.
     pub(super) relayed_anonymous: Arc<Semaphore>,
 }
 
-/// Serves the requests of one connection.
 #[derive(Clone)]
 pub(super) struct ConnectionService {
     pub(super) context: Arc<ListenerContext>,
@@ -82,38 +81,38 @@ pub(super) struct ConnectionService {
     pub(super) quota: Quota,
 }
 
-/// The limit that the calls of a connection count against.
+/// The quota that a connection's calls are charged to.
 #[derive(Clone, Debug)]
 pub(super) enum Quota {
     /// The node's budget, shared by all its connections.
     Member(Arc<Budget>),
-    /// The connection slot of a caller that is not a member, with or without a certificate.
+    /// The connection slot of a non-member, with or without a certificate.
     Anonymous(Arc<Slot>),
-    /// The slots shared by all such callers whose calls are relayed.
+    /// The slots shared by all relayed calls from non-members.
     RelayedAnonymous(Arc<Semaphore>),
 }
 
-/// Limits and reservations of an admitted call.
+/// The limits and reservations of an admitted call.
 struct Admission {
     bound: Bound,
-    /// Released when the call is answered.
+    /// Released when the response begins.
     held: Option<Arc<HeldBytes>>,
-    /// Released when the answer is sent.
+    /// Released when the response has been sent.
     slot: CallSlot,
 }
 
-/// Reserves a running call's place within its limit.
+/// Holds a call's share of its quota while the call is in progress.
 #[derive(Debug)]
 #[expect(dead_code, reason = "dropping them releases the reservation")]
 enum CallSlot {
-    /// A permit of the node's streams, or of the slots for relayed anonymous calls.
+    /// A permit from the node's stream budget or from the slots for relayed anonymous calls.
     Counted(OwnedSemaphorePermit),
-    /// A call of an anonymous connection.
+    /// A call on an anonymous connection.
     Anonymous(Call),
 }
 
 impl ConnectionService {
-    /// Answers a request, with the [`Peer`] in its extensions.
+    /// Handles a request, after adding the [`Peer`] to its extensions.
     pub(super) async fn answer(
         mut self,
         mut request: Request<Incoming>,
@@ -126,10 +125,11 @@ impl ConnectionService {
             Err(status) => return Ok(watch.wrap(status.into_http())),
         };
         if self.peer.relayed_by.is_some() || self.manager().is_ok() {
-            // Such streams belong to many nodes or API clients, which may disconnect at any time.
+            // Don't count resets. These streams belong to many nodes or API clients, which may
+            // disconnect at any time.
             watch.resets = None;
         }
-        // 2. Refuse a call before any byte of its body is read.
+        // 2. Admit or reject the call before reading any of its body.
         let path = request.uri().path();
         let admission = match self.admit(path) {
             Ok(admission) => admission,
@@ -185,7 +185,7 @@ impl ConnectionService {
         }
     }
 
-    /// Replaces the peer by the caller of a relayed call, once it is verified.
+    /// Verifies a relayed call and replaces the peer with the original caller.
     fn open_envelope(
         &mut self,
         request: &mut Request<Incoming>,
@@ -202,8 +202,8 @@ impl ConnectionService {
         *request.uri_mut() = relayed
             .path
             .parse::<Uri>()
-            .map_err(|_| Status::invalid_argument("the path of the relayed call is not valid"))?;
-        // From here on the call counts as the caller's own, with its limits.
+            .map_err(|_| Status::invalid_argument("the path of the relayed call is invalid"))?;
+        // From here on, treat the call as the original caller's, and apply that caller's limits.
         let registration = relayed
             .identity
             .as_ref()
@@ -223,18 +223,18 @@ impl ConnectionService {
         Ok(registration)
     }
 
-    /// Returns the caller if its certificate is a manager's and the node was not removed.
+    /// Returns the caller's identity if it has a manager certificate and hasn't been removed.
     fn manager(&self) -> Result<&NodeIdentity, Status> {
         match (&self.quota, &self.peer.identity) {
             _ if self.is_expired() => Err(Status::unauthenticated(EXPIRED)),
             (Quota::Member(_), Some(identity)) if identity.role == Role::Manager => Ok(identity),
             _ => Err(Status::permission_denied(
-                "Permission denied: this call is for managers of the cluster",
+                "Permission denied: only managers of this cluster can make this call",
             )),
         }
     }
 
-    /// Decides before the body is read whether the caller may use the service, and how much it may
+    /// Decides, before reading the body, whether the caller may use the service and how much it may
     /// send.
     fn admit(&self, path: &str) -> Result<Admission, Status> {
         if self.is_expired() {
@@ -265,7 +265,8 @@ impl ConnectionService {
 
     fn admit_anonymous(&self, service: Option<&str>) -> Result<Admission, Status> {
         let is_open = service.is_some_and(|name| ANONYMOUS_SERVICES.contains(&name));
-        // The services tell callers with a certificate what is wrong with it.
+        // Callers with a certificate get through, so that the service can report what is wrong with
+        // it.
         if !is_open && self.peer.identity.is_none() {
             return Err(Status::unauthenticated(
                 "this call needs a node certificate; join the cluster first",
@@ -276,7 +277,7 @@ impl ConnectionService {
             Quota::RelayedAnonymous(places) => {
                 let slot = Arc::clone(places).try_acquire_owned();
                 CallSlot::Counted(slot.map_err(|_| {
-                    Status::resource_exhausted("too many calls are relayed; try again in 1 s")
+                    Status::resource_exhausted("too many relayed calls; try again in 1 s")
                 })?)
             }
             Quota::Member(budget) => CallSlot::Counted(budget.stream()?),
@@ -288,7 +289,7 @@ impl ConnectionService {
         })
     }
 
-    /// A connection can outlive the certificate that it was made with.
+    /// A connection can outlive the certificate that it was opened with.
     fn is_expired(&self) -> bool {
         let now = self.context.clock.now();
         self.peer
@@ -298,13 +299,13 @@ impl ConnectionService {
     }
 }
 
-/// Counts the streams that a peer resets before they end.
+/// Counts the streams that a peer resets before they finish.
 #[derive(Debug)]
 pub(super) struct Resets {
     window: Mutex<(Instant, u32)>,
-    /// Cancelled when the peer has reset too many.
+    /// Canceled when the peer has reset too many streams.
     pub(super) exceeded: CancellationToken,
-    /// Set when the connection itself is ending, so that streams cut by it are not counted.
+    /// Set when the connection is closing, so that the streams it interrupts aren't counted.
     ending: AtomicBool,
 }
 
@@ -345,7 +346,7 @@ impl Resets {
     }
 }
 
-/// Counts a reset if it is dropped before its stream has ended.
+/// Counts a reset if dropped before its stream has finished.
 #[derive(Debug)]
 struct StreamWatch {
     resets: Option<Arc<Resets>>,
@@ -356,7 +357,7 @@ struct StreamWatch {
 
 impl StreamWatch {
     fn wrap(mut self, response: Response<axum::body::Body>) -> Response<Watched> {
-        // A refusal has headers only, and its body is never polled.
+        // A rejection has only headers, so its body is never polled.
         if response.body().is_end_stream() {
             self.ended();
         }
@@ -396,7 +397,7 @@ impl Body for Watched {
         let frame = Pin::new(&mut self.body).poll_frame(cx);
         let ended = match &frame {
             Poll::Ready(None | Some(Err(_))) => true,
-            // A gRPC response ends with its trailers; the server does not poll again.
+            // A gRPC response ends with its trailers, and the server doesn't poll again after that.
             Poll::Ready(Some(Ok(frame))) => frame.is_trailers(),
             Poll::Pending => false,
         };

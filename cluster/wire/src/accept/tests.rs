@@ -34,7 +34,7 @@ use crate::{
 
 pub(super) const CLUSTER: &str = "clusterclusterclusterclus";
 
-/// Answers with the caller's identity; its sessions stay open.
+/// A service that responds with the caller's identity and keeps sessions open.
 struct Echo;
 
 #[async_trait]
@@ -84,7 +84,7 @@ impl Dispatcher for Echo {
     }
 }
 
-/// Issues no certificates, and counts open calls.
+/// A CA service that counts open calls but doesn't issue certificates.
 #[derive(Default)]
 struct Desk {
     held: Arc<AtomicUsize>,
@@ -213,8 +213,8 @@ async fn heartbeat(channel: &ManagerChannel) -> Result<(), Status> {
 async fn the_listen_queue_is_longer_than_the_systems_default() {
     let listener = listen("127.0.0.1:0".parse().unwrap()).unwrap();
     let address = listener.local_addr().unwrap();
-    // The test never accepts them. The kernel would not answer a connection beyond the queue,
-    // however often it retried.
+    // The test never accepts these connections. If the queue overflowed, the kernel wouldn't
+    // complete the extra ones, no matter how often they were retried.
     let patience = Duration::from_secs(10);
     let connect = |_| std::net::TcpStream::connect_timeout(&address, patience).unwrap();
     let callers: Vec<_> = (0..200).map(connect).collect();
@@ -254,7 +254,7 @@ async fn requests_without_a_certificate_must_be_small() {
     issue(limits::JOIN_MESSAGE_LIMIT / 2).await.unwrap();
     let refused = issue(limits::JOIN_MESSAGE_LIMIT).await.unwrap_err();
     assert_eq!(refused.code(), Code::ResourceExhausted);
-    // Many large requests at once: all are refused, and other callers are served.
+    // Many large concurrent requests are all rejected, and other callers are still served.
     let flood: Vec<_> = (0..128)
         .map(|_| tokio::spawn(issue(limits::SERVER_MESSAGE_LIMIT)))
         .collect();
@@ -321,7 +321,7 @@ async fn a_certificate_of_another_root_is_refused_on_both_sides() {
         "{error:?}"
     );
     assert!(error.is_certificate_failure());
-    // The manager does not trust the client, and refuses it before any call is made.
+    // The manager doesn't trust the client, and rejects it before any call is made.
     let trust = Arc::new(world.root.trust().clone());
     foreign.swap_trust(trust);
     let error = world.dial(&foreign).await.err().unwrap();
@@ -334,8 +334,8 @@ async fn a_certificate_of_another_root_is_refused_on_both_sides() {
 #[tokio::test]
 async fn a_wrong_clock_is_reported_with_its_direction() {
     let world = World::new().await;
-    // The root is older than the leaf certificates, and the manager's previous certificate has
-    // expired.
+    // Make the root older than the leaf certificates, and let the manager's previous certificate
+    // expire.
     world.clock.advance(::time::Duration::days(120));
     let worker = world.live("worker", Role::Worker);
     world
@@ -358,7 +358,7 @@ async fn a_wrong_clock_is_reported_with_its_direction() {
         "{error:?}"
     );
     assert!(error.to_string().contains("ahead"), "{error}");
-    // Before the root's `not_before` no certificate of the cluster is valid.
+    // Before the root's `not_before`, none of the cluster's certificates are valid.
     world.clock.advance(::time::Duration::days(-800));
     let error = world.dial(&worker).await.err().unwrap();
     assert!(
@@ -422,8 +422,8 @@ async fn a_removed_node_is_served_like_an_anonymous_caller() {
     let live = world.live("removed", Role::Worker);
     let channel = world.dial(&live).await.unwrap();
     assert_eq!(world.connections.count(), 0);
-    // The services see its identity and tell it that it was removed, but it has the limits of an
-    // anonymous caller.
+    // The services see the node's identity and can report that it was removed, but the node gets
+    // the limits of an anonymous caller.
     heartbeat(&channel).await.unwrap();
     let request = IssueNodeCertificateRequest {
         csr: vec![b'x'; limits::JOIN_MESSAGE_LIMIT],
@@ -437,7 +437,7 @@ async fn a_removed_node_is_served_like_an_anonymous_caller() {
         .unwrap();
     heartbeat(&member).await.unwrap();
     assert_eq!(world.connections.count(), 1);
-    // A node that is removed while it is connected is disconnected, and cannot connect again.
+    // A connected node that is removed gets disconnected, and can't reconnect.
     removed.lock().push("member".to_owned());
     assert_eq!(world.connections.close_node("member"), 1);
     member.closed().await;
@@ -460,7 +460,7 @@ async fn many_nodes_join_at_once_from_one_address() {
         }
     };
     timeout(Duration::from_secs(10), reached).await.unwrap();
-    // Callers that wait for an answer stay connected, however long it takes.
+    // Callers that are waiting for a response stay connected, however long it takes.
     time::sleep(limits::ANONYMOUS_IDLE_AFTER + Duration::from_millis(500)).await;
     for (channel, call) in channels {
         assert!(!call.is_finished());
@@ -554,7 +554,7 @@ async fn too_many_resets_end_a_connection() {
     let channel = world.dial(&worker).await.unwrap();
     let ended = async {
         loop {
-            // Opened and dropped: the stream is reset.
+            // Opening and dropping a stream resets it.
             if channel
                 .dispatcher()
                 .session(SessionRequest::default())
@@ -578,7 +578,7 @@ async fn a_manager_may_reset_many_streams() {
     let follower = world.live("follower", Role::Manager);
     let channel = world.dial(&follower).await.unwrap();
     for _ in 0..=2 * limits::RESETS_PER_WINDOW {
-        // Opened and dropped, as when API clients disconnect.
+        // Open and drop the stream, as happens when an API client disconnects.
         let mut dispatcher = channel.dispatcher();
         drop(dispatcher.session(SessionRequest::default()).await.unwrap());
     }
@@ -589,14 +589,14 @@ async fn a_manager_may_reset_many_streams() {
 async fn an_unfinished_handshake_is_closed() {
     let world = World::new().await;
     let mut end = [0; 16];
-    // A silent connection ends sooner than an unfinished handshake.
+    // A silent connection is closed sooner than an unfinished handshake.
     let mut stream = TcpStream::connect(&world.address).await.unwrap();
     let read = timeout(Duration::from_secs(4), stream.read(&mut end)).await;
     assert_eq!(read.unwrap().unwrap(), 0);
     let mut stream = TcpStream::connect(&world.address).await.unwrap();
     stream.write_all(&[0x16]).await.unwrap();
     let read = timeout(Duration::from_secs(8), stream.read(&mut end)).await;
-    // The kernel sends a reset if a byte was not read.
+    // The kernel sends a reset if there is unread data.
     assert!(read.unwrap().unwrap_or(0) == 0);
 }
 
@@ -613,7 +613,7 @@ async fn garbage_closes_only_its_own_connection() {
         stream.write_all(garbage).await.unwrap();
         stream.shutdown().await.unwrap();
         let mut answer = Vec::new();
-        // An alert or a reset, but never a hang.
+        // The client gets an alert or a reset, but never hangs.
         let _ = timeout(Duration::from_secs(8), stream.read_to_end(&mut answer))
             .await
             .unwrap();
@@ -665,7 +665,7 @@ async fn an_unspecified_address_is_reached_over_both_families() {
         let listener = listen(any.parse().unwrap()).unwrap();
         let port = listener.local_addr().unwrap().port();
         let mut callers = vec!["127.0.0.1"];
-        // A machine without IPv6 has no such address.
+        // This address doesn't exist on a machine without IPv6.
         if std::net::TcpListener::bind("[::1]:0").is_ok() {
             callers.push("::1");
         }

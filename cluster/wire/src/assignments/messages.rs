@@ -1,4 +1,4 @@
-//! The messages of an assignment stream, numbered and below the size that every engine accepts.
+//! Builds numbered assignment stream messages that stay below the size limit of every engine.
 
 use prost::Message;
 use waxseal_cluster::objects::TaskState;
@@ -11,31 +11,31 @@ use crate::{
     },
 };
 
-/// Makes the messages of one stream.
+/// Builds the messages for one stream.
 ///
-/// The chain of marks must not break: a worker that receives an `applies_to` that differs from its
-/// last `results_in` reopens the stream for ever. So a lost message ends the stream, and the next
-/// stream starts from the beginning.
+/// The sequence must have no gaps. A worker that receives an `applies_to` that differs from its
+/// last `results_in` reopens the stream in an endless loop. A lost message therefore ends the
+/// stream, and the next stream starts over.
 #[derive(Debug, Default)]
 pub(super) struct AssignmentMessages {
     mark: u64,
 }
 
-/// A task with the secrets and configs that it needs, in the order in which they must be sent.
+/// A task and the secrets and configs that it needs, in the order in which they must be sent.
 #[derive(Debug)]
 pub(super) struct TaskGroup {
     /// The secrets and configs, then the task.
     pub(super) changes: Vec<AssignmentChange>,
-    /// The task's observed state. The worker already knows a task that is past `Assigned`, and stops
-    /// it if the first message leaves it out.
+    /// The task's observed state. The worker already knows a task that is past `Assigned`, and
+    /// stops it if the first message leaves it out.
     pub(super) state: TaskState,
 }
 
 impl AssignmentMessages {
-    /// The first messages of a stream: COMPLETE, then everything that did not fit.
+    /// Returns the initial messages of a stream: COMPLETE, followed by anything that didn't fit.
     ///
-    /// COMPLETE has every task that the node may already know, and the payloads of tasks that are
-    /// starting. Payloads of running tasks, and tasks that are new to the node, may follow in
+    /// COMPLETE contains every task that the node may already have, and the payloads of tasks that
+    /// are starting. Payloads of running tasks, and tasks that are new to the node, may follow in
     /// INCREMENTAL messages.
     pub(super) fn first(&mut self, groups: Vec<TaskGroup>) -> Vec<AssignmentsMessage> {
         let mut must = Vec::new();
@@ -69,7 +69,7 @@ impl AssignmentMessages {
         messages
     }
 
-    /// The messages for later changes; none if there are no changes.
+    /// Returns the messages for subsequent changes, or none if there are no changes.
     pub(super) fn next(&mut self, changes: Vec<AssignmentChange>) -> Vec<AssignmentsMessage> {
         let mut messages = Vec::new();
         let mut part = Vec::new();
@@ -123,12 +123,12 @@ fn encoded_len(changes: &[AssignmentChange]) -> usize {
     changes.iter().map(Message::encoded_len).sum()
 }
 
-/// An object that the node gets.
+/// Returns a change that adds or updates an object on the node.
 pub(super) fn update(item: assignment::Item) -> AssignmentChange {
     change(item, assignment_change::Action::Update)
 }
 
-/// An object that the node no longer needs; only its id counts.
+/// Returns a change that removes an object from the node. Only the object's ID is used.
 pub(super) fn remove(item: assignment::Item) -> AssignmentChange {
     change(item, assignment_change::Action::Remove)
 }

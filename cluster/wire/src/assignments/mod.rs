@@ -1,4 +1,4 @@
-//! Tasks, secrets and configs of a node: the messages of their stream, and what a node has received.
+//! The stream that assigns tasks, secrets, and configs to a node, on both ends.
 
 mod messages;
 mod received;

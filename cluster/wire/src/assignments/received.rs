@@ -1,4 +1,4 @@
-//! The tasks, secrets and configs that a manager has assigned to a node, in memory only.
+//! The tasks, secrets, and configs that a manager has assigned to a node, held only in memory.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -14,20 +14,20 @@ use crate::swarmkit::{
 /// dot and that task's ID.
 pub type PayloadKey = (Kind, String);
 
-/// Content of a secret or config; wiped when it is dropped.
+/// The payload of a secret or config. It is wiped on drop.
 pub struct Payload {
-    /// The content.
+    /// The plaintext data.
     pub data: Zeroizing<Vec<u8>>,
-    /// Driver that expands it for each task; `None` if it is not a template.
+    /// The driver that expands the data for each task, or `None` if it is not a template.
     pub template_driver: Option<String>,
-    /// Its version; 1 from a stock manager.
+    /// The version number. Always 1 from a stock manager.
     pub version: u64,
 }
 
-/// The tasks of a node with their secrets and configs; a snapshot, cheap to clone.
+/// A snapshot of a node's tasks and their secrets and configs. It is cheap to clone.
 #[derive(Clone, Default)]
 pub struct AssignedSet {
-    /// Tasks by id.
+    /// Tasks by ID.
     pub tasks: BTreeMap<String, Arc<Task>>,
     /// The secrets and configs that the tasks use.
     pub payloads: BTreeMap<PayloadKey, Arc<Payload>>,
@@ -40,7 +40,7 @@ impl AssignedSet {
         Some(payload)
     }
 
-    /// The part with some of the tasks, and with the secrets and configs that these refer to.
+    /// Returns the subset with the matching tasks and the secrets and configs that they refer to.
     pub fn part(&self, is_in: impl Fn(&Task) -> bool) -> AssignedSet {
         let mut part = AssignedSet::default();
         for (task_id, task) in self.tasks.iter().filter(|(_, task)| is_in(task)) {
@@ -60,7 +60,7 @@ impl AssignedSet {
         objects_of(task).flat_map(|(kind, id)| self.versions(kind, id, &task.id))
     }
 
-    /// The task's own version of an object, then the shared one.
+    /// Returns the task-specific version of an object, followed by the shared version.
     fn versions<'a>(
         &'a self,
         kind: Kind,
@@ -73,21 +73,21 @@ impl AssignedSet {
     }
 }
 
-/// A message of an assignment stream does not follow the previous one.
+/// A message in an assignment stream is out of sequence.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SequenceError {
-    /// The stream began with a change.
-    #[error("the first assignments are not complete")]
+    /// The stream began with an incremental message.
+    #[error("the assignment stream did not start with a complete set")]
     NotComplete,
-    /// A message between the two is missing.
-    #[error("assignments are missing between two messages")]
+    /// One or more messages were skipped.
+    #[error("the assignment stream skipped a message")]
     Gap,
 }
 
 /// The state of one assignment stream.
 ///
-/// swarmkit's engines apply messages after a gap, and then request the stream again in an endless
-/// loop. Here a gap ends the session, and the next one starts with a complete set.
+/// After a gap, swarmkit applies the messages anyway and then reopens the stream in an endless
+/// loop. In Waxseal, a gap ends the session, and the next session starts with a complete set.
 #[derive(Default)]
 pub struct AssignmentStream {
     set: AssignedSet,
@@ -98,7 +98,7 @@ impl AssignmentStream {
     /// Applies a message and returns the resulting set.
     ///
     /// # Errors
-    /// If the message does not follow the previous one; it is not applied.
+    /// Fails without applying the message if it is out of sequence.
     pub fn apply(&mut self, message: AssignmentsMessage) -> Result<&AssignedSet, SequenceError> {
         match (message.r#type(), &self.last_version) {
             (Type::Complete, _) => self.set = AssignedSet::default(),

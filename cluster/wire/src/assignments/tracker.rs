@@ -28,8 +28,8 @@ pub trait AssignmentSource {
     /// Returns false if the receiver should remove this task.
     fn has_task(&self, task_id: &str) -> bool;
 
-    /// Returns the numbers of the latest order and check for the task's files. The task is sent again
-    /// when they change.
+    /// Returns the numbers of the latest order and check for the task's files. The task is sent
+    /// again when they change.
     fn file_order(&self, task: &Task) -> (u64, u64);
 
     /// Returns the task as the receiver should see it.
@@ -59,16 +59,15 @@ pub struct PayloadRef<'a, V> {
     pub version: V,
 }
 
-/// State of one stream: the assignments that were sent.
+/// The assignments that a stream has sent.
 pub struct AssignmentTracker<V> {
-    /// Sent tasks with what they were sent with.
     tasks: BTreeMap<String, SentTask>,
     /// The version of each secret and config that the receiver has.
     payloads: BTreeMap<PayloadKey, V>,
     messages: AssignmentMessages,
 }
 
-/// The parts of a task that change while its node runs it.
+/// The parts of a task that can change while its node is running it.
 #[derive(PartialEq)]
 struct SentTask {
     desired_state: i32,
@@ -76,7 +75,7 @@ struct SentTask {
 }
 
 impl<V: PartialEq> AssignmentTracker<V> {
-    /// The first messages of a stream.
+    /// Starts a stream and returns its first messages.
     pub fn first(source: &impl AssignmentSource<Version = V>) -> (Self, Vec<AssignmentsMessage>) {
         let mut tracker = AssignmentTracker {
             tasks: BTreeMap::new(),
@@ -88,7 +87,7 @@ impl<V: PartialEq> AssignmentTracker<V> {
         (tracker, messages)
     }
 
-    /// Changes for the node since the last message; empty if there are none.
+    /// Returns the changes for the node since the last message, if any.
     pub fn next(&mut self, source: &impl AssignmentSource<Version = V>) -> Vec<AssignmentsMessage> {
         let missing = self.missing(source).into_iter();
         let mut changes: Vec<_> = missing.flat_map(|group| group.changes).collect();
@@ -105,10 +104,10 @@ impl<V: PartialEq> AssignmentTracker<V> {
                 file_order: source.file_order(task),
             };
             let is_new = self.tasks.get(&task.id) != Some(&now);
-            // Checked before its payloads are taken, as other tasks may need them.
+            // Check the task before marking its payloads as sent, since other tasks may need them.
             let outgoing = is_new.then(|| source.outgoing(task));
             if let Some(Err(fault)) = outgoing.as_ref().map(check_outgoing_task) {
-                tracing::error!(task = %task.id, %fault, "task not sent: a node would fail on it");
+                tracing::error!(task = %task.id, %fault, "not sending a task that the node would fail to process");
                 continue;
             }
             let mut changes = Vec::new();
@@ -133,7 +132,7 @@ impl<V: PartialEq> AssignmentTracker<V> {
         groups
     }
 
-    /// Removals: tasks that are gone, then payloads that no task on the node needs any more.
+    /// Returns removals: first tasks that are gone, then payloads that the node no longer needs.
     fn surplus(&mut self, source: &impl AssignmentSource<Version = V>) -> Vec<AssignmentChange> {
         let tasks = self.tasks.extract_if(.., |id, _| !source.has_task(id));
         let tasks = tasks.map(|(id, _)| {

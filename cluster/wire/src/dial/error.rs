@@ -1,4 +1,4 @@
-//! Causes of a failed connection to a manager, and hints for the operator.
+//! Reasons why a connection to a manager can fail, with hints for the operator.
 
 use std::{error::Error as StdError, io};
 
@@ -13,7 +13,7 @@ use super::first_byte::copy_error;
 pub struct DialError {
     /// `host:port`, as given by the caller.
     pub address: String,
-    /// The cause.
+    /// The cause of the failure.
     pub cause: Unreachable,
 }
 
@@ -21,60 +21,63 @@ pub struct DialError {
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Unreachable {
-    /// Nothing listens at the address.
+    /// Nothing is listening at the address.
     #[error("connection refused; {REFUSED_HINT}")]
     Refused,
-    /// The manager did not answer within the connect deadline.
-    #[error("no answer within 5 s; {TIMEOUT_HINT}")]
+    /// The manager didn't respond within the connect timeout.
+    #[error("no response within 5 s; {TIMEOUT_HINT}")]
     Timeout,
     /// Another network error.
     #[error("{0}; check the address and the network between the hosts")]
     Network(io::Error),
-    /// The manager's certificate is not yet valid or has expired, by this host's clock.
+    /// The manager's certificate has expired or is not yet valid, according to this host's clock.
     #[error("{skew}")]
     Clock {
-        /// The direction and size of the clock's error.
+        /// Describes the direction and size of the clock skew.
         skew: String,
     },
-    /// No root that this node trusts issued the manager's certificate, or another CA below it did.
+    /// The manager's certificate doesn't chain to a trusted root, or its issuer is not accepted.
     #[error(
         "its certificate was not issued by this cluster's CA; check that the address belongs to \
          this cluster"
     )]
     UnknownIssuer,
-    /// The certificate is not a manager's.
+    /// The server's certificate is not a manager certificate.
     #[error(
-        "its certificate is not a manager's; check that the address is that of a manager of this \
-         cluster"
+        "its certificate is not a manager certificate; check that the address belongs to a \
+         manager in this cluster"
     )]
     NotAManager,
-    /// The manager refused this node's certificate.
+    /// The manager rejected this node's certificate.
     #[error(
-        "it refused this node's certificate ({alert}); the node was removed, its certificate \
-         expired or the clocks disagree: see `docker node ls` on a manager and compare the clocks; \
-         a removed node leaves and joins again"
+        "it rejected this node's certificate ({alert}); the node was removed, its certificate has \
+         expired, or the clocks are out of sync; check `docker node ls` on a manager and compare \
+         the clocks; if the node was removed, leave the swarm and join again"
     )]
     CertificateRefused {
         /// The TLS alert.
         alert: String,
     },
     /// The manager closed the connection during the handshake.
-    #[error("it closed the connection in the handshake; it may be busy, or it is not a manager")]
+    #[error(
+        "it closed the connection during the handshake; it may be busy, or it may not be a manager"
+    )]
     Closed,
     /// Another TLS error.
-    #[error("the TLS handshake failed: {0}; check that a manager listens there")]
+    #[error("the TLS handshake failed: {0}; check that a manager is listening at that address")]
     Tls(io::Error),
-    /// TLS cannot be set up on this side.
-    #[error("{0}; this is a fault of the program, not of the cluster")]
+    /// TLS setup failed on this side.
+    #[error("{0}; this is a bug in waxseal, not a problem with the cluster")]
     Setup(waxseal_ca::TlsError),
     /// The manager does not speak HTTP/2.
-    #[error("it does not answer as a manager does: {0}; check the address and port")]
+    #[error("it did not respond like a manager: {0}; check the address and port")]
     Protocol(Box<dyn StdError + Send + Sync>),
 }
 
-const REFUSED_HINT: &str = "check that a manager runs there and that the address and port are \
-                            those that `docker swarm join-token worker` printed";
-const TIMEOUT_HINT: &str = "check the address and that no firewall stands between the hosts";
+const REFUSED_HINT: &str = "check that a manager is running there and that the address and port match the output of \
+     `docker swarm join-token worker`";
+const TIMEOUT_HINT: &str =
+    "check the address and make sure that a firewall isn't blocking traffic between the hosts";
 
 impl DialError {
     pub(super) fn new(address: &str, cause: Unreachable) -> DialError {
@@ -84,8 +87,8 @@ impl DialError {
         }
     }
 
-    /// Returns true if a certificate was refused, so that a retry fails too unless either side
-    /// changes.
+    /// Returns true if a certificate was rejected, in which case retrying won't help until
+    /// something changes on either side.
     pub fn is_certificate_failure(&self) -> bool {
         matches!(
             self.cause,
@@ -98,7 +101,7 @@ impl DialError {
 }
 
 impl Unreachable {
-    /// A hint for the operator, without the cause.
+    /// Returns a hint for the operator, without the cause.
     pub fn hint(&self) -> &'static str {
         match self {
             Unreachable::Refused => REFUSED_HINT,
@@ -128,7 +131,7 @@ impl Unreachable {
         }
     }
 
-    /// The cause if this side refused the manager's certificate.
+    /// Classifies this side's rejection of the manager's certificate.
     fn certificate(cause: &CertificateError, error: &io::Error) -> Unreachable {
         let described = tls_cause(error).and_then(describe_handshake_failure);
         match (cause, described) {
@@ -163,14 +166,14 @@ impl Unreachable {
     }
 }
 
-/// The TLS error behind an error of a connection, if there is one.
+/// Returns the TLS error underlying a connection error, if there is one.
 fn tls_cause<'e>(error: &'e (dyn StdError + 'static)) -> Option<&'e rustls::Error> {
     let mut next = Some(error);
     while let Some(error) = next {
         if let Some(tls) = error.downcast_ref::<rustls::Error>() {
             return Some(tls);
         }
-        // An `io::Error` hides the error it carries from its source chain.
+        // `io::Error` omits the error that it wraps from its source chain.
         if let Some(inner) = error
             .downcast_ref::<io::Error>()
             .and_then(io::Error::get_ref)
@@ -192,7 +195,7 @@ fn blames_certificate(alert: AlertDescription) -> bool {
             | AlertDescription::CertificateExpired
             | AlertDescription::CertificateUnknown
             | AlertDescription::UnknownCA
-            // The alert for a signature by another root with the same name.
+            // Sent when the certificate was signed by a different root with the same name.
             | AlertDescription::DecryptError
             | AlertDescription::AccessDenied
             | AlertDescription::CertificateRequired

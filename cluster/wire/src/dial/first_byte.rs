@@ -40,7 +40,7 @@ impl<S> FirstByte<S> {
     }
 }
 
-/// An error with the same kind and cause text; `io::Error` cannot be cloned.
+/// Copies an error's kind and message, because `io::Error` can't be cloned.
 pub(super) fn copy_error(error: &io::Error) -> io::Error {
     match error
         .get_ref()

@@ -1,4 +1,4 @@
-//! TCP connections to a host with several addresses, some of which may not answer.
+//! TCP connections to a host with multiple addresses, some of which may not respond.
 
 use std::{io, net::SocketAddr, time::Duration};
 
@@ -8,21 +8,20 @@ use tokio::{
     time,
 };
 
-/// Interval between connection attempts to the addresses of a host (RFC 8305, section 5).
+/// Delay between connection attempts to a host's addresses (RFC 8305, section 5).
 const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
-/// Limit on the addresses of a name that are tried.
+/// Maximum number of addresses to try per hostname.
 const MAX_ADDRESSES: usize = 16;
 
-/// Connects to `host`, a name or an IP address, with or without brackets. A link-local address has
-/// its zone, `fe80::1%eth0`.
+/// Connects to `host`, which is a hostname or an IP address, with or without brackets. A link-local
+/// address includes its zone, as in `fe80::1%eth0`.
 ///
-/// Looks up the name each time, and tries its addresses in parallel, IPv6 and IPv4 alternating,
-/// each with a short head start, so that an unresponsive address does not delay the others (RFC
-/// 8305). There is no time limit; the caller sets one.
+/// Resolves the name on every call and tries its addresses in parallel, alternating between IPv6
+/// and IPv4. Each attempt gets a short head start, so an unresponsive address doesn't hold up the
+/// others (RFC 8305). The caller is responsible for the timeout.
 ///
 /// # Errors
-/// The error of the lookup, or of an attempt; that of an address which could be reached is
-/// preferred.
+/// Returns the lookup error or a connection error, preferring an error from a routable address.
 pub async fn connect_tcp(host: &str, port: u16) -> io::Result<TcpStream> {
     let addresses = lookup_host((without_brackets(host), port)).await?;
     first_connected(alternate_families(addresses), TcpStream::connect).await
@@ -34,7 +33,7 @@ pub(super) fn host_and_port(address: &str) -> io::Result<(&str, u16)> {
     parts
         .and_then(|(host, port)| Some((host, port.parse().ok()?)))
         .ok_or_else(|| {
-            let text = "it is not written as HOST:PORT";
+            let text = "the address is not in the form HOST:PORT";
             io::Error::new(io::ErrorKind::InvalidInput, text)
         })
 }
@@ -88,14 +87,14 @@ where
             Some(Err(error)) => io::Error::other(error),
             None => return Err(failure.unwrap_or_else(no_address)),
         };
-        // "Refused" says more than that this host has no IPv6.
+        // "Connection refused" is more useful than an error about this host lacking IPv6.
         if failure.as_ref().is_none_or(is_unroutable) {
             failure = Some(error);
         }
     }
 }
 
-/// Returns true if this host has no route to the address, so that no attempt reached it.
+/// Returns true if the attempt failed because this host has no route to the address.
 fn is_unroutable(error: &io::Error) -> bool {
     matches!(
         error.kind(),
@@ -104,7 +103,10 @@ fn is_unroutable(error: &io::Error) -> bool {
 }
 
 fn no_address() -> io::Error {
-    io::Error::new(io::ErrorKind::NotFound, "the name has no address")
+    io::Error::new(
+        io::ErrorKind::NotFound,
+        "the hostname did not resolve to any address",
+    )
 }
 
 #[cfg(test)]

@@ -1,7 +1,6 @@
-//! Protobuf with small buffers.
+//! A protobuf codec with small buffers.
 //!
-//! Each open call has its own buffer, and a node keeps two almost idle streams open as long as it
-//! is connected.
+//! Each open call has its own buffer, and every connected node keeps two mostly idle streams open.
 
 use std::marker::PhantomData;
 
@@ -9,9 +8,9 @@ use prost::Message;
 use tonic::codec::{BufferSettings, Codec};
 use tonic_prost::ProstCodec;
 
-/// Initial size of a buffer, enough for a heartbeat and its answer. Larger messages make it grow.
+/// Initial buffer size, enough for a heartbeat and its response. Buffers grow as needed.
 const BUFFER_BYTES: usize = 128;
-/// Size at which a buffer is sent, as in tonic's own settings.
+/// Size at which a buffer is flushed, matching tonic's default.
 const YIELD_BYTES: usize = 32 * 1024;
 
 /// Encodes `E` and decodes `D`.

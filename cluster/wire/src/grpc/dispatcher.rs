@@ -1,4 +1,4 @@
-//! The dispatcher service, with streams that keep no buffers.
+//! The dispatcher service, with streams that don't retain buffers.
 
 use std::{
     convert::Infallible,
@@ -22,15 +22,15 @@ use crate::{
     swarmkit::dispatcher_server::{Dispatcher, DispatcherServer},
 };
 
-/// The two swarmkit calls that a node keeps open as long as it is connected.
+/// The two swarmkit calls that a node keeps open for as long as it is connected.
 const SESSION: &str = "/docker.swarmkit.v1.Dispatcher/Session";
 const ASSIGNMENTS: &str = "/docker.swarmkit.v1.Dispatcher/Assignments";
-/// Length of the prefix of each message in a gRPC stream: one byte of flags, four of length.
+/// Length of the gRPC message prefix: a one-byte flag and a four-byte length.
 const PREFIX_BYTES: usize = 5;
 
-/// Serves a [`Dispatcher`] as [`DispatcherServer`] does, with less memory for each node: each
-/// message is encoded into its own buffer, which is freed once it is sent. tonic keeps one buffer
-/// per stream, as large as the largest message, for as long as the node is connected.
+/// Serves a [`Dispatcher`] like [`DispatcherServer`], but uses less memory per node. Each message
+/// is encoded into its own buffer, which is freed once it is sent. In contrast, tonic keeps one
+/// buffer per stream, as large as the largest message, for as long as the node is connected.
 #[derive(Debug)]
 pub struct DispatcherService<D> {
     dispatcher: Arc<D>,
@@ -38,7 +38,7 @@ pub struct DispatcherService<D> {
 }
 
 impl<D: Dispatcher> DispatcherService<D> {
-    /// Serves `dispatcher` within the bounds of [`limits`].
+    /// Creates a service for `dispatcher` with the message sizes in [`limits`].
     pub fn new(dispatcher: D) -> DispatcherService<D> {
         let dispatcher = Arc::new(dispatcher);
         let others = DispatcherServer::from_arc(Arc::clone(&dispatcher))
@@ -90,7 +90,6 @@ impl<D: Dispatcher> tower::Service<Request<GrpcBody>> for DispatcherService<D> {
     }
 }
 
-/// Reads the single message of a request.
 async fn read_request<T>(request: Request<GrpcBody>) -> Result<tonic::Request<T>, Status>
 where
     T: prost::Message + Default + 'static,
@@ -101,7 +100,7 @@ where
     let message = Streaming::new_request(decoder, body, None, limit)
         .message()
         .await?
-        .ok_or_else(|| Status::internal("the call has no request"))?;
+        .ok_or_else(|| Status::internal("missing request message"))?;
     let metadata = MetadataMap::from_headers(head.headers);
     Ok(tonic::Request::from_parts(
         metadata,
@@ -126,7 +125,7 @@ where
     response
 }
 
-/// Response body that sends the messages of a stream.
+/// A response body that sends a stream of messages.
 struct MessageBody<M> {
     messages: Pin<Box<M>>,
     is_over: bool,
@@ -165,14 +164,14 @@ where
     }
 }
 
-/// A gRPC message with its prefix, in a buffer of exactly its size.
+/// Encodes a gRPC message and its prefix into an exactly sized buffer.
 ///
 /// # Errors
-/// `ResourceExhausted` if the length does not fit the prefix.
+/// Returns `ResourceExhausted` if the length doesn't fit in the prefix.
 fn framed(message: &impl prost::Message) -> Result<Vec<u8>, Status> {
     let length = message.encoded_len();
     let prefix = u32::try_from(length)
-        .map_err(|_| Status::resource_exhausted("a message of more than 4 GiB"))?;
+        .map_err(|_| Status::resource_exhausted("the message is larger than 4 GiB"))?;
     let mut content = Vec::with_capacity(PREFIX_BYTES + length);
     content.push(0);
     content.extend_from_slice(&prefix.to_be_bytes());

@@ -1,4 +1,4 @@
-//! Features and clock of Waxseal nodes, announced in gRPC metadata beside swarmkit's calls.
+//! gRPC metadata that Waxseal nodes add to swarmkit calls to announce their features and time.
 
 use time::OffsetDateTime;
 use tonic::{Request, Status, metadata::MetadataValue};
@@ -9,44 +9,44 @@ pub use waxseal_cluster::FEATURE_LEVEL;
 
 const NANOS_PER_MILLI: i128 = 1_000_000;
 
-/// Names of the features that this binary has and a stock engine lacks.
+/// Names of the features that this binary has and a stock Docker Engine lacks.
 pub const FEATURES: &[&str] = &["native-tasks", FEATURE_MANAGER];
 
-/// Feature of a binary that supports several managers.
+/// The feature that indicates support for multiple managers.
 pub const FEATURE_MANAGER: &str = "manager";
 
-/// Metadata of the join call: the caller's features, separated by commas. A stock engine sends
-/// none.
+/// Metadata key in the join call for the caller's comma-separated features. A stock Docker Engine
+/// doesn't send it.
 const FEATURES_METADATA: &str = "waxseal-features";
 
-/// Metadata of a session's call: the caller's clock, milliseconds since 1970. A stock engine
-/// sends none.
+/// Metadata key in the session call for the caller's time in milliseconds since the Unix epoch. A
+/// stock Docker Engine doesn't send it.
 const TIME_METADATA: &str = "waxseal-time";
 
-/// Limit on the announced features that are read.
+/// Maximum number of announced features to read.
 const FEATURE_LIMIT: usize = 64;
 
 /// Adds this binary's features to the request.
 pub fn announce_features<T>(request: &mut Request<T>) {
-    // The names are constants and valid in a header.
+    // The names are constants that are valid in a header.
     if let Ok(value) = MetadataValue::try_from(FEATURES.join(",")) {
         request.metadata_mut().insert(FEATURES_METADATA, value);
     }
 }
 
-/// The features that the caller announced; `None` for a stock engine.
+/// Returns the features that the caller announced, or `None` for a stock Docker Engine.
 ///
-/// The caller asserts them itself: use them to decide what it supports, never what it may do.
+/// The caller makes this claim itself, so use it to determine capabilities, never permissions.
 ///
 /// # Errors
-/// `InvalidArgument` if the announcement is not text.
+/// Returns `InvalidArgument` if the announcement is not text.
 pub fn announced_features<T>(request: &Request<T>) -> Result<Option<Vec<String>>, Status> {
     let Some(value) = request.metadata().get(FEATURES_METADATA) else {
         return Ok(None);
     };
     let text = value
         .to_str()
-        .map_err(|_| Status::invalid_argument("the announced features are not text"))?;
+        .map_err(|_| Status::invalid_argument("the announced features are not valid text"))?;
     let features = text
         .split(',')
         .filter(|name| !name.is_empty())
@@ -62,7 +62,7 @@ pub fn announce_time<T>(request: &mut Request<T>, now: OffsetDateTime) {
     }
 }
 
-/// The caller's time; `None` if it announced none or the value is invalid.
+/// Returns the caller's time, or `None` if it is missing or invalid.
 pub fn announced_time<T>(request: &Request<T>) -> Option<OffsetDateTime> {
     let value = request.metadata().get(TIME_METADATA)?.to_str().ok()?;
     let millis: i64 = value.parse().ok()?;

@@ -1,4 +1,4 @@
-//! `Debug` without contents for messages that hold tokens, keys or task output.
+//! Redacted `Debug` output for messages that hold tokens, keys, or task output.
 
 use std::fmt;
 

@@ -1,4 +1,4 @@
-//! Maps refusals to gRPC statuses, in one place for all codes.
+//! Maps rejections to gRPC statuses, so that all status codes are chosen in one place.
 
 use tonic::{Code, Status};
 use waxseal_ca::{IssuanceRefusal, reclaim::ReclaimRefusal};
@@ -10,7 +10,7 @@ use crate::text::peer_text;
 /// Docker manager also returns `NotFound` when only the session has ended.
 pub const UNKNOWN_NODE: &str = "this cluster has no record of node";
 
-/// Status for a node that has a certificate from this cluster but no record in it.
+/// Returns the status for a node that has a certificate from this cluster but no record in it.
 pub fn unknown_node_status(node_id: &str) -> Status {
     Status::not_found(format!(
         "node not registered: {UNKNOWN_NODE} {node_id}, possibly because it was restored from an \
@@ -18,7 +18,7 @@ pub fn unknown_node_status(node_id: &str) -> Status {
     ))
 }
 
-/// Status of a refused command.
+/// Returns the status for a rejected command.
 pub fn refusal_status(refusal: &Refusal) -> Status {
     let code = match refusal {
         Refusal::NotFound { .. } => Code::NotFound,
@@ -33,9 +33,9 @@ pub fn refusal_status(refusal: &Refusal) -> Status {
     Status::new(code, refusal.to_string())
 }
 
-/// Status of a refused certificate request.
+/// Returns the status for a rejected certificate request.
 ///
-/// A bad token gets swarmkit's text, which clients know.
+/// An invalid token gets swarmkit's message, which clients recognize.
 pub fn issuance_status(refusal: &IssuanceRefusal) -> Status {
     let code = match refusal {
         IssuanceRefusal::Token(_) => {
@@ -56,7 +56,7 @@ pub fn issuance_status(refusal: &IssuanceRefusal) -> Status {
     Status::new(code, refusal.to_string())
 }
 
-/// Status of a refused reclaim.
+/// Returns the status for a rejected rejoin request.
 pub fn reclaim_status(refusal: &ReclaimRefusal) -> Status {
     let code = match refusal {
         ReclaimRefusal::NoBinding | ReclaimRefusal::Skew { .. } => Code::FailedPrecondition,
@@ -68,9 +68,9 @@ pub fn reclaim_status(refusal: &ReclaimRefusal) -> Status {
     Status::new(code, refusal.to_string())
 }
 
-/// A status as Docker's programs show it: `rpc error: code = … desc = …`.
+/// Formats a status the way Docker does: `rpc error: code = … desc = …`.
 ///
-/// The peer's text is escaped and cut.
+/// The peer's message is escaped and truncated.
 pub fn engine_text(status: &Status) -> String {
     format!(
         "rpc error: code = {:?} desc = {}",

@@ -1,4 +1,4 @@
-//! Task statuses that a node reports in one call.
+//! The request that a node uses to report task statuses.
 
 use prost::{
     DecodeError, Message,
@@ -11,20 +11,20 @@ use crate::{
     swarmkit::TaskStatusUpdate,
 };
 
-/// Task statuses, encoded as the Docker Engine sends them.
+/// Task statuses, in the encoding that Docker Engine sends.
 ///
-/// An empty status takes two bytes on the wire and a hundred times that in memory, and so does an
-/// empty port. At most [`STATUS_UPDATES`] statuses and [`STATUS_PORTS`] ports are read; `too_many`
-/// records that there were more.
+/// An empty status or port takes two bytes on the wire, but up to a hundred times that in memory.
+/// At most [`STATUS_UPDATES`] statuses and [`STATUS_PORTS`] ports are therefore decoded, and
+/// `too_many` is set if there were more.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct UpdateTaskStatusRequest {
-    /// The node's session.
+    /// The node's session ID.
     pub session_id: String,
-    /// The statuses; of two for the same task the later one is newer.
+    /// The statuses. If a task appears twice, the later entry is newer.
     pub updates: Vec<TaskStatusUpdate>,
-    /// Set if the request exceeded a limit. Not sent.
+    /// True if the request exceeded a limit. Not sent on the wire.
     pub too_many: bool,
-    /// Number of ports read so far. Not sent.
+    /// Number of ports decoded so far. Not sent on the wire.
     ports: usize,
 }
 
@@ -32,7 +32,7 @@ impl UpdateTaskStatusRequest {
     const SESSION_ID: u32 = 1;
     const UPDATES: u32 = 3;
 
-    /// A report of `updates` in a session.
+    /// Creates a request that reports `updates` in a session.
     pub fn new(session_id: impl Into<String>, updates: Vec<TaskStatusUpdate>) -> Self {
         UpdateTaskStatusRequest {
             session_id: session_id.into(),
@@ -42,7 +42,7 @@ impl UpdateTaskStatusRequest {
         }
     }
 
-    /// Counts the ports of the update that was just read.
+    /// Counts the ports in the update that was just decoded.
     fn count_ports(&mut self) {
         let status = self
             .updates
@@ -119,14 +119,14 @@ mod tests {
 
     #[test]
     fn excess_statuses_are_skipped_and_reported() {
-        // Each status has two bytes.
+        // Each status takes two bytes.
         let empty = [0x1a, 0x00].repeat(STATUS_UPDATES + 1);
         let read = UpdateTaskStatusRequest::decode(&empty[..]).unwrap();
         assert_eq!(read.updates.len(), STATUS_UPDATES);
         assert!(read.too_many);
         let all = UpdateTaskStatusRequest::decode(&empty[2..]).unwrap();
         assert_eq!((all.updates.len(), all.too_many), (STATUS_UPDATES, false));
-        // A length beyond the end is refused, even in statuses that are skipped.
+        // A length past the end of the input is rejected, even in statuses that are skipped.
         let mut cut = empty;
         cut.extend([0x1a, 0x05]);
         assert!(UpdateTaskStatusRequest::decode(&cut[..]).is_err());
@@ -151,7 +151,7 @@ mod tests {
             let kept: usize = ports.map(|ports| ports.ports.len()).sum();
             (kept, read.too_many)
         };
-        // The limit also holds within one status.
+        // The limit also applies within a single status.
         assert_eq!(read(vec![with_ports(2_000_000)]), (256, false));
         let full = STATUS_PORTS / 256;
         assert_eq!(read(vec![with_ports(256); full]), (STATUS_PORTS, false));
@@ -164,7 +164,7 @@ mod tests {
         let sent = UpdateTaskStatusRequest::new("session", updates);
         let bytes = sent.encode_to_vec();
         assert_eq!(bytes.len(), sent.encoded_len());
-        // Field 1, then three of field 3.
+        // Field 1 is followed by three occurrences of field 3.
         assert_eq!(bytes[..2], [0x0a, 7]);
         assert_eq!(bytes[9], 0x1a);
         assert_eq!(UpdateTaskStatusRequest::decode(&bytes[..]).unwrap(), sent);

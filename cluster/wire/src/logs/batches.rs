@@ -12,8 +12,8 @@ use crate::swarmkit::PublishLogsMessage;
 /// Size at which a batch of log lines is full. One more line must still fit within
 /// [`STREAM_MESSAGE_LIMIT`](crate::limits::STREAM_MESSAGE_LIMIT).
 pub const BATCH_BYTES: usize = 64 * 1024;
-/// Time that lines can accumulate after a batch that wasn't full. Without it, a receiver that keeps
-/// up would forward every line separately.
+/// How long to let lines accumulate after a batch that wasn't full. Without this delay, a receiver
+/// that keeps up would forward every line separately.
 const LINGER: Duration = Duration::from_millis(1);
 
 type Received = Option<Result<PublishLogsMessage, Status>>;
@@ -36,11 +36,11 @@ impl<S: Stream<Item = Result<PublishLogsMessage, Status>> + Unpin> LogBatches<S>
         }
     }
 
-    /// Waits for a message and appends the following ones that have already arrived. Returns `None`
-    /// at the end of the call.
+    /// Waits for a message and merges it with any further messages that have already arrived.
+    /// Returns `None` at the end of the call.
     ///
     /// # Errors
-    /// The error that ended the call, after all earlier lines were returned.
+    /// Returns the error that ended the call, once all earlier lines have been returned.
     pub async fn next(&mut self) -> Result<Option<PublishLogsMessage>, Status> {
         if let Some(time) = self.not_before.take() {
             sleep_until(time).await;

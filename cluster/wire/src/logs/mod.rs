@@ -1,4 +1,4 @@
-//! Log streams, as both the managers and the gate receive them.
+//! Helpers for receiving log streams, shared by the managers and the gate.
 
 mod batches;
 mod position;

@@ -12,14 +12,13 @@ use crate::swarmkit::{LogMessage, LogStream, LogSubscriptionOptions};
 /// A task has caught up if this many lines per task have arrived since its last line. Tasks with a
 /// backlog take turns in much smaller batches.
 const CAUGHT_UP_LINES: u64 = 50_000;
-/// Seconds requested before a task's last line, because its two streams aren't strictly in order
-/// and the nodes' clocks differ.
+/// How far before a task's last line to resume, because its two streams aren't strictly ordered and
+/// node clocks differ.
 const OVERLAP_SECS: i64 = 5;
-/// Maximum number of tracked tasks. Forgetting the quietest task can only repeat some of its
-/// lines.
+/// Maximum number of tracked tasks. At worst, evicting the quietest task repeats some of its lines.
 const MAX_TASKS: usize = 16 * 1024;
 
-/// Seconds and nanoseconds since 1970. Unlike [`Timestamp`], it's ordered.
+/// Seconds and nanoseconds since the Unix epoch. Unlike [`Timestamp`], it is ordered.
 type Time = (i64, i32);
 
 /// Tracks which lines of a subscription have been delivered.
@@ -45,7 +44,7 @@ struct StreamPosition {
     time: Time,
     /// Number of delivered lines with exactly this time.
     count: u64,
-    /// While old lines are sent again: how many with exactly this time remain to be skipped.
+    /// During a replay, the number of lines with exactly this time that remain to be skipped.
     skip: Option<u64>,
 }
 
@@ -81,7 +80,7 @@ impl LogPosition {
 
     /// Returns the time of the earliest line that may be missing, or `None` if any line may be.
     fn resume_time(&self) -> Option<Time> {
-        // 0: all; -1: none; -(n + 1): the last n.
+        // 0 means all lines, -1 means none, and -(n + 1) means the last n lines.
         let tail = (self.options.tail < 0).then(|| self.options.tail.unsigned_abs() - 1);
         let recent = CAUGHT_UP_LINES * (self.tasks.len() as u64 + 1);
         // Some tasks may not have had their first turn yet.

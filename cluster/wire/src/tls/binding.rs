@@ -1,10 +1,10 @@
-//! Binds the proof of a node that reclaims its identity to its TLS connection.
+//! Binds a rejoining node's proof of identity to its TLS connection.
 
 use rustls::{ConnectionCommon, ProtocolVersion};
 use waxseal_ca::reclaim::{ChannelBinding, RECLAIM_EXPORTER_LABEL};
 
-/// Exporter value of a finished handshake (RFC 8446 §7.5), equal at both ends and unique to the
-/// connection. `None` before TLS 1.3, where two connections can export the same value (RFC 7627).
+/// Returns the exporter value (RFC 8446 §7.5), which is the same at both ends and unique to the
+/// connection. Returns `None` before TLS 1.3, where two connections can share a value (RFC 7627).
 pub(crate) fn channel_binding<Data>(connection: &ConnectionCommon<Data>) -> Option<ChannelBinding> {
     if connection.protocol_version() != Some(ProtocolVersion::TLSv1_3) {
         return None;

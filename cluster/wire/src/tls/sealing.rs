@@ -1,9 +1,9 @@
-//! Encryption of secrets inside the connections between managers.
+//! Encrypts secrets inside the connections between managers.
 //!
-//! gRPC, HTTP/2 and TLS keep buffers for as long as a connection lives, which between managers is
-//! days. Content with secrets is therefore also sealed under keys that both ends derive from the
-//! handshake (RFC 8446 section 7.5), and opened into memory that is wiped. TLS protects it in
-//! transit; this layer keeps plaintext out of the buffers.
+//! gRPC, HTTP/2, and TLS keep their buffers for the lifetime of a connection, which can be days
+//! between managers. Content with secrets is therefore also sealed with keys that both ends derive
+//! from the handshake (RFC 8446 section 7.5), and opened into memory that gets wiped. TLS protects
+//! the content in transit, and this layer keeps plaintext out of the buffers.
 
 use std::{
     fmt,
@@ -16,25 +16,24 @@ use tonic::Status;
 use waxseal_cluster::Wiped;
 use zeroize::Zeroizing;
 
-/// Exporter label of the keys; it is not registered with IANA.
+/// Exporter label for the keys. It is not registered with IANA.
 const LABEL: &[u8] = b"EXPORTER-waxseal-sealed-1";
 const KEY_BYTES: usize = 32;
-/// Length of the counter in front of the ciphertext.
+/// Length of the counter that precedes the ciphertext.
 const COUNT_BYTES: usize = 8;
 const TAG_BYTES: usize = 16;
 
-/// An end of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Side {
     Client,
     Server,
 }
 
-/// Seals and opens content of one connection.
+/// Seals and opens content on one connection.
 ///
-/// Sealed content is `count (8) ‖ ciphertext ‖ tag (16)`, AES-256-GCM with the count as nonce. Each
-/// direction has its own key, which lives as long as the connection, so that no nonce repeats. TLS
-/// detects replayed and reordered content.
+/// The format is `count (8) ‖ ciphertext ‖ tag (16)`, using AES-256-GCM with the count as the
+/// nonce. Each direction has its own key, which lasts only as long as the connection, so nonces
+/// never repeat. TLS detects replayed and reordered content.
 pub struct Sealing {
     ours: LessSafeKey,
     theirs: LessSafeKey,
@@ -48,7 +47,7 @@ impl fmt::Debug for Sealing {
 }
 
 impl Sealing {
-    /// Derives the keys of a connection whose handshake has finished.
+    /// Derives the keys for a connection that has completed its handshake.
     pub(crate) fn of<D>(
         connection: &ConnectionCommon<D>,
         side: Side,
@@ -58,7 +57,7 @@ impl Sealing {
         Ok(Sealing::with_keys(&keys, side))
     }
 
-    /// Both ends, client first, with fixed keys; for tests.
+    /// Returns a client and a server with fixed keys. For tests only.
     pub fn danger_pair() -> (Sealing, Sealing) {
         let mut keys = [1; 2 * KEY_BYTES];
         keys[KEY_BYTES..].fill(2);
@@ -103,7 +102,7 @@ impl Sealing {
     /// Opens content that the other end sealed, in place.
     ///
     /// # Errors
-    /// `InvalidArgument` if the other end did not seal it for this connection.
+    /// Returns `InvalidArgument` if the other end didn't seal it for this connection.
     pub fn open(&self, sealed: Vec<u8>) -> Result<Wiped, Status> {
         let mut content = Wiped::new(sealed);
         let length = content
@@ -117,7 +116,7 @@ impl Sealing {
                 opening.ok().map(|opened| opened.len())
             })
             .ok_or_else(|| {
-                Status::invalid_argument("the content was not sealed for this connection")
+                Status::invalid_argument("the content was not encrypted for this connection")
             })?;
         content.truncate(length);
         Ok(content)

@@ -1,8 +1,7 @@
-//! Finds the files of a container in the tmpfs that its Docker Engine created.
+//! Finds a container's files in the tmpfs that its Docker Engine created.
 //!
-//! The engine mounts the whole tmpfs in its data directory, with one file per secret or config ID.
-//! The files are opened there, so the container's paths are never resolved, and no system call of a
-//! recent kernel is needed.
+//! The engine mounts the entire tmpfs in its data directory, with one file per secret or config ID.
+//! Opening the files there avoids resolving the container's paths, and also works on older kernels.
 
 use std::collections::{HashMap, HashSet};
 use std::fs::File;
@@ -22,9 +21,9 @@ use super::namespace::Namespace;
 use super::own_file::OwnFile;
 use crate::process::processes;
 
-/// The end of the path at which an engine mounts the tmpfs.
+/// Suffix of the path where an engine mounts the tmpfs.
 const ENGINE_DIRECTORY: &str = "mounts/secrets";
-/// Attempts to make the tmpfs read-only again, which fails while a file is still open for writing.
+/// Attempts to remount the tmpfs read-only, which fails while a file is still open for writing.
 const READ_ONLY_ATTEMPTS: u32 = 50;
 const READ_ONLY_INTERVAL: Duration = Duration::from_millis(2);
 
@@ -68,13 +67,13 @@ pub(super) fn open<'h>(
 }
 
 impl<'h> EngineTmpfs<'h> {
-    /// Looks for an engine's mount of one of `devices`, first in this process's namespace.
+    /// Searches for an engine's mount of one of `devices`, starting in this process's namespace.
     fn find(task: &Namespace<'h>, devices: &HashSet<u64>) -> Result<Self, ChangeError> {
         let pids = processes().map_err(step("list processes"))?;
         let others = pids.into_iter().map(|pid| format!("/proc/{pid}"));
         let mut seen = HashSet::new();
         for entry in ["/proc/thread-self".to_owned()].into_iter().chain(others) {
-            // Processes can end at any time.
+            // Processes can exit at any time.
             let Ok(namespace) = task.home.namespace_of(Path::new(&entry)) else {
                 continue;
             };
@@ -115,7 +114,7 @@ impl<'h> EngineTmpfs<'h> {
             .map_err(step("make a file system writable"))
     }
 
-    /// Makes the tmpfs read-only, as the engine left it.
+    /// Makes the tmpfs read-only again, as the engine had it.
     pub(super) fn make_read_only(&self) -> Result<(), ChangeError> {
         let mut attempts = 1;
         loop {
@@ -129,7 +128,7 @@ impl<'h> EngineTmpfs<'h> {
 
     fn remount(&self, mut flags: MountFlags) -> Result<Result<(), Errno>, ChangeError> {
         self.namespace.run(|| {
-            // A remount drops the restrictions that it doesn't repeat.
+            // A remount clears any restrictions that aren't specified again.
             let current = fstatvfs(&self.directory)?.f_flag;
             for (restriction, flag) in [
                 (StatVfsMountFlags::NOSUID, MountFlags::NOSUID),

@@ -1,4 +1,4 @@
-//! A temporary mount over a task's file, with its new content.
+//! Covers: temporary mounts that show a file's new content while the file is rewritten.
 
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
@@ -12,7 +12,7 @@ use crate::error::MountError;
 use crate::files::files_tmpfs::{FilesTmpfs, TmpfsFile};
 use crate::syscalls;
 
-/// The name of the file in its own tmpfs, by which a later daemon recognizes the mount.
+/// The file's name in its own tmpfs. A restarted daemon uses it to recognize the mount.
 const COVER: &str = "waxseal-cover";
 
 /// A mount over a file. It stays until it is removed, even if this value is dropped.
@@ -51,10 +51,13 @@ impl Cover {
                     other => io::Error::other(other),
                 })
                 .map_err(step("replace a file that the task keeps open"))?;
-            // Kernels before 6.15 only copy attached mounts. This one ends with the namespace.
+            // Kernels before 6.15 can clone only attached mounts. This mount goes away with the
+            // namespace.
             syscalls::attach_at(tmpfs.mount(), Path::new("/")).map_err(step("attach a file"))?;
             Ok(Self {
-                mount: tmpfs.part(Path::new(COVER)).map_err(step("copy a mount"))?,
+                mount: tmpfs
+                    .part(Path::new(COVER))
+                    .map_err(step("clone a mount"))?,
                 _tmpfs: tmpfs,
             })
         })?;

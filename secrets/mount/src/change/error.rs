@@ -1,61 +1,61 @@
-//! Errors while the files of a running task are changed.
+//! Errors from changing the files of a running task.
 
 use std::io;
 use std::path::PathBuf;
 
 use rustix::io::Errno;
 
-/// The files of a task could not be changed.
+/// A task's files could not be changed.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ChangeError {
     /// The task no longer sees the file that it started with.
-    #[error("`{path}` is hidden by another mount or file of the task")]
+    #[error("`{path}` is hidden by another mount or file in the task")]
     Hidden {
         /// The path in the task.
         path: PathBuf,
     },
-    /// Looking up the path would mean waiting for a server that might never respond.
-    #[error("`{path}` is below a network or FUSE file system, which could block the change")]
+    /// Looking up the path would mean waiting for a file server that might never respond.
+    #[error("`{path}` is under a network or FUSE file system, which could block the change")]
     Remote {
         /// The path in the task.
         path: PathBuf,
     },
-    /// The pages of a longer content could be swapped out.
+    /// The new content needs more pages, which could be swapped out.
     #[error(
-        "`{path}` has become longer, and this kernel cannot keep the new pages out of swap (that needs \
-         Linux 6.4)"
+        "`{path}` has grown, and this kernel cannot keep the new pages out of swap (requires \
+         Linux 6.4 or later)"
     )]
     Swap {
         /// The path in the task.
         path: PathBuf,
     },
-    /// The mounts of a native task are under the control of an unprivileged user.
+    /// An unprivileged user controls the native task's mounts.
     #[error("the task has moved to its own user namespace, where its files cannot be changed")]
     UserNamespace,
-    /// The file system of a container's secrets was not found.
-    #[error("the engine's file system with the secrets of this container was not found")]
+    /// The file system that holds a container's secrets was not found.
+    #[error("could not find the Docker Engine tmpfs that holds this container's secrets")]
     NoFileSystem,
-    /// The kernel lacks a system call.
+    /// The kernel lacks a required system call.
     #[error("could not {doing}: this requires Linux 5.12 or later")]
     OldKernel {
         /// The failed step.
         doing: &'static str,
     },
-    /// The task has ended.
-    #[error("the task has ended")]
+    /// The task has exited.
+    #[error("the task has exited")]
     Ended,
     /// A system call failed.
     #[error("could not {doing}: {source}")]
     Step {
         /// The failed step.
         doing: &'static str,
-        /// The kernel's error.
+        /// The OS error.
         source: io::Error,
     },
 }
 
-/// Errors that report a temporary shortage or conflict.
+/// Errors that indicate a temporary shortage or conflict.
 const TEMPORARY: [Errno; 7] = [
     Errno::AGAIN,
     Errno::BUSY,
@@ -67,8 +67,7 @@ const TEMPORARY: [Errno; 7] = [
 ];
 
 impl ChangeError {
-    /// Returns true if trying again in the same running task can't help, so only a new task can get
-    /// the content.
+    /// Returns true if retrying won't help, so the task must be replaced to get the new content.
     pub fn is_permanent(&self) -> bool {
         match self {
             Self::Hidden { .. }
@@ -85,7 +84,7 @@ impl ChangeError {
     }
 }
 
-/// Names the step that failed.
+/// Returns a function that wraps an error with the name of the failed step.
 pub(super) fn step<E: Into<io::Error>>(doing: &'static str) -> impl FnOnce(E) -> ChangeError {
     move |error| {
         let source = error.into();

@@ -1,4 +1,5 @@
-//! Writes files under leases: a process that opens such a file waits until the lease ends.
+//! Writes files under leases. A process that opens a leased file blocks until the lease is
+//! released.
 
 use std::fs::File;
 use std::io;
@@ -12,7 +13,6 @@ use rustix::io::{Errno, pwrite};
 use super::error::{ChangeError, step};
 use super::survive::survive;
 
-/// Interval between attempts to get the leases.
 const RETRY_INTERVAL: Duration = Duration::from_micros(200);
 static ZEROES: [u8; 4096] = [0; 4096];
 
@@ -22,12 +22,12 @@ pub(super) struct Rewrite<'a> {
     pub(super) data: &'a [u8],
 }
 
-/// Leases on all files of one change. They end when this is dropped.
+/// Leases on all files in one change. They are released on drop.
 pub(super) struct Leases<'a>(&'a [Rewrite<'a>]);
 
 impl<'a> Leases<'a> {
-    /// Takes all leases or none, because a process could open one file and wait for the next one.
-    /// Returns `None` if a file stays in use for `timeout`.
+    /// Takes all leases or none, because a process could hold one file open while it waits for the
+    /// next. Returns `None` if a file is still in use after `timeout`.
     pub(super) fn take(
         files: &'a [Rewrite<'a>],
         timeout: Duration,
@@ -60,7 +60,7 @@ impl Drop for Leases<'_> {
 }
 
 fn set_lease(file: BorrowedFd<'_>, kind: i32) -> Result<(), Errno> {
-    // SAFETY: the call takes numbers only, and the descriptor is open.
+    // SAFETY: the call takes only integer arguments, and the descriptor is open.
     match unsafe { libc::fcntl(file.as_raw_fd(), libc::F_SETLEASE, kind) } {
         -1 => Err(Errno::from_io_error(&io::Error::last_os_error()).unwrap_or(Errno::IO)),
         _ => Ok(()),
@@ -74,7 +74,7 @@ pub(super) fn write_all(files: &[Rewrite<'_>]) -> Result<(), ChangeError> {
         fallocate(file, FallocateFlags::KEEP_SIZE, 0, data.len() as u64)
             .map_err(step("reserve memory for a file"))?;
     }
-    // Otherwise, killing the daemon here would leave a mixed file until the next daemon starts.
+    // Otherwise, killing the daemon here would leave a half-written file until the daemon restarts.
     let written = survive(|| {
         let mut files = files.iter();
         files.try_for_each(|rewrite| write(rewrite.file.as_fd(), rewrite.data))
@@ -82,7 +82,7 @@ pub(super) fn write_all(files: &[Rewrite<'_>]) -> Result<(), ChangeError> {
     written.flatten().map_err(step("write a file"))
 }
 
-/// Replaces the content. The rest of a longer one is overwritten before it is cut off.
+/// Replaces a file's content. Any leftover old content is zeroed before the file is truncated.
 fn write(file: BorrowedFd<'_>, data: &[u8]) -> io::Result<()> {
     let old_bytes = fstat(file)?.st_size.cast_unsigned();
     write_at(file, data, 0)?;

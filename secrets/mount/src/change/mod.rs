@@ -1,15 +1,16 @@
-//! Changes the content of files that a running task sees.
+//! Changes the content of a running task's files.
 //!
 //! Each file keeps its inode and its mount. Its content is written under a lease, so a process that
 //! opens and reads it gets either the old or the new content. A file that a process keeps open or
-//! mapped can't be leased. In that case, the new content is mounted over it while it is written.
+//! mapped can't be leased. In that case, a *cover* with the new content is mounted over it during
+//! the write.
 //!
 //! A task's file system is untrusted. Files are found through the kernel's mount table. A path in
 //! the task is resolved without blocking, the descriptor is verified, and only that descriptor is
 //! used afterward.
 //!
-//! A daemon that is killed during a change leaves intact files, and possibly a cover. The next
-//! change cleans up, even if it has the same content.
+//! If the daemon is killed during a change, the files stay intact, but a cover may be left behind.
+//! The next change cleans it up, even if the content is the same.
 
 mod container;
 mod cover;
@@ -38,22 +39,22 @@ use namespace::{Home, Namespace};
 use native::NativeTmpfs;
 use own_file::OwnFile;
 
-/// Time to wait for the leases. A reader in a tight loop delays them by some milliseconds.
+/// How long to wait for leases. A reader in a tight loop delays them by a few milliseconds.
 const LEASE_TIMEOUT: Duration = Duration::from_secs(2);
-/// The smallest page size on Linux. Content that fits these pages also fits larger ones.
+/// The smallest page size on Linux. Content that fits in these pages also fits in larger ones.
 const SMALLEST_PAGE_BYTES: u64 = 4096;
 
 /// New content for one of a task's files.
 pub struct NewContent {
-    /// Its absolute path in the task, for error messages.
+    /// The file's absolute path in the task, for error messages.
     pub path: PathBuf,
-    /// Its name in the file system of a container's secrets, which is the ID of the secret or config.
+    /// The file's name in a container's secrets tmpfs, which is the ID of the secret or config.
     pub name: String,
-    /// The content; wiped on drop.
+    /// The new content, which is wiped on drop.
     pub data: Zeroizing<Vec<u8>>,
 }
 
-/// What created the file system with the files.
+/// The creator of the file system that holds the files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FilesOf {
     /// This crate, for a native task.
@@ -65,14 +66,14 @@ pub enum FilesOf {
 /// A file whose content differs from the new content.
 type Outdated<'a> = (&'a OwnFile, &'a NewContent);
 
-/// Gives a task's files new content, all of them before a process can open one of them again. Returns
-/// false if they had it already. Needs root, and blocks for up to a few seconds.
+/// Replaces the content of a task's files. All are written before a process can open any of them.
+/// Returns false if they were already up to date. Requires root and may block for a few seconds.
 ///
 /// For a native task, pass all of its files, in the order that [`View::files`](crate::View::files)
 /// received them.
 ///
 /// # Errors
-/// [`ChangeError`]; each file then has its old or its new content.
+/// Returns a [`ChangeError`]. Each file then has either its old or its new content.
 pub fn change_files(
     process: &RunningProcess,
     files_of: FilesOf,
@@ -84,10 +85,10 @@ pub fn change_files(
     on_own_thread(process, || change(process, files_of, files))
 }
 
-/// Reports for each of a task's files whether it has different content. Changes nothing.
+/// Returns whether each of a task's files differs from the given content, without changing it.
 ///
 /// # Errors
-/// [`ChangeError`] if the files can't be found or read.
+/// Returns a [`ChangeError`] if the files can't be found or read.
 pub fn differing_files(
     process: &RunningProcess,
     files_of: FilesOf,
@@ -112,7 +113,7 @@ pub fn differing_files(
     })
 }
 
-/// A thread that has entered other namespaces can't be used for anything else.
+/// Runs `work` on a new thread, because a thread that has entered other namespaces can't be reused.
 fn on_own_thread<T: Send>(
     process: &RunningProcess,
     work: impl FnOnce() -> Result<T, ChangeError> + Send,
@@ -123,7 +124,7 @@ fn on_own_thread<T: Send>(
             .map_err(step("start a thread"))?;
         working.join().unwrap_or(Err(ChangeError::Ended))
     });
-    // Any step can fail because the task's mounts disappear with it.
+    // Any step can fail if the task exits, because its mounts disappear with it.
     outcome.map_err(|error| {
         if process.is_alive() {
             error
@@ -161,7 +162,7 @@ fn change(
                 tmpfs.make_writable()?;
                 write(&task, &outdated, LEASE_TIMEOUT).map(|()| true)
             };
-            // An interrupted change may have left it writable too.
+            // Always do this, because an interrupted change may have left the tmpfs writable.
             let restored = tmpfs.make_read_only();
             written.and_then(|is_changed| restored.map(|()| is_changed))
         }
@@ -195,7 +196,7 @@ fn write_native(
 ) -> Result<(), ChangeError> {
     let mut timeout = LEASE_TIMEOUT;
     if !tmpfs.noswap {
-        // The shim's mappings prevent leases, and they only lock the pages that exist already.
+        // The shim's mappings prevent leases, and they lock only the pages that already exist.
         timeout = Duration::ZERO;
         let pages = |bytes: u64| bytes.div_ceil(SMALLEST_PAGE_BYTES);
         for (file, new) in files {

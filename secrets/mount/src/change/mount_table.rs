@@ -1,7 +1,7 @@
-//! The mounts of a namespace, from `/proc/PID/mountinfo`.
+//! Parses a namespace's mounts from `/proc/PID/mountinfo`.
 //!
-//! The table shows where a task's files are mounted now, after any symbolic links and renames, and
-//! reading it doesn't touch the task's file systems.
+//! The table shows where a task's files are currently mounted, after any symbolic links and
+//! renames. Reading it doesn't touch the task's file systems.
 
 use std::collections::HashMap;
 use std::ffi::OsString;
@@ -11,29 +11,26 @@ use std::path::{Path, PathBuf};
 
 use crate::syscalls;
 
-/// Limit on the text that is read: 100,000 mounts, the kernel's default limit, of 300 bytes each.
+/// Maximum bytes to read: 100,000 mounts (the kernel's default limit) at 300 bytes each.
 const MAX_TABLE_BYTES: u64 = 32 << 20;
-/// Limit on the mounts that are followed at one path. Real stacks have two or three.
+/// Maximum number of stacked mounts to follow at one path. Real stacks have two or three.
 const MAX_STACKED: usize = 64;
 
-/// One line of the table.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Mount {
     id: u64,
     parent: u64,
     pub(super) device: u64,
-    /// The directory or file of the file system that is mounted.
+    /// The directory or file within the file system that forms the root of this mount.
     pub(super) root: PathBuf,
-    /// The mount point.
     pub(super) path: PathBuf,
     pub(super) is_tmpfs: bool,
-    /// True if it is a tmpfs with this crate's source name.
+    /// True for a tmpfs with this crate's source name.
     pub(super) is_ours: bool,
     /// True if the kernel keeps the file system's pages out of swap.
     pub(super) noswap: bool,
 }
 
-/// All mounts of a namespace.
 pub(super) struct MountTable(Vec<Mount>);
 
 impl MountTable {
@@ -44,12 +41,12 @@ impl MountTable {
         Ok(Self(lines.filter_map(parse_line).collect()))
     }
 
-    /// All mounts, including hidden ones.
+    /// Returns all mounts, including hidden ones.
     pub(super) fn all(&self) -> impl Iterator<Item = &Mount> {
         self.0.iter()
     }
 
-    /// The `wanted` mounts that no other mount hides.
+    /// Returns the `wanted` mounts that aren't hidden by another mount.
     pub(super) fn visible(&self, wanted: impl Fn(&Mount) -> bool) -> Vec<&Mount> {
         let Some(root) = self.all().find(|mount| mount.path == Path::new("/")) else {
             return Vec::new();
@@ -102,7 +99,7 @@ fn parse_line(line: &[u8]) -> Option<Mount> {
     })
 }
 
-/// Decodes a path in which spaces and line ends are written in octal, such as `\040`.
+/// Decodes a path in which spaces and newlines are escaped in octal, such as `\040`.
 fn unescaped(field: &[u8]) -> PathBuf {
     let mut bytes = Vec::with_capacity(field.len());
     let mut rest = field;

@@ -1,4 +1,4 @@
-//! Works inside other mount namespaces without trusting or waiting for their file systems.
+//! Operates inside other mount namespaces without trusting or blocking on their file systems.
 
 use std::fs::{self, File};
 use std::io;
@@ -19,11 +19,11 @@ use super::error::{ChangeError, step};
 use super::mount_table::MountTable;
 use crate::process::running_process::RunningProcess;
 
-/// Attempts at a cached lookup, which also fails if anything on the host is mounted at that moment.
+/// Attempts at a cached lookup, which also fails if anything is being mounted on the host.
 const LOOKUP_ATTEMPTS: u32 = 50;
 const LOOKUP_INTERVAL: Duration = Duration::from_millis(1);
 
-/// The mount namespace to which this thread returns.
+/// The thread's original mount namespace.
 pub(super) struct Home {
     namespace: File,
     /// This thread's directory in `/proc`. A task's own `/proc` could be anything.
@@ -44,7 +44,7 @@ pub(super) struct Found {
 }
 
 impl Home {
-    /// Prepares this thread, which must end afterward, to enter other mount namespaces.
+    /// Prepares this thread to enter other mount namespaces. The thread must exit afterward.
     pub(super) fn new() -> Result<Self, ChangeError> {
         // SAFETY: this only gives the thread its own root and working directory, which the kernel
         // requires before it changes its mount namespace.
@@ -64,7 +64,7 @@ impl Home {
 
     /// Opens the mount namespace of a task.
     pub(super) fn task(&self, process: &RunningProcess) -> Result<Namespace<'_>, ChangeError> {
-        // A thread that has exited has no namespace, and the first one may exit before the others.
+        // An exited thread has no namespace, and the main thread may exit before the others.
         let threads = fs::read_dir(format!("/proc/{}/task", process.pid));
         let opened = threads
             .map_err(step("list the task's threads"))?
@@ -73,7 +73,8 @@ impl Home {
             .find(
                 |opened| !matches!(opened, Err(error) if error.kind() == io::ErrorKind::NotFound),
             );
-        // The PID was the task's when the namespace was opened only if the task still runs now.
+        // The PID could have been reused before the namespace was opened, unless the task is still
+        // alive.
         let opened = opened.filter(|_| process.is_alive());
         opened
             .ok_or(ChangeError::Ended)?
@@ -85,8 +86,8 @@ impl Home {
         &self,
         work: impl FnOnce() -> Result<T, ChangeError>,
     ) -> Result<T, ChangeError> {
-        // SAFETY: a mount namespace changes what paths mean to this thread, which has its own root
-        // and working directory. It changes nothing in memory.
+        // SAFETY: a new mount namespace changes only how paths resolve in this thread, which has
+        // its own root and working directory. It doesn't affect memory.
         unsafe { unshare_unsafe(UnshareFlags::NEWNS) }.map_err(step("create a mount namespace"))?;
         let private = MountPropagationFlags::PRIVATE | MountPropagationFlags::REC;
         let done = mount_change("/", private)
@@ -106,13 +107,13 @@ impl Namespace<'_> {
         Ok(done)
     }
 
-    /// A number that is unique among existing namespaces.
+    /// Returns a number that is unique among existing namespaces.
     pub(super) fn id(&self) -> io::Result<u64> {
         Ok(self.file.metadata()?.ino())
     }
 
-    /// Returns true if mounting here takes the daemon's privileges. Any user can create a user
-    /// namespace and imitate our mounts there.
+    /// Returns true if mounting in this namespace requires the daemon's privileges. Any user can
+    /// create a user namespace and imitate our mounts in it.
     pub(super) fn is_privileged(&self) -> io::Result<bool> {
         // SAFETY: this request takes no argument and returns a new descriptor.
         let owner = unsafe { libc::ioctl(self.file.as_raw_fd(), libc::NS_GET_USERNS) };
@@ -124,7 +125,7 @@ impl Namespace<'_> {
         Ok(owner.metadata()?.ino() == fs::metadata("/proc/self/ns/user")?.ino())
     }
 
-    /// Reads all mounts, including those outside a directory that the task has changed its root to.
+    /// Reads all mounts, including those outside the task's chroot.
     pub(super) fn mounts(&self) -> Result<MountTable, ChangeError> {
         let flags = OFlags::RDONLY | OFlags::CLOEXEC;
         self.run(|| openat(&self.home.thread, "mountinfo", flags, Mode::empty()))?
@@ -135,12 +136,12 @@ impl Namespace<'_> {
 
     /// Looks up a mount point, or a file in one of our mounts, without opening it.
     ///
-    /// The kernel always has such paths in its cache. Using only the cache means that a hung file
+    /// Such paths are always in the kernel's cache. Using only the cache means that a hung file
     /// system can't block this thread.
     pub(super) fn find(&self, path: &Path) -> Result<Found, ChangeError> {
         let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let resolve = ResolveFlags::CACHED | ResolveFlags::NO_SYMLINKS;
-        let (doing, path) = ("look up a file of the task", path.to_owned());
+        let (doing, path) = ("look up a file in the task", path.to_owned());
         for _ in 0..LOOKUP_ATTEMPTS {
             match self.run(|| openat2(CWD, &path, flags, Mode::empty(), resolve))? {
                 Ok(descriptor) => return Found::new(descriptor).map_err(step(doing)),

@@ -21,7 +21,7 @@ use crate::syscalls;
 
 /// The tmpfs with a native task's files.
 pub(super) struct NativeTmpfs {
-    /// A writable mount of a part of it, which only this process has.
+    /// A writable mount of part of the tmpfs that is private to this process.
     mount: OwnedFd,
     /// False if the shim maps the files to keep them out of swap.
     pub(super) noswap: bool,
@@ -50,9 +50,11 @@ pub(super) fn open(
         }
         let mount = task
             .run(|| syscalls::clone_mount(found.descriptor.as_fd()))?
-            .map_err(step("copy the mount of a file"))?;
+            .map_err(step("clone a file's mount"))?;
         syscalls::allow_writing(mount.as_fd()).map_err(step("make a mount writable"))?;
-        let copy = mount.try_clone().map_err(step("copy a descriptor"))?;
+        let copy = mount
+            .try_clone()
+            .map_err(step("duplicate a file descriptor"))?;
         collect(copy, found.device, part.path.clone(), &mut files)
             .map_err(step("list the task's files"))?;
         let noswap = part.noswap;
@@ -79,14 +81,14 @@ pub(super) fn open(
 }
 
 /// Returns true for a mounted file (`/f0`) or directory (`/d0`) of the tmpfs. The task's other
-/// tmpfs mounts show their whole file system.
+/// tmpfs mounts are rooted at `/`.
 fn is_part(mount: &Mount) -> bool {
     let root = mount.root.as_os_str().as_bytes();
     mount.is_ours
         && matches!(root, [b'/', b'f' | b'd', number @ ..] if number.iter().all(u8::is_ascii_digit))
 }
 
-/// Adds the file `top`, or all files below that directory. The task sees `top` at `path`.
+/// Adds `top` if it is a file, or all files under it if it is a directory. `path` is its task path.
 fn collect(top: OwnedFd, device: u64, path: PathBuf, files: &mut Vec<OwnFile>) -> io::Result<()> {
     let mut pending = vec![(top, path)];
     while let Some((descriptor, path)) = pending.pop() {

@@ -19,10 +19,10 @@ const OPEN_INTERVAL: Duration = Duration::from_millis(1);
 
 /// A regular file in the tmpfs with a task's secrets and configs.
 pub(super) struct OwnFile {
-    /// An `O_PATH` descriptor, which doesn't prevent a lease, in a mount that the task can't reach.
+    /// An `O_PATH` descriptor, which doesn't block leases, on a mount that the task can't reach.
     descriptor: OwnedFd,
     pub(super) status: Stat,
-    /// Where the task sees the file. Empty if it is hidden.
+    /// The paths where the task sees the file. Empty if the file is hidden.
     pub(super) paths: Vec<PathBuf>,
 }
 
@@ -53,7 +53,7 @@ impl OwnFile {
         Ok(content.ct_eq(data).into())
     }
 
-    /// Opens the same file again without resolving any of the task's paths.
+    /// Reopens the file without resolving any of the task's paths.
     pub(super) fn open(&self, access: OFlags) -> io::Result<File> {
         let itself = format!("/proc/self/fd/{}", self.descriptor.as_raw_fd());
         // A blocking call would wait 45 seconds for a task that holds a lease on its file.

@@ -1,4 +1,4 @@
-//! Work that is done to its end even if this process is killed meanwhile.
+//! Runs work to completion even if this process is killed in the meantime.
 
 use std::ffi::{c_int, c_void};
 use std::io;
@@ -14,17 +14,17 @@ struct Job<F, T> {
     done: Option<T>,
 }
 
-/// Runs `work` in a process of its own, which shares this memory, and waits for its end.
+/// Runs `work` in a child process that shares this process's memory, and waits for it to exit.
 ///
-/// `work` may only make system calls. Were this process killed while another thread of it allocates, an
-/// allocation in `work` would wait for ever.
+/// `work` may only make system calls. If this process were killed while one of its other threads
+/// was allocating, an allocation in `work` would block forever.
 pub(super) fn survive<F: FnOnce() -> T, T>(work: F) -> io::Result<T> {
     let mut job = Job {
         work: Some(work),
         done: None,
     };
     let mut stack = vec![0_u128; STACK_BYTES / size_of::<u128>()];
-    // 1. What is sent to the whole process group must not end the new process.
+    // 1. Block signals, so that a signal sent to the process group does not kill the child.
     let mut all = MaybeUninit::<libc::sigset_t>::uninit();
     let mut former = MaybeUninit::<libc::sigset_t>::uninit();
     // SAFETY: both sets are written before they are read, and outlive the calls.
@@ -32,21 +32,23 @@ pub(super) fn survive<F: FnOnce() -> T, T>(work: F) -> io::Result<T> {
         libc::sigfillset(all.as_mut_ptr());
         libc::pthread_sigmask(libc::SIG_SETMASK, all.as_ptr(), former.as_mut_ptr());
     }
-    // 2. With CLONE_VFORK this thread stands still until the new process ends, so nobody else uses `job`, the
-    // stack or this thread's variables. Without an exit signal nobody else waits for the process either.
+    // 2. CLONE_VFORK suspends this thread until the child exits, so nothing else uses `job`, the
+    //    stack, or this thread's variables. With no exit signal, nothing else reaps the child
+    //    either.
     let flags = libc::CLONE_VM | libc::CLONE_VFORK;
     let top = stack.as_mut_ptr_range().end.cast::<c_void>();
-    // SAFETY: the stack is aligned and large enough for a few system calls, and `job` is what `run` takes.
+    // SAFETY: the stack is aligned and fits a few system calls, and `job` has the type `run`
+    // expects.
     let pid = unsafe { libc::clone(run::<F, T>, top, flags, ptr::from_mut(&mut job).cast()) };
     let started = match pid {
         -1 => Err(io::Error::last_os_error()),
         _ => Ok(()),
     };
-    // SAFETY: the set was written above.
+    // SAFETY: the set was initialized above.
     unsafe { libc::pthread_sigmask(libc::SIG_SETMASK, former.as_ptr(), ptr::null_mut()) };
     started?;
-    // 3. It has ended, or is about to.
-    // SAFETY: the call takes numbers only.
+    // 3. Reap the child, which has exited or is about to.
+    // SAFETY: the call takes only integer arguments and a null pointer.
     while unsafe { libc::waitpid(pid, ptr::null_mut(), libc::__WALL) } == -1 {
         let error = io::Error::last_os_error();
         if error.raw_os_error() != Some(Errno::INTR.raw_os_error()) {
@@ -54,11 +56,11 @@ pub(super) fn survive<F: FnOnce() -> T, T>(work: F) -> io::Result<T> {
         }
     }
     job.done
-        .ok_or_else(|| io::Error::other("the process for it was killed"))
+        .ok_or_else(|| io::Error::other("the helper process was killed"))
 }
 
 extern "C" fn run<F: FnOnce() -> T, T>(job: *mut c_void) -> c_int {
-    // SAFETY: `survive` gives a job of this type, and does not touch it meanwhile.
+    // SAFETY: `survive` passes a job of this type and doesn't touch it while this runs.
     let job = unsafe { &mut *job.cast::<Job<F, T>>() };
     job.done = job.work.take().map(|work| work());
     0

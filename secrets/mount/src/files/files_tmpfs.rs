@@ -1,8 +1,8 @@
-//! The tmpfs with the contents of a task's files.
+//! The tmpfs that holds a task's files.
 //!
-//! It is filled while no other process can reach it, and read-only afterwards. Its files and
-//! directories are then bind-mounted to their paths. These mounts exist only in the task's mount
-//! namespace; the kernel frees the memory when the last one ends.
+//! It is populated while no other process can reach it, and then made read-only. Its files and
+//! directories are then bind-mounted at their targets. These mounts exist only in the task's mount
+//! namespace, and the kernel frees the memory when the last of them is gone.
 
 use std::collections::BTreeSet;
 use std::io::{self, Write};
@@ -18,18 +18,17 @@ use crate::files::locked_pages::{LockedPages, Mapping};
 use crate::syscalls;
 use crate::syscalls::TmpfsOptions;
 
-/// Limit on the files of a task, which limits its mounts and inodes. The engine has no such limit;
-/// a service is limited by the 1.5 MiB of a command.
+/// Maximum number of files per task, which bounds its mounts and inodes. Docker Engine has no such
+/// limit, other than the 1.5 MiB limit on a command.
 pub const MAX_FILES: usize = 1024;
 
-/// A multiple of every page size on Linux, since tmpfs counts whole pages.
+/// A multiple of every Linux page size, because tmpfs allocates full pages.
 const PAGE_BYTES: u64 = 64 << 10;
 
-/// One file in the tmpfs.
 pub(crate) struct TmpfsFile<'a> {
-    /// Its relative path in the tmpfs; missing directories are created.
+    /// The relative path in the tmpfs. Missing directories are created.
     pub(crate) name: PathBuf,
-    /// Its path in the task, for errors.
+    /// The path in the task, for error messages.
     pub(crate) target: &'a Path,
     pub(crate) uid: u32,
     pub(crate) gid: u32,
@@ -37,7 +36,7 @@ pub(crate) struct TmpfsFile<'a> {
     pub(crate) data: &'a [u8],
 }
 
-/// A filled, read-only tmpfs.
+/// A populated, read-only tmpfs.
 #[derive(Debug)]
 pub struct FilesTmpfs {
     mount: OwnedFd,
@@ -48,7 +47,7 @@ pub struct FilesTmpfs {
 impl FilesTmpfs {
     /// Creates a detached tmpfs with these files and makes it read-only.
     pub(crate) fn build(files: &[TmpfsFile<'_>]) -> Result<Self, MountError> {
-        let root = Path::new("the files' tmpfs");
+        let root = Path::new("the task's secrets tmpfs");
         let directories = directories_of(files);
         let options = TmpfsOptions {
             bytes: tmpfs_bytes(files)?,
@@ -70,7 +69,7 @@ impl FilesTmpfs {
                 .map_err(|error| MountError::step("set the mode of", directory, error))?;
         }
         let mut locked = Ok(LockedPages::default());
-        // A later change identifies the files by this order, which their inode numbers preserve.
+        // In-place changes identify the files by this order, which their inode numbers preserve.
         for file in files {
             write_file(mount.as_fd(), file, noswap, &mut locked)?;
         }
@@ -79,7 +78,7 @@ impl FilesTmpfs {
             MountAttrFlags::MOUNT_ATTR_RDONLY | syscalls::data_mount_flags(),
             false,
         )
-        .map_err(|error| MountError::step("make read-only", root, error))?;
+        .map_err(|error| MountError::step("set the read-only flag on", root, error))?;
         Ok(Self {
             mount,
             noswap,
@@ -87,12 +86,12 @@ impl FilesTmpfs {
         })
     }
 
-    /// Returns true if the kernel guarantees that its pages are never swapped out.
+    /// Returns true if the kernel guarantees that the pages are never swapped out.
     pub fn noswap(&self) -> bool {
         self.noswap
     }
 
-    /// The error if the pages were neither `noswap` nor could be locked in this process.
+    /// Returns the error if `noswap` is unavailable and the pages couldn't be locked either.
     pub fn lock_failure(&self) -> Option<&io::Error> {
         if self.noswap {
             None
@@ -101,10 +100,10 @@ impl FilesTmpfs {
         }
     }
 
-    /// Opens the tmpfs's root, for a process that locks the pages while the task runs.
+    /// Opens the root of the tmpfs, for a process that keeps the pages locked while the task runs.
     ///
     /// # Errors
-    /// When it cannot be opened.
+    /// Returns the OS error if it can't be opened.
     pub fn directory(&self) -> io::Result<OwnedFd> {
         open_directory(self.mount.as_fd(), Path::new("."))
     }
@@ -114,13 +113,13 @@ impl FilesTmpfs {
     }
 
     /// Returns a detached mount of one file or directory. The tmpfs must be attached somewhere,
-    /// since kernels before 6.15 cannot copy detached mounts.
+    /// because kernels before 6.15 can't clone detached mounts.
     pub(crate) fn part(&self, name: &Path) -> io::Result<OwnedFd> {
         syscalls::clone_tree(self.mount.as_fd(), name, false)
     }
 }
 
-/// All directories that contain the files, parents first.
+/// Returns all directories that contain the files, parents first.
 fn directories_of(files: &[TmpfsFile<'_>]) -> BTreeSet<PathBuf> {
     let parents = files.iter().flat_map(|file| file.name.ancestors().skip(1));
     parents
@@ -146,7 +145,7 @@ fn tmpfs_bytes(files: &[TmpfsFile<'_>]) -> Result<u64, MountError> {
     Ok(room_for(files.iter().map(|file| file.data.len() as u64)))
 }
 
-/// The size of a tmpfs for files of these sizes.
+/// Returns the tmpfs size needed for files of these sizes.
 pub(crate) fn room_for(sizes: impl Iterator<Item = u64>) -> u64 {
     let pages: u64 = sizes.map(|bytes| bytes.div_ceil(PAGE_BYTES)).sum();
     (pages + 1) * PAGE_BYTES
@@ -173,8 +172,8 @@ fn write_file(
     if kept.is_none() {
         opened.write_all(file.data).map_err(failed("write"))?;
     } else if let Ok(pages) = locked {
-        // The writable mapping would prevent the mount from becoming read-only. The read-only one
-        // is created before it is dropped, so the pages are never unlocked.
+        // The writable mapping would keep the mount from becoming read-only. Create a read-only
+        // mapping before dropping it, so that the pages are never unlocked.
         if let Err(error) = pages.add(root, &file.name) {
             *locked = Err(error);
         }
@@ -201,7 +200,7 @@ fn fill_locked(file: BorrowedFd<'_>, data: &[u8]) -> io::Result<Mapping> {
     Ok(mapping)
 }
 
-/// An existing name, or a file where a directory is needed, is the fault of the request.
+/// Reports a name collision, or a file where a directory is needed, as an invalid request.
 fn create_error(files: &[TmpfsFile<'_>], name: &Path, error: io::Error) -> MountError {
     let owner = files.iter().find(|file| file.name.starts_with(name));
     let path = owner.map_or(name, |file| file.target).to_owned();

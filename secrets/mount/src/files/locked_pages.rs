@@ -1,4 +1,4 @@
-//! Memory pages that are kept out of swap where the tmpfs cannot guarantee it.
+//! Keeps memory pages out of swap when the tmpfs can't guarantee that itself.
 
 use std::ffi::{OsStr, c_void};
 use std::io;
@@ -10,20 +10,20 @@ use std::ptr;
 use rustix::fs::{Dir, FileType, Mode, OFlags};
 use rustix::mm::{MapFlags, ProtFlags, mlock, mmap, munmap};
 
-/// Locks the pages of a buffer in memory for the rest of the process's life, within
-/// `RLIMIT_MEMLOCK`. Pages that a forked child shares stay locked.
+/// Locks a buffer's pages in memory for the lifetime of the process, subject to `RLIMIT_MEMLOCK`.
+/// Pages that are shared with a forked child stay locked.
 ///
 /// # Errors
-/// When the limit does not allow it.
+/// Fails if the limit is too low.
 pub fn lock_memory(buffer: &mut [u8]) -> io::Result<()> {
     if buffer.is_empty() {
         return Ok(());
     }
-    // SAFETY: the range is a live buffer's; locking does not change it.
+    // SAFETY: the range belongs to a live buffer, and locking doesn't modify it.
     Ok(unsafe { mlock(buffer.as_mut_ptr().cast(), buffer.len()) }?)
 }
 
-/// A shared mapping of a file whose pages are locked; unmapped on drop.
+/// A shared file mapping with locked pages. It is unmapped on drop.
 #[derive(Debug)]
 pub(crate) struct Mapping {
     start: *mut c_void,
@@ -31,49 +31,48 @@ pub(crate) struct Mapping {
 }
 
 impl Mapping {
-    /// Maps and locks `len` bytes (not 0) of a file, for reading, and for writing if asked.
+    /// Maps and locks `len` bytes of a file, optionally for writing. `len` must not be 0.
     pub(crate) fn locked(file: BorrowedFd<'_>, len: usize, writable: bool) -> io::Result<Self> {
         let mut protection = ProtFlags::READ;
         if writable {
             protection |= ProtFlags::WRITE;
         }
-        // SAFETY: the kernel chooses the place, so no other memory is touched.
+        // SAFETY: the kernel chooses the address, so no other memory is affected.
         let start = unsafe { mmap(ptr::null_mut(), len, protection, MapFlags::SHARED, file, 0) }?;
         let mapping = Self { start, len };
-        // SAFETY: the range is this mapping's own.
+        // SAFETY: the range belongs to this mapping.
         unsafe { mlock(start, len) }?;
         Ok(mapping)
     }
 
-    /// Copies `data` to the mapping's start.
+    /// Copies `data` to the start of the mapping.
     pub(crate) fn fill(&mut self, data: &[u8]) {
         let len = data.len().min(self.len);
-        // SAFETY: `start` is valid for `self.len` bytes, which the mapping alone owns, and the
-        // callers map for writing what they fill; a fresh mapping does not overlap `data`.
+        // SAFETY: `start` is valid for `self.len` bytes that only this mapping owns, callers fill
+        // only writable mappings, and a new mapping can't overlap `data`.
         unsafe { ptr::copy_nonoverlapping(data.as_ptr(), self.start.cast(), len) };
     }
 }
 
 impl Drop for Mapping {
     fn drop(&mut self) {
-        // SAFETY: the range was mapped by `locked` and nothing else points into it. A failure
-        // leaves the mapping until the process ends, which harms nothing.
+        // SAFETY: the range was mapped by `locked`, and nothing else points into it. On failure,
+        // the mapping stays until the process exits, which is harmless.
         let _ = unsafe { munmap(self.start, self.len) };
     }
 }
 
-/// Files whose pages are kept out of swap for as long as this lives.
+/// Files whose pages are kept out of swap until this value is dropped.
 #[derive(Debug, Default)]
 pub struct LockedPages {
     mappings: Vec<Mapping>,
 }
 
 impl LockedPages {
-    /// Locks the pages of all files under `dir`, the root of a
-    /// [`FilesTmpfs`](crate::FilesTmpfs).
+    /// Locks the pages of all files under `dir`, the root of a [`FilesTmpfs`](crate::FilesTmpfs).
     ///
     /// # Errors
-    /// When a file cannot be opened or `RLIMIT_MEMLOCK` is too low.
+    /// Fails if a file can't be opened or `RLIMIT_MEMLOCK` is too low.
     pub fn lock(dir: BorrowedFd<'_>) -> io::Result<Self> {
         let mut pages = Self::default();
         pages.add_directory(dir)?;

@@ -1,21 +1,21 @@
-//! A file for a task: a secret or config with its path, owner and mode.
+//! A secret or config file for a task, with its path, owner, and mode.
 
 use std::fmt;
 use std::path::PathBuf;
 
 use zeroize::Zeroizing;
 
-/// A file for a task.
+/// A file to mount in a task.
 pub struct TaskFile {
-    /// Its absolute path in the task, without `.` and `..`.
+    /// The absolute path in the task, without `.` or `..`.
     pub path: PathBuf,
-    /// Its owner, as numbered in the task's user namespace.
+    /// The owner's UID in the task's user namespace.
     pub uid: u32,
-    /// Its group.
+    /// The group's GID.
     pub gid: u32,
-    /// Its permission bits (only the lowest 9 are used; set-uid, set-gid and sticky are dropped).
+    /// The permission bits. Only the lowest 9 are used, so setuid, setgid, and sticky are dropped.
     pub mode: u32,
-    /// Its contents; wiped on drop.
+    /// The file's contents, which are wiped on drop.
     pub data: Zeroizing<Vec<u8>>,
 }
 

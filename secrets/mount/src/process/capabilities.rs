@@ -1,4 +1,4 @@
-//! The capabilities of a task: sets by name, and dropping all others.
+//! Builds a task's capability set from names, and drops all other capabilities.
 
 use std::io;
 
@@ -49,7 +49,7 @@ const NAMES: [&str; 41] = [
     "CHECKPOINT_RESTORE",
 ];
 
-/// The default capabilities of an engine's container (moby, `oci/caps/defaults.go`).
+/// Docker Engine's default container capabilities (moby, `oci/caps/defaults.go`).
 const ENGINE_DEFAULT: [&str; 14] = [
     "CHOWN",
     "DAC_OVERRIDE",
@@ -67,20 +67,20 @@ const ENGINE_DEFAULT: [&str; 14] = [
     "AUDIT_WRITE",
 ];
 
-/// A name that is not a capability.
+/// An unknown capability name.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("`{name}` is not a capability")]
+#[error("unknown capability `{name}`")]
 pub struct CapError {
     /// The unknown name.
     pub name: String,
 }
 
-/// A set of capabilities; bit n stands for capability n.
+/// A set of capabilities, where bit n represents capability n.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CapSet(u64);
 
 impl CapSet {
-    /// The 14 default capabilities of an engine's container.
+    /// Returns Docker Engine's 14 default container capabilities.
     pub fn engine_default() -> Self {
         let bit = |name: &&str| {
             NAMES
@@ -91,26 +91,26 @@ impl CapSet {
         Self(ENGINE_DEFAULT.iter().map(bit).sum())
     }
 
-    /// The default capabilities of a native task: the engine's without `MKNOD`. A device cgroup
-    /// restricts the devices of a container; a native task could create a device node for the
+    /// Returns a native task's default capabilities, which are Docker's without `MKNOD`. Unlike a
+    /// container, a native task has no device cgroup, so it could create a device node for the
     /// host's disks.
     pub fn native_default() -> Self {
         let mknod = NAMES.iter().position(|name| *name == "MKNOD");
         Self(Self::engine_default().0 & !mknod.map_or(0, |n| 1 << n))
     }
 
-    /// Returns true if the set contains the capability with this name, without `CAP_`.
+    /// Returns true if the set contains the named capability. The name has no `CAP_` prefix.
     pub fn has(self, name: &str) -> bool {
         let number = NAMES.iter().position(|known| *known == name);
         number.is_some_and(|n| self.0 & (1 << n) != 0)
     }
 
-    /// Returns the set with `add` added and `drop` removed, by the engine's rules: names are
-    /// case-insensitive, with or without `CAP_`; `ALL` means all capabilities; if `ALL` is added,
-    /// only those in `drop` are missing.
+    /// Returns the set with `add` added and `drop` removed, following Docker's rules. Names are
+    /// case-insensitive, and the `CAP_` prefix is optional. `ALL` means every capability, so adding
+    /// `ALL` grants everything that isn't in `drop`.
     ///
     /// # Errors
-    /// The first name that is not a capability.
+    /// Returns the first name that is not a capability.
     pub fn adjusted(self, add: &[String], drop: &[String]) -> Result<Self, CapError> {
         let (add, drop) = (parse_names(add)?, parse_names(drop)?);
         let all = (1 << NAMES.len()) - 1;
@@ -121,27 +121,26 @@ impl CapSet {
         })
     }
 
-    /// The set's bits, bit n for capability n.
+    /// Returns the set as a bitmask, where bit n represents capability n.
     pub fn bits(self) -> u64 {
         self.0
     }
 
-    /// The set with these bits.
+    /// Creates a set from a bitmask.
     pub fn from_bits(bits: u64) -> Self {
         Self(bits)
     }
 
-    /// Removes all other capabilities from this process's bounding set, permanently. Needs
-    /// `SETPCAP`.
+    /// Permanently drops all other capabilities from this process's bounding set. Needs `SETPCAP`.
     ///
     /// # Errors
-    /// When the kernel refuses.
+    /// Returns the OS error if a capability can't be dropped.
     pub fn limit_bounding_set(self) -> io::Result<()> {
         for number in 0..u64::BITS {
             if self.0 & (1 << number) != 0 {
                 continue;
             }
-            // SAFETY: the call takes numbers only.
+            // SAFETY: the call takes only integer arguments.
             let answer = unsafe {
                 libc::prctl(
                     libc::PR_CAPBSET_DROP,
@@ -153,7 +152,8 @@ impl CapSet {
             };
             if answer != 0 {
                 let error = io::Error::last_os_error();
-                // The number is above the last capability that the kernel knows.
+                // EINVAL means that the number is past the last capability that the kernel
+                // supports.
                 return match error.raw_os_error() {
                     Some(libc::EINVAL) => Ok(()),
                     _ => Err(error),
@@ -163,11 +163,11 @@ impl CapSet {
         Ok(())
     }
 
-    /// Sets this process's permitted and effective capabilities to those in the set that it has,
-    /// and clears the inheritable ones.
+    /// Restricts this process's permitted and effective capabilities to this set, and clears its
+    /// inheritable capabilities.
     ///
     /// # Errors
-    /// When the kernel refuses.
+    /// Returns the OS error if the capabilities can't be read or set.
     pub fn set_own_capabilities(self) -> io::Result<()> {
         let held = rustix::thread::capabilities(None)?;
         let kept = held.permitted & CapabilitySet::from_bits_retain(self.0);
@@ -218,7 +218,7 @@ mod tests {
 
     #[test]
     fn the_default_set_is_the_engines() {
-        // What `CapEff` of a container's first process shows: 00000000a80425fb.
+        // `CapEff` of a container's first process is 00000000a80425fb.
         assert_eq!(CapSet::engine_default().bits(), 0xa804_25fb);
     }
 

@@ -1,17 +1,17 @@
-//! Hardening of a process that holds secrets: the daemon and the shim.
+//! Hardening for the processes that hold secrets: the daemon and the shim.
 
 use std::fs::File;
 use std::io;
 use std::os::fd::AsRawFd;
 
-/// All hardening steps for the daemon's start: not dumpable, no core files, no new privileges, and
-/// every inherited descriptor except 0–2 closed on exec.
+/// Applies all hardening steps at daemon startup. Makes the process non-dumpable, disables core
+/// files and new privileges, and marks every inherited descriptor except 0–2 close-on-exec.
 ///
-/// Call it before the first thread and before the first secret. An unprivileged process that wants
-/// to write its own `uid_map` must do that first: afterwards `/proc/self` belongs to root.
+/// Call this before starting any threads or loading any secrets. An unprivileged process must write
+/// its own `uid_map` first, because `/proc/self` is owned by root afterward.
 ///
 /// # Errors
-/// The first call that the kernel refused.
+/// Returns the OS error from the first step that fails.
 pub fn harden_process() -> io::Result<()> {
     set_undumpable()?;
     no_core_files()?;
@@ -22,16 +22,16 @@ pub fn harden_process() -> io::Result<()> {
 /// Allows only root to trace this process or read its memory, and disables its core files.
 ///
 /// # Errors
-/// When the kernel refuses.
+/// Returns the OS error if the call fails.
 pub fn set_undumpable() -> io::Result<()> {
     use rustix::process::{DumpableBehavior, set_dumpable_behavior};
     Ok(set_dumpable_behavior(DumpableBehavior::NotDumpable)?)
 }
 
-/// Sets the limit of core files to 0, soft and hard, for this process and its children.
+/// Sets the soft and hard core file limits to 0 for this process and its children.
 ///
 /// # Errors
-/// When the kernel refuses.
+/// Returns the OS error if the call fails.
 pub fn no_core_files() -> io::Result<()> {
     use rustix::process::{Resource, Rlimit, setrlimit};
     Ok(setrlimit(
@@ -43,11 +43,11 @@ pub fn no_core_files() -> io::Result<()> {
     )?)
 }
 
-/// Prevents programs started by this process from gaining privileges by set-uid bits or file
+/// Prevents programs started by this process from gaining privileges through setuid bits or file
 /// capabilities.
 ///
 /// # Errors
-/// When the kernel refuses.
+/// Returns the OS error if the call fails.
 pub fn no_new_privileges() -> io::Result<()> {
     Ok(rustix::thread::set_no_new_privs(true)?)
 }
@@ -55,7 +55,7 @@ pub fn no_new_privileges() -> io::Result<()> {
 /// Marks every open descriptor except 0–2 close-on-exec.
 ///
 /// # Errors
-/// When the kernel refuses, or is older than 5.11.
+/// Returns the OS error if the call fails, as it does before Linux 5.11.
 pub fn close_on_exec() -> io::Result<()> {
     close_range(libc::CLOSE_RANGE_CLOEXEC)
 }
@@ -63,23 +63,23 @@ pub fn close_on_exec() -> io::Result<()> {
 /// Closes every descriptor except 0–2.
 ///
 /// # Safety
-/// No value in this process may own a descriptor above 2: call it first thing in `main`.
+/// No value in this process may own a descriptor above 2, so call this first thing in `main`.
 ///
 /// # Errors
-/// When the kernel refuses, or is older than 5.9.
+/// Returns the OS error if the call fails, as it does before Linux 5.9.
 pub unsafe fn close_inherited() -> io::Result<()> {
     close_range(0)
 }
 
-/// Replaces descriptors 0–2 by `/dev/null`.
+/// Redirects descriptors 0–2 to `/dev/null`.
 ///
 /// # Errors
-/// When `/dev/null` cannot be opened.
+/// Fails if `/dev/null` can't be opened.
 pub fn null_stdio() -> io::Result<()> {
     let null = File::options().read(true).write(true).open("/dev/null")?;
     for standard in 0..=2 {
-        // SAFETY: the numbers 0–2 belong to the standard streams, which are used by number only
-        // and stay open; `null` is another descriptor, since they are.
+        // SAFETY: descriptors 0–2 are the standard streams, which are used only by number and stay
+        // open. Because they are open, `null` is a different descriptor.
         if unsafe { libc::dup2(null.as_raw_fd(), standard) } < 0 {
             return Err(io::Error::last_os_error());
         }
@@ -88,7 +88,7 @@ pub fn null_stdio() -> io::Result<()> {
 }
 
 fn close_range(flags: u32) -> io::Result<()> {
-    // SAFETY: the call takes numbers only; what closing means is the callers' contract.
+    // SAFETY: the call takes only integer arguments. Callers ensure that closing is safe.
     let answer = unsafe { libc::syscall(libc::SYS_close_range, 3u32, u32::MAX, flags) };
     if answer == 0 {
         Ok(())

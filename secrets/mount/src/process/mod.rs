@@ -1,4 +1,4 @@
-//! Forks processes, and identifies running ones.
+//! Forks processes and inspects running processes.
 
 pub(crate) mod capabilities;
 pub mod harden;
@@ -12,24 +12,24 @@ use std::io;
 
 use rustix::process::{Pid, WaitOptions, WaitStatus, wait, waitpid};
 
-/// A side of a fork.
+/// The side of a fork that the caller is on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Forked {
     /// The new process.
     Child,
-    /// The process that forked, with the child's pid as numbered in its own pid namespace.
+    /// The parent process, with the child's PID as seen from the parent's PID namespace.
     Parent(u32),
 }
 
-/// Forks this process, which must have one thread; with `pid_namespace` the child is pid 1 of a new
-/// one.
+/// Forks this process, which must be single-threaded. If `pid_namespace` is set, the child is PID 1
+/// in a new PID namespace.
 ///
 /// # Errors
-/// `InvalidInput` when the process has more than one thread, since the other threads' locks would
-/// stay held in the child; else the kernel's answer.
+/// Returns `InvalidInput` if the process has multiple threads, because their locks would stay held
+/// in the child. Otherwise returns the OS error.
 pub fn fork(pid_namespace: bool) -> io::Result<Forked> {
-    // A call without effect, which fails with EINVAL exactly when there are other threads.
-    // SAFETY: without other threads the call changes nothing.
+    // This call is a no-op that fails with EINVAL if and only if there are other threads.
+    // SAFETY: without other threads, the call changes nothing.
     if unsafe { libc::unshare(libc::CLONE_THREAD) } != 0 {
         return Err(io::Error::last_os_error());
     }
@@ -38,9 +38,9 @@ pub fn fork(pid_namespace: bool) -> io::Result<Forked> {
         flags |= libc::CLONE_NEWPID as libc::c_ulong;
     }
     let none = 0 as libc::c_ulong;
-    // SAFETY: without CLONE_VM and with no new stack this is fork(2): the child runs on a copy of
-    // this memory. The process has one thread, so no lock is held by anybody else. The argument
-    // order differs between machines, but all after the flags are zero.
+    // SAFETY: without CLONE_VM or a new stack, this is fork(2), so the child runs on a copy of this
+    // memory. The process is single-threaded, so no other thread holds a lock. The argument order
+    // differs between architectures, but all arguments after the flags are zero.
     match unsafe { libc::syscall(libc::SYS_clone, flags, none, none, none, none) } {
         -1 => Err(io::Error::last_os_error()),
         0 => Ok(Forked::Child),
@@ -50,15 +50,15 @@ pub fn fork(pid_namespace: bool) -> io::Result<Forked> {
     }
 }
 
-/// Reaps one child that has ended and returns its status: the given one, or any with `None`.
-/// `Ok(None)` if there is no such child or it still runs.
+/// Reaps the given child, or any child if `pid` is `None`, and returns its exit status. Returns
+/// `Ok(None)` if there is no such child or it is still running.
 ///
 /// # Errors
-/// The kernel's answer, other than that there are no children.
+/// Returns any OS error other than `ECHILD`.
 pub fn child_status(pid: Option<u32>) -> io::Result<Option<(u32, WaitStatus)>> {
     let pid = pid.and_then(|pid| Pid::from_raw(pid.cast_signed()));
     loop {
-        // Without a pid, `waitpid` waits for children of this process's group only.
+        // Without a PID, `waitpid` waits only for children in this process's group.
         let ended = match pid {
             Some(pid) => waitpid(Some(pid), WaitOptions::NOHANG),
             None => wait(WaitOptions::NOHANG),
@@ -79,7 +79,7 @@ fn pid_number(pid: Pid) -> u32 {
 /// Lists the processes in `/proc`.
 ///
 /// # Errors
-/// When `/proc` cannot be listed.
+/// Fails if `/proc` can't be read.
 pub fn processes() -> io::Result<Vec<u32>> {
     let mut pids = Vec::new();
     for entry in fs::read_dir("/proc")? {
@@ -89,25 +89,25 @@ pub fn processes() -> io::Result<Vec<u32>> {
     Ok(pids)
 }
 
-/// Lists the children of this process, by `/proc`.
+/// Lists this process's children by scanning `/proc`.
 ///
 /// # Errors
-/// When `/proc` cannot be listed.
+/// Fails if `/proc` can't be read.
 pub fn children() -> io::Result<Vec<u32>> {
     children_of(std::process::id())
 }
 
-/// Lists the children of a process, by `/proc`.
+/// Lists a process's children by scanning `/proc`.
 ///
 /// # Errors
-/// When `/proc` cannot be listed.
+/// Fails if `/proc` can't be read.
 pub fn children_of(parent: u32) -> io::Result<Vec<u32>> {
     let mut children = processes()?;
     children.retain(|pid| parent_of(*pid) == Some(parent));
     Ok(children)
 }
 
-/// The parent of a process; `None` when there is no such process.
+/// Returns a process's parent, or `None` if there is no such process.
 pub fn parent_of(pid: u32) -> Option<u32> {
     // Reading `stat` would block while the process hangs in execve(2).
     let status = fs::read(format!("/proc/{pid}/status")).ok()?;
@@ -122,21 +122,20 @@ pub(crate) fn field<'t>(text: &'t str, name: &str) -> Option<&'t str> {
     lines.find_map(|line| Some(line.strip_prefix(name)?.strip_prefix(':')?.trim()))
 }
 
-/// Returns the start time of a process, in clock ticks since boot (field 22 of `/proc/PID/stat`).
-/// Together with the pid it identifies a process until the machine reboots. `None` when there is no
-/// such process.
+/// Returns a process's start time in clock ticks since boot (field 22 of `/proc/PID/stat`), or
+/// `None` if there is no such process. Together with the PID, it identifies a process until the
+/// machine reboots.
 pub fn start_time(pid: u32) -> Option<u64> {
     stat_field(pid, 22)?.parse().ok()
 }
 
-/// Returns true if the process with this pid and start time exists and is not a zombie.
+/// Returns true if the process with this PID and start time exists and is not a zombie.
 pub fn is_alive(pid: u32, started: u64) -> bool {
     let state = stat_field(pid, 3);
     state.is_some_and(|state| state != "Z" && state != "X") && start_time(pid) == Some(started)
 }
 
-/// Returns a field of `/proc/PID/stat`, counted from 1 as in proc(5); fields 1 and 2 are not
-/// supported.
+/// Returns a field of `/proc/PID/stat`, numbered from 1 as in proc(5). `number` must be at least 3.
 fn stat_field(pid: u32, number: usize) -> Option<String> {
     let text = fs::read(format!("/proc/{pid}/stat")).ok()?;
     let text = String::from_utf8_lossy(&text);

@@ -1,4 +1,4 @@
-//! The namespaces of a task, apart from its mounts.
+//! A task's namespaces, other than its mount namespace.
 
 use std::fs;
 use std::io;
@@ -8,26 +8,27 @@ use std::os::fd::AsRawFd;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, socket_with};
 use rustix::thread::{UnshareFlags, unshare_unsafe};
 
-/// A user namespace in which this process's uid and gid are 0 and no other ids are mapped.
+/// A user namespace in which this process's UID and GID are 0 and no other IDs are mapped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct UserNamespace {
-    /// The uid outside the namespace.
+    /// The UID outside the namespace.
     pub uid: u32,
-    /// The gid outside the namespace.
+    /// The GID outside the namespace.
     pub gid: u32,
 }
 
 impl UserNamespace {
-    /// Moves this process into a new user namespace with its own uid as 0. The process must have
-    /// one thread and be dumpable. It has every capability inside the namespace and none outside.
+    /// Moves this process into a new user namespace that maps its UID to 0. The process must be
+    /// single-threaded and dumpable. It gets every capability inside the namespace and none
+    /// outside.
     ///
     /// # Errors
-    /// When the kernel forbids user namespaces to unprivileged users, or the process has threads.
+    /// Fails if unprivileged user namespaces are disabled or the process has multiple threads.
     pub fn enter() -> io::Result<Self> {
         let uid = rustix::process::geteuid().as_raw();
         let gid = rustix::process::getegid().as_raw();
-        // SAFETY: the kernel refuses a process with threads; credentials of the one thread change
-        // as this function says.
+        // SAFETY: the kernel rejects this call in a multithreaded process, and the only thread's
+        // credentials change as documented above.
         unsafe { unshare_unsafe(UnshareFlags::NEWUSER) }?;
         fs::write("/proc/self/setgroups", "deny")?;
         fs::write("/proc/self/uid_map", format!("0 {uid} 1"))?;
@@ -36,26 +37,26 @@ impl UserNamespace {
     }
 }
 
-/// Moves this process into new ipc and uts namespaces, and if `network` is set into a network
-/// namespace with only a loopback interface.
+/// Moves this process into new IPC and UTS namespaces. If `network` is set, also moves it into a
+/// network namespace with only a loopback interface.
 ///
 /// # Errors
-/// When the kernel refuses.
+/// Returns the OS error if a call fails.
 pub fn isolate(network: bool) -> io::Result<()> {
     let mut flags = UnshareFlags::NEWIPC | UnshareFlags::NEWUTS;
     if network {
         flags |= UnshareFlags::NEWNET;
     }
-    // SAFETY: these namespaces change what names and numbers mean to the kernel, not memory or
-    // descriptors of this process.
+    // SAFETY: these namespaces change how the kernel resolves names and IDs. They don't affect this
+    // process's memory or descriptors.
     unsafe { unshare_unsafe(flags) }?;
     if network { loopback_up() } else { Ok(()) }
 }
 
-/// Sets the host name in this process's uts namespace, which must be its own.
+/// Sets the hostname. The process must be in its own UTS namespace.
 ///
 /// # Errors
-/// When it is longer than 64 bytes or the kernel refuses.
+/// Fails if the name is longer than 64 bytes or the kernel denies the call.
 pub fn set_hostname(name: &str) -> io::Result<()> {
     Ok(rustix::system::sethostname(name.as_bytes())?)
 }
@@ -67,13 +68,13 @@ fn loopback_up() -> io::Result<()> {
         SocketFlags::CLOEXEC,
         None,
     )?;
-    // SAFETY: all zeroes is a valid `ifreq`: a name of NULs and integers.
+    // SAFETY: `ifreq` holds only a name and integers, so all zeros is a valid value.
     let mut request: libc::ifreq = unsafe { mem::zeroed() };
     for (to, from) in request.ifr_name.iter_mut().zip(b"lo") {
         *to = from.cast_signed();
     }
     request.ifr_ifru.ifru_flags = (libc::IFF_UP | libc::IFF_RUNNING) as libc::c_short;
-    // SAFETY: SIOCSIFFLAGS reads one `ifreq`, which lives through the call.
+    // SAFETY: SIOCSIFFLAGS reads one `ifreq`, which outlives the call.
     let answer = unsafe {
         libc::ioctl(
             socket.as_raw_fd(),

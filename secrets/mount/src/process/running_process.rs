@@ -1,4 +1,4 @@
-//! A running process of a task, which can't be confused with a later process that has the same PID.
+//! A handle to a task's process that is safe against PID reuse.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -12,8 +12,8 @@ use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 
 use crate::process::{is_alive, signal_target, signals, start_time};
 
-/// Time limit for inspecting a program. Reading its memory blocks if that memory is a file on a
-/// hung mount.
+/// Timeout for inspecting a program. Reading its memory blocks if that memory is backed by a file
+/// on a hung mount.
 const INSPECTION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A process that was running when this was created. Its PID isn't reused as long as
@@ -35,7 +35,7 @@ impl RunningProcess {
     /// Opens a process.
     ///
     /// # Errors
-    /// When no process has this PID.
+    /// Fails if no process has this PID.
     pub fn open(pid: u32) -> io::Result<Self> {
         let raw = Pid::from_raw(pid.cast_signed()).ok_or(io::ErrorKind::NotFound)?;
         let identity = match pidfd_open(raw, PidfdFlags::empty()) {
@@ -50,7 +50,7 @@ impl RunningProcess {
     /// Opens a process that started at this time, in clock ticks since boot.
     ///
     /// # Errors
-    /// When it has ended.
+    /// Fails if the process has exited.
     pub fn open_started(pid: u32, started: u64) -> io::Result<Self> {
         let process = Self::open(pid)?;
         if start_time(pid) == Some(started) && process.is_alive() {
@@ -60,7 +60,7 @@ impl RunningProcess {
         }
     }
 
-    /// Returns true while the process runs.
+    /// Returns true if the process is still running.
     pub fn is_alive(&self) -> bool {
         match &self.identity {
             Identity::Descriptor(descriptor) => {
@@ -73,12 +73,12 @@ impl RunningProcess {
         }
     }
 
-    /// Sends a signal if the program handles it, waits for it, or reads it from a signalfd. Otherwise
-    /// the signal would do nothing or end the program. If this process is an init, such as tini, the
-    /// program is its child. Returns false if the signal was not sent.
+    /// Sends a signal only if the program handles it, waits for it, or reads it from a signalfd.
+    /// Otherwise, the signal would either do nothing or kill the program. If this process is an
+    /// init, such as tini, the program is its child. Returns false if the signal was not sent.
     ///
     /// # Errors
-    /// When the process has ended.
+    /// Fails if the process has exited.
     pub fn signal_if_handled(&self, signal: i32) -> io::Result<bool> {
         let (sender, receiver) = mpsc::channel();
         let first = self.pid;

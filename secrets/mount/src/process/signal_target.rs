@@ -1,6 +1,6 @@
-//! Decides which process of a task gets a reload signal, using what `/proc` shows.
+//! Inspects `/proc` to decide which of a task's processes gets a reload signal.
 //!
-//! Most signals end a program that doesn't expect them. A program expects a signal if it has a
+//! Most signals kill a program that doesn't expect them. A program expects a signal if it has a
 //! handler, waits for it with sigwait(3), or reads it from a signalfd(2).
 
 use std::fs::{self, File};
@@ -12,7 +12,8 @@ use std::time::Duration;
 
 use crate::process::{children_of, field, start_time};
 
-/// Name prefixes of init processes that forward every signal, whether or not the program expects it.
+/// Name prefixes of init processes that forward every signal, whether or not the program expects
+/// it.
 const INITS: [&str; 5] = [
     "catatonit",
     "docker-init",
@@ -20,12 +21,12 @@ const INITS: [&str; 5] = [
     "podman-init",
     "tini",
 ];
-/// Limit on nested init processes. `--init` with an image that has its own init makes two.
+/// Maximum number of nested init processes. `--init` with an image that has its own init makes two.
 const MAX_INITS: usize = 4;
 /// Number of samples. A thread shows which signals it waits for only while it is asleep.
 const SAMPLES: u32 = 25;
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(20);
-/// Limit on the bytes read from a file in `/proc`. The values that matter come first.
+/// Maximum bytes to read from a file in `/proc`. The relevant values come first.
 const MAX_PROC_BYTES: u64 = 1 << 20;
 
 /// A set of signals in the kernel's format: bit 0 is signal 1.
@@ -37,7 +38,8 @@ impl SignalSet {
         (1..=64).contains(&signal) && self.0 >> (signal - 1) & 1 == 1
     }
 
-    /// Returns true if the set has signals that a program would only include by asking for all.
+    /// Returns true if the set has signals that a program would include only by selecting all
+    /// signals.
     fn is_catch_all(self) -> bool {
         let unusual = [libc::SIGURG, libc::SIGVTALRM, libc::SIGXFSZ];
         unusual.into_iter().all(|signal| self.contains(signal))
@@ -49,17 +51,17 @@ impl SignalSet {
     }
 }
 
-/// What a process does with signals at one moment.
+/// A snapshot of how a process treats signals.
 struct Sample {
     /// Signals that the process handles, waits for, or reads.
     expected: SignalSet,
-    /// Signals that no thread would be interrupted by.
+    /// Signals that are blocked in every thread.
     blocked: SignalSet,
     threads: usize,
 }
 
 /// Returns the process to send `signal` to, or `None` if the program doesn't expect it. `first` is
-/// the task's first process. Takes half a second if the answer isn't clear immediately.
+/// the task's first process. Takes up to half a second if the first sample is inconclusive.
 pub(crate) fn find(first: u32, signal: i32) -> Option<u32> {
     let mut blocking = None;
     for round in 0..SAMPLES {
@@ -69,8 +71,8 @@ pub(crate) fn find(first: u32, signal: i32) -> Option<u32> {
         {
             return Some(*target);
         }
-        // A program that always blocks the signal is busy between two waits, or it polls. Blocking
-        // all signals doesn't count, because libraries do that temporarily, such as around a fork.
+        // A program that always blocks the signal is either busy between waits or polling. Blocking
+        // all signals proves nothing, because libraries do that temporarily, such as around a fork.
         blocking = program
             .filter(|(_, sample)| sample.blocked.contains(signal) && !sample.blocked.is_catch_all())
             .map(|(target, _)| target)
@@ -82,8 +84,8 @@ pub(crate) fn find(first: u32, signal: i32) -> Option<u32> {
 
 /// Skips init processes. Returns the process to signal and a sample of the program.
 ///
-/// A known init is bypassed, because it may forward the signal to a whole process group. A process
-/// that only behaves like an init gets the signal itself, in case it is the real program.
+/// A known init is bypassed, because it may forward the signal to an entire process group. A
+/// process that only behaves like an init gets the signal itself, in case it is the real program.
 fn program_below(first: u32) -> Option<(u32, Sample)> {
     let (mut pid, mut target) = (first, None);
     for _ in 0..=MAX_INITS {
@@ -147,7 +149,7 @@ impl Sample {
     }
 }
 
-/// The signals that a thread is waiting for in rt_sigtimedwait(2), whose first argument is the set.
+/// Returns the signals that a thread is waiting for, from rt_sigtimedwait(2)'s first argument.
 fn awaited_by(thread: &Path) -> Option<SignalSet> {
     let call = read(&thread.join("syscall"))?;
     let mut words = call.split_ascii_whitespace();
@@ -162,7 +164,7 @@ fn awaited_by(thread: &Path) -> Option<SignalSet> {
     (read(&thread.join("syscall"))? == call).then_some(SignalSet(u64::from_ne_bytes(set)))
 }
 
-/// The signals of all signalfd(2) descriptors of a thread.
+/// Returns the signals that a thread's signalfd(2) descriptors receive.
 fn read_by_signalfds(thread: &Path) -> SignalSet {
     let descriptors = fs::read_dir(thread.join("fd")).into_iter().flatten();
     let sets = descriptors.flatten().filter_map(|descriptor| {

@@ -1,4 +1,4 @@
-//! Signal handling for a process of one thread, by signal number.
+//! Signal handling by signal number, for single-threaded processes.
 
 use std::io;
 use std::mem;
@@ -8,18 +8,18 @@ use std::ptr;
 /// The highest signal number on Linux.
 pub const MAX_SIGNAL: i32 = 64;
 
-/// Resets every signal to its default action and unblocks all, as a new program expects.
+/// Resets every signal to its default action and unblocks all signals, as a new program expects.
 ///
 /// # Errors
-/// When the kernel refuses the mask.
+/// Returns the OS error if the signal mask can't be set.
 pub fn reset() -> io::Result<()> {
-    // The kernel's `sigaction` with handler SIG_DFL and no flags: all zero on every machine, and
-    // no larger than this. The C library would leave its own two signals as they were inherited.
+    // A kernel `sigaction` with SIG_DFL and no flags is all zeros on every architecture, and is no
+    // larger than this. Going through libc would skip the two signals that libc reserves.
     let default = [0u64; 8];
     let mask_bytes = MAX_SIGNAL / 8;
     for signal in 1..=MAX_SIGNAL {
-        // SAFETY: the kernel reads one `sigaction` from the array and writes none. No handler is
-        // installed. KILL and STOP, which may not be set, are refused, which is as good.
+        // SAFETY: the kernel reads one `sigaction` from the array and writes nothing. No handler is
+        // installed. The call fails for KILL and STOP, which always have their default action.
         unsafe {
             libc::syscall(
                 libc::SYS_rt_sigaction,
@@ -33,10 +33,10 @@ pub fn reset() -> io::Result<()> {
     unblock_all()
 }
 
-/// Ignores a signal. Programs started by this process inherit that, until they call [`reset`].
+/// Ignores a signal. Programs started by this process inherit this until they call [`reset`].
 ///
 /// # Errors
-/// When there is no such signal, or it cannot be ignored.
+/// Fails if the signal doesn't exist or can't be ignored.
 pub fn ignore(signal: i32) -> io::Result<()> {
     // SAFETY: no handler is installed.
     match unsafe { libc::signal(signal, libc::SIG_IGN) } {
@@ -48,24 +48,24 @@ pub fn ignore(signal: i32) -> io::Result<()> {
 /// Unblocks all signals.
 ///
 /// # Errors
-/// When the kernel refuses.
+/// Returns the OS error if the call fails.
 pub fn unblock_all() -> io::Result<()> {
     set_mask(false)
 }
 
-/// Blocks all signals: they stay pending until [`wait`] or a [`SignalFd`] receives them. Programs
-/// started by this process inherit that.
+/// Blocks all signals, so that they stay pending until [`wait`] or a [`SignalFd`] receives them.
+/// Programs started by this process inherit the mask.
 ///
 /// # Errors
-/// When the kernel refuses.
+/// Returns the OS error if the call fails.
 pub fn block_all() -> io::Result<()> {
     set_mask(true)
 }
 
 fn full_set() -> libc::sigset_t {
-    // SAFETY: a set of integers, filled by the next call.
+    // SAFETY: the set holds only integers, and the next call fills it.
     let mut set = unsafe { mem::zeroed() };
-    // SAFETY: the pointer is to a live set.
+    // SAFETY: the pointer refers to a live set.
     unsafe { libc::sigfillset(&raw mut set) };
     set
 }
@@ -77,21 +77,21 @@ fn set_mask(full: bool) -> io::Result<()> {
     } else {
         libc::SIG_UNBLOCK
     };
-    // SAFETY: the set lives through the call; no old set is asked for.
+    // SAFETY: the set outlives the call, and the old set isn't requested.
     match unsafe { libc::pthread_sigmask(how, &raw const set, ptr::null_mut()) } {
         0 => Ok(()),
         error => Err(io::Error::from_raw_os_error(error)),
     }
 }
 
-/// Waits for the next signal and receives it. All signals must be blocked.
+/// Waits for the next signal and returns it. All signals must be blocked.
 ///
 /// # Errors
-/// The kernel's answer, except for interruptions.
+/// Returns any OS error other than `EINTR`.
 pub fn wait() -> io::Result<i32> {
     let set = full_set();
     loop {
-        // SAFETY: the set lives through the call; no details are asked for.
+        // SAFETY: the set outlives the call, and signal details aren't requested.
         match unsafe { libc::sigwaitinfo(&raw const set, ptr::null_mut()) } {
             -1 if io::Error::last_os_error().kind() == io::ErrorKind::Interrupted => {}
             -1 => return Err(io::Error::last_os_error()),
@@ -100,12 +100,12 @@ pub fn wait() -> io::Result<i32> {
     }
 }
 
-/// Sends a signal to a process, or to a process group with a negative number.
+/// Sends a signal to a process, or to a process group if `pid` is negative.
 ///
 /// # Errors
-/// When there is no such process or it may not be signalled.
+/// Fails if there is no such process or permission is denied.
 pub fn send(pid: i32, signal: i32) -> io::Result<()> {
-    // SAFETY: the call takes numbers only.
+    // SAFETY: the call takes only integer arguments.
     if unsafe { libc::kill(pid, signal) } == 0 {
         Ok(())
     } else {
@@ -121,28 +121,28 @@ impl SignalFd {
     /// Creates a descriptor for all signals.
     ///
     /// # Errors
-    /// When the kernel refuses.
+    /// Returns the OS error if the call fails.
     pub fn new() -> io::Result<Self> {
         let set = full_set();
-        // SAFETY: the set lives through the call, which makes a new descriptor.
+        // SAFETY: the set outlives the call, which creates a new descriptor.
         let fd =
             unsafe { libc::signalfd(-1, &raw const set, libc::SFD_CLOEXEC | libc::SFD_NONBLOCK) };
         if fd < 0 {
             return Err(io::Error::last_os_error());
         }
-        // SAFETY: the descriptor is new and nobody else's.
+        // SAFETY: the descriptor is new, and nothing else owns it.
         Ok(Self(unsafe { OwnedFd::from_raw_fd(fd) }))
     }
 
     /// Receives the next pending signal, if any.
     ///
     /// # Errors
-    /// The kernel's answer.
+    /// Returns the OS error if the read fails.
     pub fn take(&self) -> io::Result<Option<i32>> {
-        // SAFETY: all zeroes is a valid record of integers.
+        // SAFETY: the struct holds only integers, so all zeros is a valid value.
         let mut info: libc::signalfd_siginfo = unsafe { mem::zeroed() };
         let size = size_of::<libc::signalfd_siginfo>();
-        // SAFETY: the buffer is one whole record, and the kernel writes whole records only.
+        // SAFETY: the buffer holds exactly one record, and the kernel writes only complete records.
         let got = unsafe { libc::read(self.0.as_raw_fd(), (&raw mut info).cast(), size) };
         if got.cast_unsigned() == size {
             return Ok(Some(info.ssi_signo.cast_signed()));

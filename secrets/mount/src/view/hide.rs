@@ -1,4 +1,4 @@
-//! Mounts that hide the daemon's files from tasks, and that make control groups read-only.
+//! Mounts that hide the daemon's files from tasks and make cgroups read-only.
 
 use std::ffi::OsString;
 use std::fs;
@@ -13,13 +13,13 @@ use rustix::mount::{MountAttrFlags, UnmountFlags, unmount};
 use crate::error::MountError;
 use crate::syscalls::{self, TmpfsOptions};
 
-/// Magic numbers of the control group file systems, v1 and v2 (`linux/magic.h`).
+/// Magic numbers of the cgroup v1 and v2 file systems (`linux/magic.h`).
 const CGROUP_MAGIC: [u64; 2] = [0x0027_e0eb, 0x6367_7270];
 
-/// Mounted over a hidden file: it has no content, and nobody can connect to it.
+/// Mounted over a hidden file or socket. It has no content and accepts no connections.
 const EMPTY_FILE: &str = "/dev/null";
 
-/// Mounts an empty directory over an existing one. Nothing can be created in it.
+/// Mounts an empty, read-only directory over an existing directory.
 pub(crate) fn directory(path: &Path) -> Result<(), MountError> {
     let failed = |error| MountError::step("hide", path, error);
     let options = TmpfsOptions {
@@ -34,12 +34,12 @@ pub(crate) fn directory(path: &Path) -> Result<(), MountError> {
     syscalls::attach_at(tree.as_fd(), path).map_err(failed)
 }
 
-/// Replaces a file or socket in a mirror by an empty file. The host's own is unmounted first: a
-/// mount on top of it disappears when the host removes the file.
+/// Replaces a file or socket in a mirror with an empty file. The host's file is unmounted first,
+/// because a mount on top of it would disappear when the host removes the file.
 pub(crate) fn file(path: &Path) -> Result<(), MountError> {
     let failed = |error| MountError::step("hide", path, error);
     match unmount(path, UnmountFlags::DETACH) {
-        // The host removed it while the mirror was made.
+        // The host removed the file while the mirror was being built.
         Err(Errno::INVAL) => {}
         other => other.map_err(|error| failed(error.into()))?,
     }
@@ -49,14 +49,15 @@ pub(crate) fn file(path: &Path) -> Result<(), MountError> {
     syscalls::attach_at(tree.as_fd(), path).map_err(failed)
 }
 
-/// Makes every mounted control group hierarchy read-only in this mount namespace.
+/// Makes every mounted cgroup hierarchy read-only in this mount namespace.
 pub(crate) fn cgroups() -> Result<(), MountError> {
     let table = Path::new("/proc/self/mountinfo");
     let mounts = fs::read(table).map_err(|error| MountError::step("read", table, error))?;
     for path in mounts.split(|byte| *byte == b'\n').filter_map(cgroup_mount) {
-        let failed = |error: std::io::Error| MountError::step("make read-only", &path, error);
+        let failed =
+            |error: std::io::Error| MountError::step("set the read-only flag on", &path, error);
         let mount = match openat(CWD, &path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty()) {
-            // The task cannot reach it either, since it has no more rights than this process.
+            // The task can't reach it either, because it has no more privileges than this process.
             Err(Errno::NOENT | Errno::NOTDIR | Errno::ACCESS) => continue,
             other => other.map_err(|error| failed(error.into()))?,
         };
@@ -70,7 +71,7 @@ pub(crate) fn cgroups() -> Result<(), MountError> {
     Ok(())
 }
 
-/// Returns the mount point if this line of mountinfo is a control group hierarchy.
+/// Returns the mount point if this mountinfo line is for a cgroup hierarchy.
 fn cgroup_mount(line: &[u8]) -> Option<PathBuf> {
     let mark = b" - cgroup";
     line.windows(mark.len()).position(|part| part == mark)?;
@@ -78,8 +79,7 @@ fn cgroup_mount(line: &[u8]) -> Option<PathBuf> {
     Some(PathBuf::from(OsString::from_vec(unescape(path))))
 }
 
-/// Resolves mountinfo's escapes: a backslash and three octal digits for space, tab, newline and
-/// backslash.
+/// Decodes mountinfo's three-digit octal escapes for space, tab, newline, and backslash.
 fn unescape(text: &[u8]) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(text.len());
     let mut rest = text;

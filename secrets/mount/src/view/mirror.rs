@@ -1,7 +1,7 @@
-//! Mirrored directories: host directories to which a task's view adds entries.
+//! Mirrored directories, which let a task's view add entries to a host directory.
 //!
-//! A mount point must not be created on the host's disk. So a tmpfs replaces the directory in the
-//! task's view, every entry of the host's directory is bind-mounted into it, and the new entry is
+//! Mount points must not be created on the host's disk. Instead, a tmpfs replaces the directory in
+//! the task's view, every entry of the host directory is bind-mounted into it, and the new entry is
 //! created in the tmpfs. Files that the task creates directly in such a directory are not written
 //! to the host.
 
@@ -21,14 +21,14 @@ use rustix::mount::MountAttrFlags;
 use crate::error::MountError;
 use crate::syscalls::{self, TmpfsOptions};
 
-/// Limit on the entries of a mirrored directory. Each takes a mount in the task's namespace, where
-/// the kernel allows 100,000 by default.
+/// Maximum number of entries in a mirrored directory. Each uses one mount in the task's namespace,
+/// where the kernel allows 100,000 by default.
 pub const MAX_MIRROR_ENTRIES: usize = 4096;
 
-/// Size limit for files that a task creates directly in one mirrored directory, in bytes.
+/// Maximum total size in bytes of the files that a task creates directly in a mirrored directory.
 pub const MIRROR_BYTES: u64 = 16 << 20;
 
-/// Limit on the number of files that a task creates directly in one mirrored directory.
+/// Maximum number of files that a task can create directly in a mirrored directory.
 const MIRROR_INODES: u64 = 4096;
 
 /// A directory that is replaced by a tmpfs.
@@ -36,15 +36,15 @@ const MIRROR_INODES: u64 = 4096;
 pub(crate) struct Mirror {
     /// The directory's path in the task.
     pub(crate) path: PathBuf,
-    /// The tmpfs's root.
+    /// The root of the tmpfs.
     pub(crate) root: OwnedFd,
-    /// The tmpfs's device number, which identifies directories in it.
+    /// The device number of the tmpfs, which identifies the directories in it.
     pub(crate) device: u64,
 }
 
 impl Mirror {
-    /// Mounts a tmpfs over `path` (canonical) and binds the host's entries into it. For `/` the
-    /// tmpfs becomes the process's root.
+    /// Mounts a tmpfs over the canonical `path` and bind-mounts the host's entries into it. For
+    /// `/`, the tmpfs becomes the process's root.
     pub(crate) fn build(path: &Path) -> Result<Self, MountError> {
         let failed = |doing| move |error: io::Error| MountError::step(doing, path, error);
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
@@ -53,11 +53,11 @@ impl Mirror {
         let names = entries(&host, path)?;
         let meta = fstat(&host).map_err(|error| MountError::step("stat", path, error))?;
 
-        let root = tmpfs_like(&meta, names.len()).map_err(failed("make a tmpfs for"))?;
+        let root = tmpfs_like(&meta, names.len()).map_err(failed("create a tmpfs for"))?;
         let device = fstat(&root)
             .map_err(|error| MountError::step("stat", path, error))?
             .st_dev;
-        // Mounted on `/` it can only be reached through its descriptor until it becomes the root.
+        // A mount on `/` is reachable only through its descriptor until it becomes the root.
         syscalls::attach_at(root.as_fd(), path).map_err(failed("mount over"))?;
         for name in &names {
             let name = Path::new(OsStr::from_bytes(name.to_bytes()));
@@ -96,8 +96,8 @@ fn entries(host: &OwnedFd, path: &Path) -> Result<Vec<std::ffi::CString>, MountE
     Ok(names)
 }
 
-/// Creates a tmpfs whose root has the directory's mode, and its owner if this user namespace has a
-/// mapping for it.
+/// Creates a tmpfs whose root has the directory's mode and, if it is mapped in this user namespace,
+/// the directory's owner.
 fn tmpfs_like(meta: &Stat, entries: usize) -> io::Result<OwnedFd> {
     let mut options = TmpfsOptions {
         bytes: MIRROR_BYTES,
@@ -114,8 +114,8 @@ fn tmpfs_like(meta: &Stat, entries: usize) -> io::Result<OwnedFd> {
     syscalls::new_tmpfs(&options).map(|(mount, _)| mount)
 }
 
-/// Binds one entry into the mirror; links are copied. An entry that was removed in the meantime is
-/// skipped.
+/// Bind-mounts one entry into the mirror, or copies it if it is a symbolic link. Skips entries that
+/// have been removed in the meantime.
 fn copy_entry(host: BorrowedFd<'_>, mirror: BorrowedFd<'_>, name: &Path) -> io::Result<()> {
     let flags = AtFlags::SYMLINK_NOFOLLOW | AtFlags::NO_AUTOMOUNT;
     let meta = match statat(host, name, flags) {
@@ -126,7 +126,8 @@ fn copy_entry(host: BorrowedFd<'_>, mirror: BorrowedFd<'_>, name: &Path) -> io::
         FileType::Symlink => {
             let target = readlinkat(host, name, Vec::new())?;
             symlinkat(target, mirror, name)?;
-            // In a user namespace the owner may have no mapping; a link's owner protects nothing.
+            // The owner may be unmapped in a user namespace, but a link's owner doesn't affect
+            // access.
             let (uid, gid) = (Uid::from_raw(meta.st_uid), Gid::from_raw(meta.st_gid));
             let _ = chownat(
                 mirror,
@@ -142,14 +143,14 @@ fn copy_entry(host: BorrowedFd<'_>, mirror: BorrowedFd<'_>, name: &Path) -> io::
     }
     match syscalls::clone_tree(host, name, true) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            // The host removed it while the mirror was built; an empty placeholder stays.
+            // The host removed the entry in the meantime, which leaves an empty placeholder.
             Ok(())
         }
         tree => syscalls::attach(tree?.as_fd(), mirror, name),
     }
 }
 
-/// Creates a directory with mode 755, whatever the umask.
+/// Creates a directory with mode 755, regardless of the umask.
 pub(crate) fn make_directory(dir: BorrowedFd<'_>, name: &Path) -> io::Result<()> {
     mkdirat(dir, name, Mode::from_raw_mode(0o755))?;
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
@@ -164,14 +165,14 @@ pub(crate) fn make_file(dir: BorrowedFd<'_>, name: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Makes a mount on top of `/` the root of this process, and detaches the old one.
+/// Makes a mount on top of `/` this process's root, and detaches the old root.
 fn become_root(root: BorrowedFd<'_>) -> io::Result<()> {
     let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
     let old = openat(CWD, "/", flags, Mode::empty())?;
     rustix::process::fchdir(root)?;
     match rustix::process::pivot_root(".", ".") {
         Ok(()) => syscalls::detach(old.as_fd()),
-        // The initial ramfs cannot be pivoted away from; there the new root stays on top of it.
+        // pivot_root fails on the initial ramfs, so the new root stays on top of it.
         Err(Errno::INVAL) => {
             rustix::process::chroot(".")?;
             Ok(rustix::process::chdir("/")?)

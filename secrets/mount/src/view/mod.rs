@@ -21,19 +21,19 @@ use crate::syscalls;
 use crate::syscalls::TmpfsOptions;
 use mirror::Mirror;
 
-/// Facts about a view for the operator.
+/// Details about a view to report to the operator.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ViewReport {
-    /// Directories that were replaced by a tmpfs with the host's entries.
+    /// Directories that were replaced by a tmpfs containing the host's entries.
     pub mirrored: Vec<PathBuf>,
-    /// The kernel did not accept `noswap` for the files (before 6.4, or in a user namespace), so
-    /// their pages must be locked.
+    /// True if the files' pages must be locked because the kernel didn't accept `noswap` (before
+    /// Linux 6.4, or in a user namespace).
     pub needs_locking: bool,
     /// The error if the pages could not be locked and may be swapped out.
     pub lock_failure: Option<String>,
 }
 
-/// A directory or file of the host that is mounted at another path too.
+/// A host directory or file to mount at another path.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BindMount {
     /// Absolute path on the host.
@@ -42,9 +42,9 @@ pub struct BindMount {
     pub target: PathBuf,
     /// Makes the mount read-only.
     pub read_only: bool,
-    /// With `read_only`: makes the mounts below it read-only too.
+    /// If `read_only` is set, also makes submounts read-only.
     pub read_only_below: bool,
-    /// Includes the mounts below the source.
+    /// Includes the source's submounts.
     pub recursive: bool,
 }
 
@@ -53,18 +53,18 @@ pub struct BindMount {
 pub struct TmpfsMount {
     /// Absolute path in the task.
     pub target: PathBuf,
-    /// Size limit in bytes; 0 is the kernel's default, half of the memory.
+    /// Size limit in bytes. 0 uses the kernel's default, which is half of RAM.
     pub bytes: u64,
-    /// Permission bits of its root; 0 means 1777.
+    /// Permission bits of the root directory. 0 means 1777.
     pub mode: u32,
 }
 
-/// A path, resolved in the current view.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum ResolvedPath {
-    /// The path exists; canonical.
+    /// The canonical form of an existing path.
     Existing(PathBuf),
-    /// `base` exists (canonical, a directory), but `rest` (never empty) does not.
+    /// `base` is the canonical path of an existing directory. `rest` is non-empty and doesn't
+    /// exist.
     Missing { base: PathBuf, rest: Vec<OsString> },
 }
 
@@ -84,21 +84,21 @@ pub struct View {
 }
 
 impl View {
-    /// Moves this process into a new mount namespace, from which and to which no mount propagates.
+    /// Moves this process into a new mount namespace with mount propagation disabled.
     ///
     /// # Errors
-    /// When the kernel refuses, as it does without root outside a user namespace.
+    /// Fails if the kernel denies it, as it does for a non-root process outside a user namespace.
     pub fn enter() -> Result<Self, MountError> {
         let root = Path::new("/");
-        // SAFETY: a mount namespace changes what paths mean and nothing in this process's memory;
-        // descriptors stay as they are.
+        // SAFETY: a new mount namespace changes only how paths resolve. It doesn't affect this
+        // process's memory or descriptors.
         unsafe { unshare_unsafe(UnshareFlags::NEWNS) }
-            .map_err(|error| MountError::step("make a mount namespace over", root, error))?;
+            .map_err(|error| MountError::step("create a mount namespace for", root, error))?;
         mount_change(
             root,
             MountPropagationFlags::PRIVATE | MountPropagationFlags::REC,
         )
-        .map_err(|error| MountError::step("make private", root, error))?;
+        .map_err(|error| MountError::step("disable mount propagation on", root, error))?;
         Ok(Self {
             mirrors: Vec::new(),
             report: ViewReport::default(),
@@ -106,34 +106,34 @@ impl View {
         })
     }
 
-    /// The facts collected so far.
+    /// Returns the details collected so far.
     pub fn report(&self) -> &ViewReport {
         &self.report
     }
 
-    /// Makes everything read-only except `/dev` and the mounts in it. Call it before the other
-    /// methods, whose mounts it must not affect.
+    /// Makes everything read-only except `/dev` and its submounts. Call this before the other
+    /// methods, so that it doesn't affect their mounts.
     ///
     /// # Errors
-    /// When the kernel refuses.
+    /// Fails if a mount operation fails.
     pub fn make_read_only(&mut self) -> Result<(), MountError> {
         let (root, dev) = (Path::new("/"), Path::new("/dev"));
         let devices = syscalls::clone_tree(CWD, dev, true)
-            .map_err(|error| MountError::step("copy the mounts of", dev, error))?;
+            .map_err(|error| MountError::step("clone the mounts under", dev, error))?;
         let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
         let top = openat(CWD, root, flags, Mode::empty())
             .map_err(|error| MountError::step("open", root, error))?;
         syscalls::restrict(top.as_fd(), MountAttrFlags::MOUNT_ATTR_RDONLY, true)
-            .map_err(|error| MountError::step("make read-only", root, error))?;
+            .map_err(|error| MountError::step("set the read-only flag on", root, error))?;
         syscalls::attach_at(devices.as_fd(), dev)
             .map_err(|error| MountError::step("mount", dev, error))
     }
 
-    /// Mounts a `/proc` for this process's pid namespace.
+    /// Mounts a new `/proc` for this process's PID namespace.
     ///
     /// # Errors
-    /// [`MountError::ProcRefused`] where the kernel forbids it, as in containers that cover parts
-    /// of `/proc`.
+    /// Returns [`MountError::ProcRefused`] if the kernel forbids it, as it does in containers that
+    /// mask parts of `/proc`.
     pub fn mount_proc(&mut self) -> Result<(), MountError> {
         let flags = MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOEXEC;
         mount("proc", "/proc", "proc", flags, None).map_err(|error| MountError::ProcRefused {
@@ -141,16 +141,16 @@ impl View {
         })
     }
 
-    /// Hides the daemon's files and sockets. A read-only empty directory is mounted over a
-    /// directory. For any other path, existing or not, the parent directory is mirrored: the path
-    /// must stay hidden when a later daemon creates it again, which would remove a mount on the
-    /// file itself. Call it before `bind`, which then refuses hidden sources.
+    /// Hides the daemon's files and sockets. A directory is hidden by mounting an empty, read-only
+    /// directory over it. For any other path, whether or not it exists, the parent directory is
+    /// mirrored. A mount on the file itself would disappear when a restarted daemon re-creates the
+    /// file. Call this before `bind`, which then rejects hidden sources.
     ///
-    /// It hides the given paths only, not the same disk mounted elsewhere. A mount over a directory
-    /// disappears when the host removes the directory.
+    /// Only the given paths are hidden, not other mounts of the same disk. A mount over a directory
+    /// disappears if the host removes the directory.
     ///
     /// # Errors
-    /// When a path cannot be mounted on, or the kernel refuses.
+    /// Fails if a path is not a valid mount target or a mount operation fails.
     pub fn hide(&mut self, paths: &[PathBuf]) -> Result<(), MountError> {
         let (mut directories, mut others) = (Vec::new(), Vec::new());
         for path in paths {
@@ -174,7 +174,7 @@ impl View {
                 }
             }
         }
-        // From the top down, since nothing below a hidden directory can be found.
+        // Go from the top down, because paths under a hidden directory no longer resolve.
         directories.sort_unstable();
         directories.dedup_by(|next, above| next.starts_with(above));
         directories
@@ -182,20 +182,19 @@ impl View {
             .try_for_each(|path| hide::directory(path))
     }
 
-    /// Makes the control groups read-only: the hierarchy is the host's, and a task that could write
+    /// Makes the cgroups read-only. The hierarchy belongs to the host, and a task that could write
     /// to it could move processes out of their limits or kill other tasks.
     ///
     /// # Errors
-    /// When the kernel refuses.
+    /// Fails if a mount operation fails.
     pub fn protect_cgroups(&mut self) -> Result<(), MountError> {
         hide::cgroups()
     }
 
-    /// Mounts parts of the host at other paths. All sources are resolved before anything is
-    /// mounted.
+    /// Bind-mounts host paths at other paths. All sources are resolved before anything is mounted.
     ///
     /// # Errors
-    /// When a source is missing or hidden, or a target is invalid; see [`MountError`].
+    /// Returns a [`MountError`] if a source is missing or hidden, or if a target is invalid.
     pub fn bind(&mut self, mounts: &[BindMount]) -> Result<(), MountError> {
         let trees = mounts
             .iter()
@@ -210,7 +209,7 @@ impl View {
     /// Mounts empty tmpfs file systems.
     ///
     /// # Errors
-    /// When a target is invalid; see [`MountError`].
+    /// Returns a [`MountError`] if a target is invalid.
     pub fn tmpfs(&mut self, mounts: &[TmpfsMount]) -> Result<(), MountError> {
         for mount in mounts {
             let options = TmpfsOptions {
@@ -226,7 +225,7 @@ impl View {
                 flags: syscalls::data_mount_flags(),
             };
             let (tree, _) = syscalls::new_tmpfs(&options)
-                .map_err(|error| MountError::step("make a tmpfs for", &mount.target, error))?;
+                .map_err(|error| MountError::step("create a tmpfs for", &mount.target, error))?;
             self.mount_at(&mount.target, tree.as_fd(), EntryType::Directory)?;
         }
         Ok(())
@@ -234,11 +233,11 @@ impl View {
 
     /// Mounts the task's files at their paths. Returns `None` if there are none.
     ///
-    /// A file is mounted over an existing one. If only its directory exists, that directory is
-    /// mirrored. Missing directories are created in the read-only tmpfs.
+    /// If the target exists, the file is mounted over it. If only its directory exists, that
+    /// directory is mirrored. Missing directories are created in the read-only tmpfs.
     ///
     /// # Errors
-    /// See [`MountError`]. Mounts are not undone on errors; the process must end.
+    /// Returns a [`MountError`]. Mounts are not rolled back, so the process must then exit.
     pub fn files(&mut self, files: &[TaskFile]) -> Result<Option<FilesTmpfs>, MountError> {
         if files.is_empty() {
             return Ok(None);
@@ -255,14 +254,14 @@ impl View {
         self.report.needs_locking = !tmpfs.noswap();
         self.report.lock_failure = tmpfs.lock_failure().map(ToString::to_string);
 
-        let step = |doing, error| MountError::step(doing, "the files' tmpfs", error);
+        let step = |doing, error| MountError::step(doing, "the task's secrets tmpfs", error);
         syscalls::attach_at(tmpfs.mount(), Path::new("/"))
             .map_err(|error| step("attach", error))?;
         let mut mounts = Vec::new();
         for (name, path, entry_type) in parts.mounts {
             let tree = tmpfs
                 .part(&name)
-                .map_err(|error| step("copy a part of", error))?;
+                .map_err(|error| step("clone an entry of", error))?;
             mounts.push((path, tree, entry_type));
         }
         syscalls::detach(tmpfs.mount()).map_err(|error| step("detach", error))?;
@@ -321,8 +320,8 @@ impl View {
             .map_err(|error| MountError::step("mount", path, error))
     }
 
-    /// Returns the directory in a form in which entries can be created: one in a mirror, or a new
-    /// mirror of it, which is added to the report.
+    /// Opens a directory so that entries can be created in it, mirroring it first if necessary. The
+    /// mirror is added to the report.
     fn writable_directory(&mut self, path: &Path) -> Result<OwnedFd, MountError> {
         let (root, mirror) = self.mirrored(path)?;
         if !self.report.mirrored.contains(&mirror) {
@@ -331,7 +330,8 @@ impl View {
         Ok(root)
     }
 
-    /// Returns the directory in a mirror, and the mirror's path.
+    /// Opens a directory in a mirror, creating the mirror if needed. Also returns the mirror's
+    /// path.
     fn mirrored(&mut self, path: &Path) -> Result<(OwnedFd, PathBuf), MountError> {
         let opened = open_path(path).map_err(|error| MountError::step("open", path, error))?;
         let meta = fstat(&opened).map_err(|error| MountError::step("stat", path, error))?;
@@ -350,11 +350,11 @@ impl View {
     }
 }
 
-/// Refuses a source that is hidden, or that would reveal hidden paths.
+/// Rejects a source that is hidden or that would expose hidden paths.
 fn check_not_hidden(mount: &BindMount, hidden: &[PathBuf]) -> Result<(), MountError> {
     let found = match mount.source.canonicalize() {
         Ok(found) => found,
-        // Nothing below a hidden directory can be found, but the path to it can.
+        // A path under a hidden directory doesn't resolve, but its existing prefix does.
         Err(_) => resolve(&mount.source).map_or_else(|_| PathBuf::new(), |at| full_path(&at)),
     };
     let bad = |source: &Path| {
@@ -454,16 +454,15 @@ fn resolve(path: &Path) -> Result<ResolvedPath, MountError> {
     Ok(ResolvedPath::Missing { base, rest })
 }
 
-/// The path of each file in the tmpfs, and the mounts of its parts.
+/// The path of each file in the tmpfs, and the mounts to create from it.
 #[derive(Debug, PartialEq, Eq)]
 struct Layout {
-    /// Path in the tmpfs, for each file.
     names: Vec<PathBuf>,
     mounts: Vec<(PathBuf, ResolvedPath, EntryType)>,
 }
 
-/// A file whose directory exists is mounted on its own; a missing directory is mounted with all
-/// files below it. A later change, possibly by a newer daemon, finds the mounts by these names.
+/// A file whose directory exists is mounted on its own. A missing directory is mounted with all
+/// files under it. In-place changes, possibly by a newer daemon, find the mounts by these names.
 fn layout(resolved_paths: &[ResolvedPath]) -> Layout {
     let mut names = Vec::with_capacity(resolved_paths.len());
     let mut mounts = Vec::new();
@@ -496,7 +495,7 @@ fn layout(resolved_paths: &[ResolvedPath]) -> Layout {
     Layout { names, mounts }
 }
 
-/// Checks that no two mounts have the same path, and no two files the same name in the tmpfs.
+/// Checks that no two files and no two mounts have the same path.
 fn check_distinct(
     files: &[TaskFile],
     resolved_paths: &[ResolvedPath],
@@ -562,7 +561,7 @@ fn open_path(path: &Path) -> io::Result<OwnedFd> {
     )?)
 }
 
-/// Opens the directory `name` in a directory of a mirror, and creates it if it is missing.
+/// Opens the directory `name` inside a mirrored directory, creating it if it is missing.
 fn ensure_directory(dir: BorrowedFd<'_>, name: &Path) -> io::Result<OwnedFd> {
     match mirror::make_directory(dir, name) {
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),

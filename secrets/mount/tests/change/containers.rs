@@ -1,4 +1,4 @@
-//! Files that are mounted the way a Docker Engine mounts them.
+//! Tests files that are mounted the way Docker Engine mounts them.
 
 use std::fs::{self, File};
 use std::os::unix::fs::symlink;
@@ -71,7 +71,7 @@ fn change_hidden(task: &Task) {
     let error = error.unwrap_err();
     assert!(matches!(error, ChangeError::Hidden { .. }), "{error}");
     assert_eq!(task.read("one"), "old");
-    // A hidden file that doesn't have to change isn't in the way.
+    // A hidden file doesn't cause an error as long as it doesn't have to change.
     let files = [("one", "new"), ("two", "old")];
     assert!(task.change(Container, &files).unwrap());
     assert_eq!(
@@ -80,7 +80,8 @@ fn change_hidden(task: &Task) {
     );
 }
 
-/// Makes all system calls added since Linux 5.1 fail for this thread and the threads that it starts.
+/// Makes all system calls added since Linux 5.1 fail for this thread and the threads that it
+/// starts.
 fn on_old_kernel(task: &Task) -> Task {
     let rule = |code: u32, jf: u8, k: u32| libc::sock_filter {
         code: code as u16,

@@ -1,5 +1,5 @@
-//! Changes the files of running processes. Starting such a process needs a fork, and so a process
-//! with one thread: this binary has its own `main`.
+//! Tests changing the files of running processes. Starting those processes requires a fork from a
+//! single-threaded process, so this binary has its own `main`.
 
 #![expect(clippy::unwrap_used, reason = "a test")]
 
@@ -19,8 +19,8 @@ use waxseal_mount::{
 };
 use waxseal_test_runner::Runner;
 
-/// A name, what the task does, and what is done to it. The task gets an empty directory, and calls
-/// [`ready`] when the test can start. It keeps running until the test ends.
+/// A test case: its name, the task's code, and the test's code. The task gets an empty directory
+/// and calls [`ready`] when the test can start. It keeps running until the test ends.
 type Case = (&'static str, fn(&Path), fn(&Task));
 
 struct Task {
@@ -30,7 +30,7 @@ struct Task {
 }
 
 impl Task {
-    /// The path at which this process can reach a file in the task's view.
+    /// Returns the path at which this process can reach a file in the task's view.
     fn path(&self, path: impl AsRef<Path>) -> PathBuf {
         let path = self.dir.join(path);
         format!("/proc/{}/root{}", self.pid, path.display()).into()
@@ -40,7 +40,7 @@ impl Task {
         fs::read_to_string(self.path(path)).unwrap()
     }
 
-    /// Changes files, given as the path (and name) and the content.
+    /// Changes files, given as (name, content) pairs. The name is also the relative path.
     fn change(&self, files_of: FilesOf, files: &[(&str, &str)]) -> Result<bool, ChangeError> {
         let files = files.iter().map(|(name, data)| NewContent {
             path: self.dir.join(name),
@@ -86,7 +86,7 @@ fn run(task: fn(&Path), test: fn(&Task)) -> bool {
         }
         Forked::Parent(pid) => pid,
     };
-    // The test's thread ends before the next fork.
+    // The test's thread exits before the next fork.
     let testing = std::thread::spawn(move || {
         until(|| dir.join("ready").exists());
         let process = RunningProcess::open(pid).unwrap();
@@ -117,7 +117,7 @@ fn until(mut condition: impl FnMut() -> bool) {
     }
 }
 
-/// Gives this process the view of a native task with these files.
+/// Gives this process the file system view of a native task with these files.
 fn become_native_task(paths: &[PathBuf], data: &[u8]) {
     let files = paths.iter().map(|path| TaskFile {
         path: path.clone(),

@@ -1,4 +1,4 @@
-//! A task never reads a mix of two versions.
+//! Tests that a task never reads a mix of two versions.
 
 use std::fs::{self, File};
 use std::io::{Read as _, Write as _};
@@ -17,14 +17,14 @@ pub(crate) const CASES: &[Case] = &[
     ("a file that stays open", hold_open, change_held),
 ];
 
-/// The first argument of a process that changes the files of the process in its second argument.
+/// With this first argument, the binary changes the files of the process given as the second.
 pub(crate) const WRITER: &str = "writer";
 const BEGUN: &str = "begun";
 const PATHS: [&str; 2] = ["/run/secrets/one", "/run/secrets/two"];
-/// The letter that ends the reader.
+/// The letter that makes the reader exit.
 const LAST: u8 = b'~';
 
-/// A content that shows whether it is intact, because its letter determines its length.
+/// Returns content whose length depends on its letter, so that a reader can tell if it is intact.
 fn content(letter: u8) -> Vec<u8> {
     vec![letter; 100 + usize::from(letter) * 3000]
 }
@@ -92,7 +92,7 @@ fn kill_writers(task: &Task) {
     change(&task.process, [LAST, b'x']);
 }
 
-/// New readers get the new content first. Later it is in the original file too.
+/// New readers get the new content first. It reaches the original open file later.
 fn hold_open(dir: &Path) {
     become_native_task(&PATHS.map(PathBuf::from), &content(b'A'));
     let mut held = File::open(PATHS[0]).unwrap();

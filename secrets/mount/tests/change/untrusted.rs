@@ -1,4 +1,5 @@
-//! Whatever a native task does to its file system, only its own files are written, and nothing blocks.
+//! Tests that, whatever a native task does to its file system, only its own files are written and
+//! nothing blocks.
 
 use std::ffi::CString;
 use std::fs::{self, File};
@@ -57,7 +58,7 @@ fn swap_with_link(dir: &Path) {
 
 fn race(task: &Task) {
     for round in 0..300 {
-        // Losing the race is an error, but it must not write anywhere else.
+        // If the change loses the race, it fails, but it must not write anywhere else.
         let _ = change(task, &round.to_string(), "old");
         assert_eq!(task.read("other/conf"), "host");
     }
@@ -116,7 +117,7 @@ fn hold_lease(dir: &Path) {
     prepare(dir);
     signals::ignore(libc::SIGIO).unwrap();
     let file = File::open(dir.join(FILES[0])).unwrap();
-    // SAFETY: the call takes only numbers, and the descriptor is open.
+    // SAFETY: the call takes only integers, and the descriptor is open.
     let leased = unsafe { libc::fcntl(file.as_raw_fd(), libc::F_SETLEASE, libc::F_RDLCK) };
     assert_eq!(leased, 0);
     std::mem::forget(file);

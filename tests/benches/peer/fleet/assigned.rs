@@ -1,8 +1,8 @@
-//! What members read of their assignments, and no more: they share the processors with the manager.
+//! Decodes only the assignment fields that members need, because they share CPUs with the manager.
 
 use prost::Message;
 
-/// `AssignmentsMessage`.
+/// A subset of `AssignmentsMessage`.
 #[derive(Message)]
 pub(super) struct Assigned {
     #[prost(message, repeated, tag = "4")]
@@ -53,13 +53,13 @@ struct SecretSpec {
 }
 
 impl Assigned {
-    /// Ids of the tasks that are sent, not taken away.
+    /// Returns the IDs of the tasks that are assigned, ignoring removals.
     pub(super) fn task_ids(&self) -> impl Iterator<Item = &String> {
         self.updates()
             .filter_map(|item| Some(&item.task.as_ref()?.id))
     }
 
-    /// Running tasks whose files change, with the number of the change.
+    /// Returns the running tasks whose files are changing, each with its change number.
     pub(super) fn changed_tasks(&self) -> impl Iterator<Item = (&String, u64)> {
         let tasks = self.updates().filter_map(|item| item.task.as_ref());
         tasks.filter_map(|task| {
@@ -68,7 +68,7 @@ impl Assigned {
         })
     }
 
-    /// Whether a secret with its content is sent.
+    /// Returns true if the message includes a secret with its data.
     pub(super) fn has_secret(&self) -> bool {
         let mut specs = self
             .updates()

@@ -1,4 +1,4 @@
-//! New data of a secret on its way to running tasks, and what it costs. Stock managers have none.
+//! Measures the cost of delivering new secret data to running tasks. Docker has no equivalent.
 
 use std::{
     sync::{
@@ -22,31 +22,31 @@ use crate::{
     server::{Server, Side},
 };
 
-/// Members, and tasks on all of them together.
+/// Number of members, and the total number of tasks on them.
 const MEMBERS: usize = 100;
 const TASKS: usize = 1_000;
-/// Changes that are timed, for each round that is asked for.
+/// Number of timed changes per round.
 const CHANGES_PER_ROUND: usize = 10;
-/// Bytes of the secret.
+/// Size of the secret in bytes.
 const SECRET_BYTES: usize = 1024;
-/// The most that a change may take until all tasks have it.
+/// Target for the time until all tasks have a change.
 const TARGET: Duration = Duration::from_secs(1);
-/// Between two changes while other secrets are created.
+/// Pause between changes while other secrets are being created.
 const PAUSE: Duration = Duration::from_secs(1);
-/// Secrets that are created meanwhile, and their connections.
+/// Number of secrets created in the meantime, and the number of connections that create them.
 const WRITES: usize = 60_000;
 const CONNECTIONS: usize = 16;
-/// The least share of their rate that other writes keep.
+/// Minimum fraction of their normal rate that other writes should keep.
 const WRITES_TARGET: f64 = 0.9;
-/// Secrets that get versions, how many of them at once, and versions of each.
+/// Number of secrets that get new versions, the batch size, and the number of versions per secret.
 const CHANGED: usize = 2_000;
 const AT_ONCE: usize = 100;
 const VERSIONS: usize = 9;
-/// The most that a version takes beside its data.
+/// Target for the memory overhead per version in bytes, excluding its data.
 const BYTES_TARGET: usize = 300;
 const SETTLE: Duration = Duration::from_secs(9);
 const PATIENCE: Duration = Duration::from_secs(60);
-/// Between two looks at the tasks, when that is timed and when it is not.
+/// Intervals for polling the tasks during timed and untimed changes.
 const LOOK: Duration = Duration::from_millis(2);
 const GLANCE: Duration = Duration::from_millis(100);
 
@@ -59,7 +59,7 @@ pub(crate) fn contents(scene: &Scene, rounds: usize) -> Result<()> {
     host.join(prepared, PATIENCE)?;
     drain_manager(&server)?;
     start_tasks(&mut host, &server.engine)?;
-    // 1. Until all tasks have new data.
+    // 1. Measure the time until all tasks have the new data.
     let changes = rounds * CHANGES_PER_ROUND;
     let engine = server.engine.clone();
     let times = host.during("the secret changes", PATIENCE, move || {
@@ -72,7 +72,7 @@ pub(crate) fn contents(scene: &Scene, rounds: usize) -> Result<()> {
         &times?,
     );
     println!("target: < {TARGET:?}\n");
-    // 2. Other writes meanwhile.
+    // 2. Measure the effect on other writes.
     let mut pairs = Pairs::of(["a change each second", "none"]);
     for round in 0..rounds {
         let first = 2 * round * WRITES;
@@ -98,7 +98,7 @@ pub(crate) fn contents(scene: &Scene, rounds: usize) -> Result<()> {
         pairs.ours.push(during?);
     }
     report::rates("secrets created", &pairs, Some(WRITES_TARGET));
-    // 3. Memory of versions.
+    // 3. Measure the memory used by versions.
     memory_of_versions(scene)
 }
 
@@ -128,8 +128,8 @@ fn data() -> Result<String> {
     Ok(STANDARD.encode(data))
 }
 
-/// Gives the secret new data; returns how long it took until the manager knew of each task that it
-/// has them.
+/// Updates the secret, and returns the time until the manager reports that every task has the new
+/// data.
 fn change(engine: &Engine, look: Duration) -> Result<Duration> {
     let body = json!({ "changes": [{ "name": "key", "data": data()? }] });
     let begin = Instant::now();
@@ -175,7 +175,7 @@ fn memory_of_versions(scene: &Scene) -> Result<()> {
         .iter()
         .map(|secret| secret["ID"].clone())
         .collect();
-    // The first round also grows what is reused.
+    // Skip the first round, because it also grows memory that is later reused.
     let mut before = 0;
     for version in 0..VERSIONS {
         for names in names.chunks(AT_ONCE) {

@@ -1,4 +1,4 @@
-//! A secret on its way to the tasks of a whole fleet.
+//! Measures the delivery of a secret to tasks across a fleet.
 
 use std::time::{Duration, Instant};
 
@@ -13,20 +13,20 @@ use crate::{
     server::{Server, Side, order},
 };
 
-/// Members, each of which gets one task.
+/// Fleet sizes. Each member gets one task.
 const SIZES: [usize; 2] = [200, 1_000];
-/// The least that a stock manager is to take of ours' time.
+/// Target for the stock manager's time as a multiple of Waxseal's.
 const TARGET: f64 = 3.0;
-/// So many join at once.
+/// Number of members that join concurrently.
 const AT_ONCE: usize = 250;
-/// Until what the joins brought up has settled.
+/// Time for activity to settle after the joins.
 const SETTLE: Duration = Duration::from_secs(9);
-/// Until all have it.
+/// Timeout for all members to receive the secret.
 const PATIENCE: Duration = Duration::from_secs(60);
-/// Bytes of the secret.
+/// Size of the secret in bytes.
 const SECRET_BYTES: usize = 1024;
 
-/// From the call that creates a service to the last of its tasks' secrets at its node.
+/// Measures the time from creating a service until the last node has its task's secret.
 pub(crate) fn fanout(scene: &Scene, rounds: usize) -> Result<()> {
     raise_descriptors(SIZES[1])?;
     for size in SIZES {

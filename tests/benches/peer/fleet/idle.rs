@@ -1,4 +1,4 @@
-//! What sessions cost in which nothing happens but beats.
+//! Measures the cost of idle sessions that only send heartbeats.
 
 use std::time::{Duration, Instant};
 
@@ -12,21 +12,21 @@ use crate::{
     server::{Server, Side},
 };
 
-/// Sessions of both sides, and of ours alone.
+/// Number of sessions for the comparison, and for the Waxseal-only run.
 const BOTH: usize = 1_000;
 const OURS: usize = 10_000;
-/// So many join at once.
+/// Number of members that join concurrently.
 const AT_ONCE: usize = 250;
-/// KiB for each session that ours may take.
+/// Target for Waxseal's memory per session, in KiB.
 const TARGET: f64 = 60.0;
-/// Until what the joins brought up has settled.
+/// Time for activity to settle after the joins.
 const SETTLE: Duration = Duration::from_secs(12);
-/// For so long it is looked at what the sessions cost.
+/// Duration of the measurement.
 const SPAN: Duration = Duration::from_secs(20);
 
 struct Idle {
     sessions: usize,
-    /// Resident memory of the server, without sessions and with them.
+    /// The server's resident memory before and after the sessions are opened.
     before_kib: u64,
     after_kib: u64,
     server_cpu: Duration,
@@ -39,13 +39,13 @@ impl Idle {
         (self.after_kib.saturating_sub(self.before_kib)) as f64 / self.sessions as f64
     }
 
-    /// Percent of one processor.
+    /// Converts CPU time to a percentage of one core.
     fn percent(&self, cpu: Duration) -> f64 {
         100.0 * cpu.as_secs_f64() / self.span.as_secs_f64()
     }
 }
 
-/// Memory and processor time per session.
+/// Measures the memory and CPU time per session.
 pub(crate) fn idle(scene: &Scene) -> Result<()> {
     raise_descriptors(OURS)?;
     let mut pairs = Pairs::default();

@@ -1,4 +1,4 @@
-//! A fleet that joins at once.
+//! Measures a fleet whose members all join concurrently.
 
 use std::{rc::Rc, time::Duration, time::Instant};
 
@@ -12,21 +12,22 @@ use crate::{
     server::{Server, Side, order},
 };
 
-/// Members that join at the same moment.
+/// Number of members that join concurrently.
 const MEMBERS: usize = 1_000;
-/// The time to stay below, in seconds.
+/// Target for the total time, in seconds.
 const TARGET: f64 = 1.5;
-/// Until all are in.
+/// Timeout for all members to join.
 const PATIENCE: Duration = Duration::from_secs(60);
 
 struct Joined {
-    /// To the last session.
+    /// Measurements up to the start of the last session.
     whole: Measured,
     refused: usize,
     failed_handshakes: usize,
 }
 
-/// From the first call to the last session's first message; a latency is one member's.
+/// Measures the time from the first call to the last session's first message. Latencies are per
+/// member.
 pub(crate) fn joins(scene: &Scene, rounds: usize) -> Result<()> {
     raise_descriptors(MEMBERS)?;
     let mut pairs = Pairs::default();

@@ -1,5 +1,6 @@
-//! One member of the simulated fleet: it joins, holds a session, beats, renews when it is asked
-//! to and follows the root, as a Docker Engine does. It runs no tasks, but can report them as running.
+//! One member of the simulated fleet. Like Docker Engine, it joins, holds a session, sends
+//! heartbeats, renews on request, and follows root changes. It doesn't run tasks, but can report
+//! them as running.
 
 use std::{future::Future, net::Ipv4Addr, pin::Pin, rc::Rc, sync::Arc, time::Duration};
 
@@ -38,20 +39,20 @@ const ASSIGNMENTS: &str = "/docker.swarmkit.v1.Dispatcher/Assignments";
 const REPORT: &str = "/docker.swarmkit.v1.Dispatcher/UpdateTaskStatus";
 const LISTEN: &str = "/docker.swarmkit.v1.LogBroker/ListenSubscriptions";
 
-/// An engine renews so long after it is asked to.
+/// Docker Engine's delay between a renewal request and the renewal.
 const DEMAND_DELAY: Duration = Duration::from_millis(500);
-/// After a renewal that failed an engine waits up to so long.
+/// Docker Engine's maximum delay after a failed renewal.
 const RENEWAL_PAUSE: Duration = Duration::from_secs(5);
-/// Between an engine's tries to join.
+/// Docker Engine's delay between join attempts.
 const JOIN_PAUSE: Duration = Duration::from_secs(2);
-/// Tries of an engine to join.
+/// Docker Engine's number of join attempts.
 const JOIN_TRIES: usize = 5;
-/// An engine's wait before a session is tried again: random below this, and longer each time …
+/// Docker Engine's initial upper bound on the random delay before a session is retried.
 const SESSION_PAUSE: Duration = Duration::from_millis(100);
-/// … up to this.
+/// The maximum to which that bound grows.
 const LONGEST_PAUSE: Duration = Duration::from_secs(8);
 
-/// What an engine has in its description.
+/// The plugins that Docker Engine lists in its description.
 const PLUGINS: [(&str, &str); 17] = [
     ("Log", "awslogs"),
     ("Log", "fluentd"),
@@ -72,7 +73,7 @@ const PLUGINS: [(&str, &str); 17] = [
     ("Volume", "local"),
 ];
 
-/// A key with what was issued for it.
+/// A key and the certificate chain issued for it.
 pub(super) struct Identity {
     key: NodeKey,
     chain_pem: Vec<u8>,
@@ -83,7 +84,7 @@ pub(super) struct Identity {
 impl Identity {
     fn new(key: NodeKey, chain_pem: Vec<u8>, dialler: &Dialler) -> Result<Rc<Identity>> {
         let chain = chain_from_pem(&chain_pem)?;
-        // A root that was not trusted yet when it signed comes behind the leaf.
+        // If the signing root wasn't trusted yet, it follows the leaf in the chain.
         let issuer = match chain.len() {
             0 | 1 => dialler.trust().issuer_info().clone(),
             _ => IssuerInfo::all_from_pem(&chain_pem)?.swap_remove(1),
@@ -96,7 +97,7 @@ impl Identity {
         }))
     }
 
-    /// The same, to be shown to managers that this dialler verifies.
+    /// Returns the same identity, configured for the managers that `dialler` trusts.
     fn under(&self, dialler: &Dialler) -> Result<Rc<Identity>> {
         let chain = chain_from_pem(&self.chain_pem)?;
         let key = NodeKey::from_pkcs8_pem(self.key.pkcs8_pem().as_bytes())?;
@@ -108,12 +109,12 @@ impl Identity {
         }))
     }
 
-    /// Whether it was signed by that root.
+    /// Returns true if the certificate was signed by this root.
     pub(super) fn is_of(&self, trust: &TrustBundle) -> bool {
         self.issuer == *trust.issuer_info()
     }
 
-    /// What an engine checks as it gets a certificate; here once the clock has stopped.
+    /// Verifies the certificate as Docker Engine does on receipt. This runs after the timer stops.
     pub(super) fn check(&self, trust: &TrustBundle) -> Result<()> {
         let key = NodeKey::from_pkcs8_pem(self.key.pkcs8_pem().as_bytes())?;
         NodeCredentials::new(&self.chain_pem, key, trust, SystemClock.now())?;
@@ -121,7 +122,7 @@ impl Identity {
     }
 }
 
-/// A member, from its join to its end.
+/// A simulated member of the fleet.
 pub(super) struct Member {
     pub(super) fleet: Rc<Fleet>,
     pub(super) number: usize,
@@ -130,20 +131,20 @@ pub(super) struct Member {
     pub(super) node_id: String,
     pub(super) session_id: String,
     pub(super) identity: Rc<Identity>,
-    /// For the next renewals, made before the clock starts.
+    /// Keys for upcoming renewals, generated before the timer starts.
     pub(super) prepared: Vec<Joiner>,
 }
 
 type Renewal = Pin<Box<dyn Future<Output = Result<(Joiner, Vec<u8>)>>>>;
 
-/// Why a session was given up for another.
+/// The reason that a session was replaced with a new one.
 enum Renewed {
     Certificate(Box<Joiner>, Vec<u8>),
     Trust(Vec<u8>),
 }
 
 impl Member {
-    /// Joins; tries again as an engine does.
+    /// Joins the cluster, retrying as Docker Engine does.
     pub(super) async fn join(
         fleet: Rc<Fleet>,
         number: usize,
@@ -178,7 +179,7 @@ impl Member {
         })
     }
 
-    /// Holds sessions, one after the other. Never ends by itself.
+    /// Runs one session after another, until it is canceled or fails.
     pub(super) async fn live(mut self) -> Result<std::convert::Infallible> {
         let mut pause = Duration::ZERO;
         loop {
@@ -194,7 +195,7 @@ impl Member {
                 }
                 Ok(Renewed::Trust(pem)) => {
                     self.root = self.fleet.root(&pem)?;
-                    // Its chain leads to this one too.
+                    // The member's chain also leads to the new root.
                     self.identity = self.identity.under(&self.root.dialler)?;
                 }
                 Err(error) => {
@@ -208,7 +209,7 @@ impl Member {
     }
 
     async fn session(&mut self, is_registered: &mut bool) -> Result<Renewed> {
-        // 1. The connection and the registration.
+        // 1. Connect and register.
         let (fleet, dialler) = (&self.fleet, &self.root.dialler);
         let dialling = fleet.dial(dialler, self.source, &self.identity.certified);
         let mut connection = dialling.await?;
@@ -222,7 +223,7 @@ impl Member {
         *is_registered = true;
         self.fleet
             .registered(self.number, &self.root, &self.identity);
-        // 2. What an engine opens at once.
+        // 2. Open the streams that Docker Engine opens right away.
         let session_id = self.session_id.clone();
         let request = AssignmentsRequest {
             session_id: session_id.clone(),
@@ -235,9 +236,9 @@ impl Member {
         let beat = HeartbeatRequest { session_id };
         let mut beating = connection.open(HEARTBEAT, &beat)?;
         let mut next_beat: Option<Instant> = None;
-        // Reports that are not answered yet, with the number of their tasks.
+        // Reports that are waiting for a response, each with its number of tasks.
         let mut reports: Vec<(u32, usize)> = Vec::new();
-        // 3. Beats and messages, until something that the session was made with is another.
+        // 3. Send heartbeats and handle messages until the certificate or the root changes.
         let mut renewal: Option<Renewal> = None;
         let mut message = Some(first);
         loop {
@@ -308,7 +309,7 @@ impl Member {
         }
     }
 
-    /// Renews over a connection of its own, until it succeeds.
+    /// Renews over a separate connection, retrying until it succeeds.
     fn renewal(&mut self) -> Result<impl Future<Output = Result<(Joiner, Vec<u8>)>> + use<>> {
         let joiner = match self.prepared.pop() {
             Some(joiner) => joiner,
@@ -386,7 +387,7 @@ fn status() -> TaskStatus {
     }
 }
 
-/// Says of these tasks that they run.
+/// Builds a request that reports these tasks as running.
 fn running(session_id: &str, tasks: Vec<String>) -> UpdateTaskStatusRequest {
     let status = status();
     let update = |task_id| TaskStatusUpdate {
@@ -396,7 +397,7 @@ fn running(session_id: &str, tasks: Vec<String>) -> UpdateTaskStatusRequest {
     UpdateTaskStatusRequest::new(session_id, tasks.into_iter().map(update).collect())
 }
 
-/// Says that the files of running tasks have changed; `None` if none were to.
+/// Builds a request that confirms file changes in running tasks, or `None` if none were ordered.
 fn changed(session_id: &str, message: &Assigned) -> Option<UpdateTaskStatusRequest> {
     let mut status = status();
     let at = status.timestamp;
@@ -432,7 +433,7 @@ async fn first_message(
     }
 }
 
-/// Whether the manager wants this node to renew.
+/// Returns true if the manager has requested that this node renew its certificate.
 fn is_asked(message: &SessionMessage) -> bool {
     let node = message.node.as_ref();
     let certificate = node.and_then(|node| node.certificate.as_ref());

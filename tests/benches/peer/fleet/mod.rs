@@ -1,8 +1,9 @@
-//! A simulated fleet: real gRPC and TLS clients of one process, each with a key, a certificate and
-//! an address of its own.
+//! A simulated fleet of real gRPC and TLS clients in one process, each with its own key,
+//! certificate, and address.
 //!
-//! It is one thread, as the other clients here are, so that what is left of the processors is the
-//! server's. What a member would check of what it gets is checked after the clock has stopped.
+//! Like the other benchmark clients, the fleet runs on one thread, which leaves the remaining CPUs
+//! to the server. The checks that a member would run on what it receives are deferred until the
+//! timer stops.
 
 mod assigned;
 mod contents;
@@ -55,20 +56,20 @@ pub(crate) use self::{
     rotation::rotation,
 };
 
-/// Members come from addresses of their own, from here on: below those that servers listen at.
+/// The first source address for members. Each gets its own, below the servers' listen addresses.
 const FIRST_SOURCE: Ipv4Addr = Ipv4Addr::new(127, 16, 0, 1);
-/// Between two looks at how far the fleet is.
+/// Interval for polling the fleet's progress.
 const LOOK: Duration = Duration::from_millis(10);
-/// Until some hundreds that join at once have their sessions.
+/// Timeout for a few hundred concurrently joining members to open their sessions.
 const JOINING: Duration = Duration::from_secs(60);
-/// Errors of members that are shown.
+/// Maximum number of member errors to print.
 const SHOWN: usize = 5;
 
 /// A root that members trust.
 struct Root {
     pem: Vec<u8>,
     dialler: Dialler,
-    /// Members with a session whose certificate is of this root, which they trust.
+    /// Number of members with a session that trust this root and have a certificate from it.
     settled: Cell<usize>,
 }
 
@@ -76,15 +77,16 @@ fn add(count: &Cell<usize>) {
     count.set(count.get() + 1);
 }
 
-/// Random, below that.
+/// Returns a random duration below `bound`.
 fn below(bound: Duration) -> Duration {
     let mut random = [0; 2];
-    // Without random bytes nobody waits, which is only less even.
+    // Without random bytes the delay is zero, which only makes the load less even.
     let _ = getrandom::fill(&mut random);
     bound.mul_f64(f64::from(u16::from_be_bytes(random)) / f64::from(u16::MAX))
 }
 
-/// Descriptors for so many members, here and in the servers that are started from now on.
+/// Raises the open file limit for this process and for servers started later, to fit this many
+/// members.
 fn raise_descriptors(members: usize) -> Result<()> {
     let maximum = getrlimit(Resource::Nofile).maximum;
     let raised = Rlimit {
@@ -92,7 +94,7 @@ fn raise_descriptors(members: usize) -> Result<()> {
         maximum,
     };
     setrlimit(Resource::Nofile, raised).context("raise the limit of open files")?;
-    // A session each, and half of them another connection while they renew.
+    // Each member needs one session, and half of them need a second connection while they renew.
     let needed = members * 3 / 2;
     let is_enough = maximum.is_none_or(|maximum| maximum >= needed as u64);
     ensure!(
@@ -102,7 +104,7 @@ fn raise_descriptors(members: usize) -> Result<()> {
     Ok(())
 }
 
-/// Drains the manager, as the tasks on it would not be the fleet's.
+/// Drains the manager, so that all tasks go to the fleet.
 fn drain_manager(server: &Server) -> Result<()> {
     let filter = "%7B%22role%22%3A%5B%22manager%22%5D%7D";
     let nodes = server.engine.get(&format!("/nodes?filters={filter}"))?;
@@ -114,53 +116,53 @@ fn drain_manager(server: &Server) -> Result<()> {
     answer.expect(200).map(drop)
 }
 
-/// What happened so far.
+/// Counters for the run so far.
 #[derive(Default)]
 struct Tally {
     certified: Cell<usize>,
     refused_joins: Cell<usize>,
-    /// Connections that ended before the server said a word of HTTP/2.
+    /// Connections that closed before the server sent any HTTP/2 data.
     failed_handshakes: Cell<usize>,
-    /// Sessions that did not come about or ended, for another reason than a new certificate or root.
+    /// Sessions that failed to open, or ended for a reason other than a new certificate or root.
     broken: Cell<usize>,
     shown: Cell<usize>,
 }
 
-/// A member as the others see it.
+/// The externally visible status of a member.
 #[derive(Default)]
 struct Standing {
-    /// Since when it has had its first session.
+    /// The time at which its first session opened.
     first: Option<Instant>,
     is_here: bool,
-    /// The root that it is settled at.
+    /// The root that the member trusts and has a certificate from.
     settled: Option<Rc<Root>>,
-    /// It was sent a task with its secret.
+    /// True if the member has received a task with its secret.
     is_supplied: bool,
-    /// What it last showed.
+    /// The identity that the member last presented.
     identity: Option<Rc<Identity>>,
 }
 
-/// What the members share.
+/// State shared by all members.
 struct Fleet {
     cluster: Cluster,
     roots: RefCell<Vec<Rc<Root>>>,
     standings: RefCell<Vec<Standing>>,
     tally: Tally,
-    /// When the last of those who have one was sent a task with its secret.
+    /// The most recent time that a member received a task with its secret.
     last_supplied: Cell<Option<Instant>>,
-    /// Members report their tasks as running.
+    /// True if members report their tasks as running.
     runs_tasks: Cell<bool>,
-    /// Members can change the files of running tasks, as our daemon does.
+    /// True if members can change the files of running tasks, as the Waxseal daemon does.
     changes_files: Cell<bool>,
-    /// Ids of the tasks that members were sent.
+    /// IDs of the tasks that members have received.
     tasks: RefCell<HashSet<String>>,
-    /// When the last of these was sent.
+    /// The time at which the last of these tasks arrived.
     last_task: Cell<Option<Instant>>,
-    /// Tasks whose report the manager has answered.
+    /// Number of tasks whose report the manager has acknowledged.
     running: Cell<usize>,
 }
 
-/// A fleet at one manager, and what it runs on.
+/// A fleet connected to one manager, and the runtime that drives it.
 struct Host {
     fleet: Rc<Fleet>,
     runtime: Runtime,
@@ -173,7 +175,7 @@ impl Fleet {
         Rc::clone(&self.roots.borrow()[0])
     }
 
-    /// The root with this text.
+    /// Returns the root with this PEM, adding it if it is new.
     fn root(&self, pem: &[u8]) -> Result<Rc<Root>> {
         let mut roots = self.roots.borrow_mut();
         if let Some(known) = roots.iter().find(|root| root.pem == pem) {
@@ -219,7 +221,7 @@ impl Fleet {
         }
     }
 
-    /// Takes note of why a connection ended.
+    /// Records the error that ended a connection.
     fn note_end(&self, connection: &Connection, error: &Error) {
         if !connection.is_heard() {
             add(&self.tally.failed_handshakes);
@@ -234,7 +236,7 @@ impl Fleet {
         }
     }
 
-    /// Takes note of what a member was sent; returns the ids of new tasks.
+    /// Records a member's assignments, and returns the IDs of the new tasks.
     fn assigned(&self, number: usize, message: &Assigned) -> Vec<String> {
         let mut tasks = self.tasks.borrow_mut();
         let new = message.task_ids().filter(|id| tasks.insert((*id).clone()));
@@ -262,7 +264,7 @@ impl Fleet {
         standings.iter().filter(|standing| standing.is_here).count()
     }
 
-    /// How many are settled at another root than the first.
+    /// Counts the members that have settled on a root other than the first.
     fn moved(&self) -> usize {
         let roots = self.roots.borrow();
         roots.iter().skip(1).map(|root| root.settled.get()).sum()
@@ -270,7 +272,7 @@ impl Fleet {
 }
 
 impl Host {
-    /// Ready for `size` members of this server's cluster, each with as many keys as it will need.
+    /// Prepares for `size` members of this server's cluster, and generates `keys` keys for each.
     fn new(server: &Server, size: usize, keys: usize) -> Result<(Host, Vec<Vec<Joiner>>)> {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
@@ -302,7 +304,7 @@ impl Host {
         Ok((host, prepared?))
     }
 
-    /// Has the next ones join, all at once, and waits until each has its session.
+    /// Joins the next members concurrently, and waits until each has a session.
     fn join(&mut self, prepared: Vec<Vec<Joiner>>, patience: Duration) -> Result<()> {
         for keys in prepared {
             let number = self.members.len();
@@ -320,7 +322,7 @@ impl Host {
         })
     }
 
-    /// A fleet that came in so many at once.
+    /// Creates a fleet whose members join in batches of `at_once`.
     fn gathered(server: &Server, size: usize, at_once: usize, keys: usize) -> Result<Host> {
         let (mut host, mut prepared) = Host::new(server, size, keys)?;
         while !prepared.is_empty() {
@@ -330,7 +332,7 @@ impl Host {
         Ok(host)
     }
 
-    /// Lets the fleet live until that holds.
+    /// Runs the fleet until `holds` returns true.
     fn until(
         &mut self,
         what: &str,
@@ -344,7 +346,7 @@ impl Host {
             while !holds(&fleet)? {
                 if begin.elapsed() > patience {
                     let (here, moved) = (fleet.here(), fleet.moved());
-                    // Whoever gave up says why.
+                    // If a member gave up, report its error.
                     for member in members.iter_mut().filter(|member| member.is_finished()) {
                         member.await??;
                     }
@@ -357,13 +359,13 @@ impl Host {
         self.local.block_on(&self.runtime, looking)
     }
 
-    /// Lets the fleet live for a while.
+    /// Runs the fleet for `duration`.
     fn rest(&mut self, duration: Duration) {
         self.local
             .block_on(&self.runtime, async { sleep(duration).await });
     }
 
-    /// Lets the fleet live while something else is done.
+    /// Runs the fleet while `work` runs on another thread.
     fn during<T: Send + 'static>(
         &mut self,
         what: &str,
@@ -376,7 +378,8 @@ impl Host {
         done.map_err(|_| anyhow::anyhow!("it panicked: {what}"))?
     }
 
-    /// Every member that is here has a certificate that leads to the newest root and is its own.
+    /// Checks that every connected member has a certificate for its own key that chains to the
+    /// newest root.
     fn check(&self) -> Result<()> {
         let trust = Arc::clone(
             self.fleet
@@ -395,7 +398,7 @@ impl Host {
         Ok(())
     }
 
-    /// The last so many vanish without a word.
+    /// Drops the last `count` members without notifying the manager.
     fn lose(&mut self, count: usize) -> Result<()> {
         ensure!(count <= self.members.len(), "there are not so many");
         let lost = self.members.split_off(self.members.len() - count);

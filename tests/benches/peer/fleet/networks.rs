@@ -1,4 +1,4 @@
-//! Services in overlay networks, whose tasks a fleet runs.
+//! Measures services on overlay networks whose tasks run on a fleet.
 
 use std::time::{Duration, Instant};
 
@@ -15,34 +15,35 @@ use crate::{
     server::{Server, Side, order},
 };
 
-/// So many join at once.
+/// Number of members that join concurrently.
 const AT_ONCE: usize = 250;
-/// Until what the joins brought up has settled.
+/// Time for activity to settle after the joins.
 const SETTLE: Duration = Duration::from_secs(9);
-/// Until all tasks are there.
+/// Timeout for all tasks to arrive.
 const PATIENCE: Duration = Duration::from_secs(120);
-/// Between two looks at the services.
+/// Interval for polling the services.
 const LOOK: Duration = Duration::from_millis(10);
-/// Networks of a stack, and of each task that is looked at by itself.
+/// Number of networks in a stack, and per task in the address benchmark.
 const NETWORKS: usize = 3;
 
-/// Services of a stack, tasks of each, and members that run them.
+/// Number of services in a stack, tasks per service, and members that run them.
 const STACK: (usize, usize, usize) = (200, 5, 100);
 
-/// Tasks of the service whose addresses are measured, and members that get them.
+/// Number of tasks in the address benchmark, and the number of members that receive them.
 const TASKS: usize = 10_000;
 const MEMBERS: usize = 1_000;
-/// The most that a fan-out may take with addresses, by the same without.
+/// Target for the fan-out time with addresses, as a multiple of the time without them.
 const TIME_TARGET: f64 = 1.1;
-/// The most memory for an address, in bytes.
+/// Target for the memory per address, in bytes.
 const BYTES_TARGET: usize = 100;
 
-/// Until all leaders were killed that are to be.
+/// Timeout for the entire series of leader kills.
 const LEADERS_PATIENCE: Duration = Duration::from_secs(600);
-/// Leaders that are killed with each kind of stack, for each round that is asked for.
+/// Number of leaders to kill per round for each kind of stack.
 const KILLS_PER_ROUND: usize = 3;
 
-/// From the call that creates the first network of a stack to the answer that all its tasks run.
+/// Measures the time from creating a stack's first network until all of its tasks are reported as
+/// running.
 pub(crate) fn stack(scene: &Scene, rounds: usize) -> Result<()> {
     let (services, replicas, members) = STACK;
     raise_descriptors(members)?;
@@ -69,8 +70,8 @@ pub(crate) fn stack(scene: &Scene, rounds: usize) -> Result<()> {
     Ok(())
 }
 
-/// Creates the services one after the other, as `docker stack deploy` does, and waits until all of
-/// their tasks run. Without networks they are the same otherwise.
+/// Creates the services one at a time, as `docker stack deploy` does, and waits until all of their
+/// tasks are running. The services are otherwise identical with and without networks.
 fn deploy(host: &mut Host, engine: &Engine, networks: usize) -> Result<Duration> {
     let (services, replicas, _) = STACK;
     host.fleet.runs_tasks.set(true);
@@ -100,7 +101,7 @@ fn deploy(host: &mut Host, engine: &Engine, networks: usize) -> Result<Duration>
     Ok(begin.elapsed())
 }
 
-/// What `docker stack services` says.
+/// Returns the number of running tasks, as `docker stack services` shows it.
 fn running(engine: &Engine) -> Result<usize> {
     let services = engine.get("/services?status=true")?;
     let services = services.as_array().context("not a list")?;
@@ -111,7 +112,7 @@ fn running(engine: &Engine) -> Result<usize> {
     Ok(tasks.sum::<Result<usize, _>>()?)
 }
 
-/// `n0` and so on, each with room for all tasks.
+/// Creates the networks `n0`, `n1`, …, each with enough addresses for all tasks.
 fn create_networks(engine: &Engine, count: usize) -> Result<()> {
     for number in 0..count {
         let subnet = json!({ "Subnet": format!("10.{}.0.0/16", 100 + number) });
@@ -141,17 +142,17 @@ fn service(number: usize, networks: impl IntoIterator<Item = usize>, replicas: u
     })
 }
 
-/// What a service of many tasks needs.
+/// The cost of fanning out a service with many tasks.
 struct FanOut {
     took: Duration,
-    /// Of the manager, meanwhile.
+    /// The manager's CPU time during the fan-out.
     server_cpu: Duration,
-    /// Resident memory of the manager afterwards.
+    /// The manager's resident memory afterward.
     memory_kib: u64,
 }
 
-/// What the addresses of a service's tasks cost in time and memory: the same service with networks
-/// and without, ours alone.
+/// Measures the time and memory cost of task addresses by running the same service with and without
+/// networks. Waxseal only.
 pub(crate) fn addresses(scene: &Scene, rounds: usize) -> Result<()> {
     raise_descriptors(MEMBERS)?;
     let mut pairs = Pairs::of(["with networks", "without"]);
@@ -177,7 +178,7 @@ pub(crate) fn addresses(scene: &Scene, rounds: usize) -> Result<()> {
         report::millis(run.server_cpu)
     });
     println!("target of both: ratio ≤ {TIME_TARGET}×");
-    // One for each task, and one for each member.
+    // Each network has one address per task and one per member.
     let addresses = (TASKS + MEMBERS) * NETWORKS;
     let middle = |runs: &[FanOut]| report::middle(runs, |run| run.memory_kib as f64 * 1024.0);
     let each = (middle(&pairs.ours) - middle(&pairs.other)) / addresses as f64;
@@ -215,7 +216,7 @@ fn fan_out(scene: &Scene, round: usize, networks: usize) -> Result<FanOut> {
     })
 }
 
-/// Leaders of ours that are killed while a stack runs, with networks and without.
+/// Kills Waxseal leaders while a stack is running, with and without networks.
 pub(crate) fn failover(scene: &Scene, rounds: usize) -> Result<()> {
     let (_, _, members) = STACK;
     raise_descriptors(members)?;

@@ -1,4 +1,4 @@
-//! A root that rotates under a fleet of which some are away.
+//! Measures a root rotation while some members of the fleet are offline.
 
 use std::time::{Duration, Instant};
 
@@ -12,21 +12,21 @@ use super::{
 };
 use crate::server::{Server, Side};
 
-/// Members, and those of them that are away.
+/// Total number of members, and the number that are offline.
 const MEMBERS: usize = 1_000;
 const AWAY: usize = MEMBERS / 20;
-/// So many join at once.
+/// Number of members that join concurrently.
 const AT_ONCE: usize = 250;
-/// The operator's.
+/// The rotation deadline that the operator sets.
 const DEADLINE: Duration = Duration::from_secs(8);
-/// Trust switches within this after it, and a look at the cluster takes a moment.
+/// Time allowed after the deadline for trust to switch and for polling to notice.
 const GRACE: Duration = Duration::from_secs(1);
-/// Until members that vanished are known to be away.
+/// Timeout for the manager to mark the vanished members as down.
 const DOWN: Duration = Duration::from_secs(60);
-/// Until the others have followed.
+/// Timeout for the remaining members to switch to the new root.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// The rotation ends at its deadline and nobody who is healthy notices.
+/// Checks that the rotation finishes at its deadline without disrupting healthy members.
 pub(crate) fn quarantine(scene: &Scene) -> Result<()> {
     raise_descriptors(MEMBERS)?;
     let server = Server::start(scene, Side::Ours, "fleet-quarantine", false)?;

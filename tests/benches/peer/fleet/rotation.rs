@@ -1,4 +1,4 @@
-//! A root that rotates under a fleet.
+//! Measures a root rotation across a fleet.
 
 use std::time::{Duration, Instant};
 
@@ -12,31 +12,32 @@ use crate::{
     server::{Server, Side},
 };
 
-/// Fleets of both sides; for the stock manager the larger ones take minutes.
+/// Fleet sizes for the comparison. Larger fleets take minutes with the stock manager.
 const BOTH: [usize; 2] = [100, 500];
-/// Of ours alone, and the seconds to stay below.
+/// Fleet sizes for Waxseal-only runs, each with its target time in seconds.
 const OURS: [(usize, f64); 2] = [(1_000, 4.0), (10_000, 40.0)];
-/// Peak memory by idle memory to stay below.
+/// Target for peak memory as a multiple of idle memory.
 const MEMORY_TARGET: f64 = 2.0;
-/// So many join at once.
+/// Number of members that join concurrently.
 const AT_ONCE: usize = 250;
-/// Until what the joins brought up has settled, and the joins do not count as registrations of late.
+/// Time for activity to settle after the joins, and for them to stop counting toward the
+/// registration rate limit.
 const SETTLE: Duration = Duration::from_secs(9);
-/// Until a rotation is over.
+/// Timeout for a rotation to finish.
 const PATIENCE: Duration = Duration::from_secs(180);
-/// Between two looks at the cluster.
+/// Interval for polling the cluster.
 const LOOK: Duration = Duration::from_millis(50);
 
 struct Rotated {
-    /// Until the manager says that it is over.
+    /// Time until the manager reports that the rotation has finished.
     finished: Duration,
-    /// Until every member has a session under the new root.
+    /// Time until every member has a session under the new root.
     settled: Duration,
     idle_kib: u64,
     measured: Measured,
 }
 
-/// Times, memory and processor time of rotations.
+/// Measures the duration, memory, and CPU time of rotations.
 pub(crate) fn rotation(scene: &Scene) -> Result<()> {
     raise_descriptors(OURS[1].0)?;
     for size in BOTH {
@@ -115,7 +116,7 @@ fn rotate_once(scene: &Scene, side: Side, size: usize) -> Result<Rotated> {
     Ok(rotated)
 }
 
-/// As `docker swarm ca --rotate` does; answers the present root.
+/// Starts a rotation as `docker swarm ca --rotate` does, and returns the current root.
 fn begin_rotation(engine: &Engine) -> Result<String> {
     let mut swarm = engine.get("/swarm")?;
     let version = swarm["Version"]["Index"].as_u64().context("no version")?;
@@ -129,7 +130,7 @@ fn begin_rotation(engine: &Engine) -> Result<String> {
     Ok(before)
 }
 
-/// Waits until no rotation runs and another root is trusted.
+/// Waits until no rotation is running and the cluster trusts a different root.
 pub(super) fn wait_finished(engine: &Engine, before: &str) -> Result<()> {
     let begin = Instant::now();
     loop {
@@ -142,7 +143,7 @@ pub(super) fn wait_finished(engine: &Engine, before: &str) -> Result<()> {
     }
 }
 
-/// The root that the cluster trusts.
+/// Returns the root that the cluster trusts.
 pub(super) fn trusted(swarm: &Value) -> Result<String> {
     let root = swarm["TLSInfo"]["TrustRoot"].as_str();
     Ok(root.context("no root")?.to_owned())

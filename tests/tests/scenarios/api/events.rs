@@ -1,4 +1,4 @@
-//! The stock CLI follows what happens.
+//! Tests events with the Docker CLI.
 
 use std::time::Duration;
 
@@ -79,7 +79,7 @@ fn events_tell_what_happened_in_order() -> Result<()> {
             "{times:?}"
         );
         ensure!(!format!("{events:?}").contains("marker content"));
-        // Filters: by kind and by object.
+        // Filter by type and by object.
         let filter = format!("secret={secret}");
         let filtered = replay(&node, &begin, &["--filter", &filter])?;
         let actions: Vec<_> = filtered
@@ -101,7 +101,7 @@ fn is(event: &Value, kind: &str, action: &str) -> bool {
     event["Type"] == kind && event["Action"] == action
 }
 
-/// The events from `begin` until now.
+/// Returns the events from `begin` until now.
 fn replay(node: &Waxseal, begin: &str, more: &[&str]) -> Result<Vec<Value>> {
     let end = now(node)?;
     let mut words = vec![

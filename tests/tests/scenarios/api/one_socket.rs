@@ -1,5 +1,5 @@
-//! The whole Engine API on our socket, with a stock engine behind it: what the engine answers comes
-//! through as it is.
+//! Tests the full Engine API on the Waxseal socket with a stock engine behind it. The engine's
+//! responses must pass through unchanged.
 
 use std::{
     fs,
@@ -15,9 +15,9 @@ use serde_json::{Value, json};
 use waxseal_tests::{Cli, DaemonOptions, Dockerd, Scene, Waxseal, eventually, scenario};
 
 const SOON: Duration = Duration::from_secs(30);
-/// More than any buffer on the way.
+/// Larger than any buffer along the way.
 const MUCH: usize = 8 << 20;
-/// Fields of `/info` that are not the engine's, or that change from one call to the next.
+/// Fields of `/info` that don't come from the engine, or that change between calls.
 const OWN_INFO: [&str; 6] = [
     "NEventsListener",
     "NFd",
@@ -27,7 +27,7 @@ const OWN_INFO: [&str; 6] = [
     "Warnings",
 ];
 
-/// An engine and the daemon before it.
+/// An engine and the daemon in front of it.
 struct Pair {
     engine: Dockerd,
     front: Waxseal,
@@ -36,7 +36,8 @@ struct Pair {
 impl Pair {
     fn new(scene: &Scene) -> Result<Pair> {
         let engine = scene.dockerd("engine")?;
-        // Whatever names the engine's directory is ended with the engine.
+        // Use a symlink, because any process that names the engine's directory is killed with the
+        // engine.
         let socket = scene.dir().join("behind");
         symlink(engine.engine.socket(), &socket)?;
         let options = DaemonOptions {
@@ -50,7 +51,7 @@ impl Pair {
         Ok(Pair { engine, front })
     }
 
-    /// Runs a command at both sockets and compares all that it says.
+    /// Runs a command against both sockets and compares all of its output.
     fn same(&self, words: &[&str], input: &[u8]) -> Result<Vec<u8>> {
         let run = |docker: &Cli| docker.run_with_input(words, input);
         let (direct, through) = (run(&self.engine.docker)?, run(&self.front.docker)?);
@@ -76,7 +77,7 @@ fn containers_and_images_work_through_our_socket() -> Result<()> {
         let pair = Pair::new(scene)?;
         let docker = &pair.front.docker;
         let run = ["run", "--rm", "--network", "host"];
-        // 1. Containers: output, exit codes, input and its end.
+        // 1. Containers: output, exit codes, input, and EOF.
         let fails = "echo out; echo complaint >&2; exit 7";
         pair.same(&[&run[..], &["bb:1", "sh", "-c", fails]].concat(), b"")?;
         let count = ["-i", "bb:1", "busybox", "wc", "-c"];
@@ -92,7 +93,7 @@ fn containers_and_images_work_through_our_socket() -> Result<()> {
             direct == through && direct.ends_with("5\n"),
             "{direct:?} {through:?}"
         );
-        // 2. Images: built from a stream, saved, and loaded again.
+        // 2. Images: build from a stream, save, and load.
         let recipe = b"FROM bb:1\nRUN echo built > /made\nCMD [\"cat\", \"/made\"]\n";
         docker.ok_with_input(&["build", "--network", "host", "-t", "made:1", "-"], recipe)?;
         ensure!(pair.same(&[&run[..], &["made:1"]].concat(), b"")? == b"built\n");
@@ -109,10 +110,10 @@ fn containers_and_images_work_through_our_socket() -> Result<()> {
         ] {
             pair.same(words, b"")?;
         }
-        // 3. Lists and facts.
+        // 3. Lists and system information.
         for words in [
             &["ps", "-a", "--no-trunc", "--format", "{{.ID}} {{.Command}}"][..],
-            // One of them: those of the same second have no order.
+            // List only one image, because images from the same second have no defined order.
             &["images", "--format", "{{.ID}} {{.Repository}}", "made"],
             &["network", "ls", "--no-trunc"],
             &["network", "inspect", "host"],
@@ -128,7 +129,7 @@ fn containers_and_images_work_through_our_socket() -> Result<()> {
     })
 }
 
-/// The whole answer to a client that sends input without having asked for an upgrade.
+/// Returns the full response to a client that sends input without requesting an upgrade.
 fn exec_without_upgrade(api: &waxseal_tests::Engine) -> Result<String> {
     let count = json!({"AttachStdin": true, "AttachStdout": true, "Cmd": ["busybox", "wc", "-c"]});
     let made = api.call("POST", "/containers/rests/exec", Some(&count))?;
@@ -149,7 +150,7 @@ fn exec_without_upgrade(api: &waxseal_tests::Engine) -> Result<String> {
     Ok(answer)
 }
 
-/// BuildKit asks the client for files and secrets over a session of its own.
+/// Runs a BuildKit build, which fetches files and secrets from the client over a separate session.
 fn buildkit(scene: &Scene, pair: &Pair) -> Result<Vec<u8>> {
     let dir = scene.dir().join("project");
     fs::create_dir(&dir)?;
@@ -204,7 +205,7 @@ fn a_swarm_and_an_engine_share_one_socket() -> Result<()> {
         docker.ok_with_input(&["secret", "create", "key", "-"], b"content")?;
         docker.ok(&["run", "--rm", "--network", "host", "bb:1", "true"])?;
         docker.ok(&["network", "create", "-d", "overlay", "wide"])?;
-        // 1. Events of both, by time.
+        // 1. Events from the cluster and the engine are merged in time order.
         let now = pair.front.engine.get("/info")?["SystemTime"].clone();
         let until = now.as_str().context("no time")?;
         let words = ["events", "--since", "1", "--until", until, "--format"];
@@ -223,7 +224,7 @@ fn a_swarm_and_an_engine_share_one_socket() -> Result<()> {
                 "{kind}: {said}"
             );
         }
-        // 2. Networks of both.
+        // 2. Networks from both are listed.
         let networks = docker.ok(&["network", "ls", "--format", "{{.Name}} {{.Scope}}"])?;
         for network in ["host local", "none local", "ingress swarm", "wide swarm"] {
             ensure!(networks.lines().any(|line| line == network), "{networks}");
@@ -234,7 +235,7 @@ fn a_swarm_and_an_engine_share_one_socket() -> Result<()> {
             "{with_slash}"
         );
         docker.ok(&["network", "rm", "wide"])?;
-        // 3. The swarm does not need the engine.
+        // 3. Swarm commands work without the engine.
         pair.engine.stop()?;
         docker.ok(&["secret", "inspect", "key"])?;
         let refused = docker.fails(&["ps"])?;

@@ -1,11 +1,11 @@
-//! The stock CLI: init, join tokens, nodes, settings, leave, and what `docker info` says.
+//! Tests init, join tokens, nodes, settings, leave, and `docker info` with the Docker CLI.
 
 use anyhow::{Context, Result, ensure};
 use waxseal_tests::{Waxseal, eventually, scenario};
 
 use crate::texts;
 
-/// One line of `docker info`'s text, without its indent.
+/// Returns the lines of `docker info`, without indentation.
 fn info_lines(daemon: &Waxseal) -> Result<Vec<String>> {
     let text = daemon.docker.ok(&["info"])?;
     Ok(text.lines().map(|line| line.trim().to_owned()).collect())
@@ -53,7 +53,7 @@ fn a_node_without_swarm_says_so() -> Result<()> {
     })
 }
 
-/// Stopped in order, nothing of the daemon's directory is in use any more.
+/// Stops the daemon cleanly, and checks that it removes its socket and PID file.
 fn node_stops(mut node: Waxseal) -> Result<()> {
     node.stop()?;
     ensure!(!node.engine.socket().exists(), "the socket was left behind");
@@ -108,7 +108,7 @@ fn init_nodes_and_leave() -> Result<()> {
         ensure!(docker.ok(&["swarm", "leave", "--force"])? == "Node left the swarm.");
         says(&info_lines(&node)?, "Swarm: inactive")?;
         docker.refused(&["node", "ls"], texts::NO_SWARM)?;
-        // What was left can be founded anew, with another root.
+        // After leaving, the node can create a new cluster with a different root.
         node.init(&[])?;
         ensure!(
             node.worker_token()? != token,
@@ -206,11 +206,11 @@ fn nodes(node: &Waxseal) -> Result<()> {
         format("{{.ManagerStatus.Leader}} {{.ManagerStatus.Addr}}")?
             == format!("true {}", node.remote())
     );
-    // Where others reach it, though it calls itself at home.
+    // This is the address that other nodes use, even though the manager connects to itself locally.
     ensure!(format("{{.Status.Addr}}")? == node.address.to_string());
     let pretty = docker.ok(&["node", "inspect", "--pretty", "self"])?;
     ensure!(pretty.contains("Raft Status:\t\tReachable"), "{pretty}");
-    // An id is found by its beginning, a node by its host name.
+    // A node can be found by ID prefix or by hostname.
     let hostname = format("{{.Description.Hostname}}")?;
     for name in [&id[..8], hostname.as_str()] {
         let found = docker.ok(&["node", "inspect", name, "--format", "{{.ID}}"])?;
@@ -262,7 +262,7 @@ fn nodes(node: &Waxseal) -> Result<()> {
     stale_version(node, &id)
 }
 
-/// An update with a version from before the node's last one is refused.
+/// Checks that an update with an outdated node version is rejected.
 fn stale_version(node: &Waxseal, id: &str) -> Result<()> {
     let object = node.engine.get(&format!("/nodes/{id}"))?;
     let index = object["Version"]["Index"].as_u64().context("no version")?;

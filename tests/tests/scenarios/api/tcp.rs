@@ -1,4 +1,4 @@
-//! The Engine API over TCP with mutual TLS, and who may open the unix socket.
+//! Tests the Engine API over TCP with mutual TLS, and the permissions of the Unix socket.
 
 use std::{
     fs,
@@ -12,10 +12,10 @@ use anyhow::{Result, ensure};
 use waxseal_tests::{DaemonOptions, Scene, require, run, run_with_input, scenario};
 
 const LIMIT: Duration = Duration::from_secs(20);
-/// A group that every system has; by number, as its name differs.
+/// A group that exists on every system. It is given by number because its name varies.
 const GROUP: u32 = 65534;
 
-/// Certificates of openssl's making, in one directory.
+/// A CA that is managed with openssl in one directory.
 pub(crate) struct Authority {
     pub(crate) dir: PathBuf,
 }
@@ -41,7 +41,7 @@ impl Authority {
         Ok(())
     }
 
-    /// A directory with `cert.pem` and `key.pem` of this authority's.
+    /// Issues a certificate, and returns a directory with its `cert.pem` and `key.pem`.
     pub(crate) fn issue(&self, name: &str, extensions: &str, days: i32) -> Result<PathBuf> {
         let dir = self.dir.join(name);
         fs::create_dir(&dir)?;
@@ -90,13 +90,13 @@ fn who_has_a_certificate_may_call_over_tcp_and_nobody_else() -> Result<()> {
             ..DaemonOptions::default()
         };
         let mut node = waxseal_tests::Waxseal::start(scene, "node", &options(&trusted))?;
-        // Owner, group and mode of the socket are those that a Docker Engine gives its own.
+        // The socket has the same owner, group, and mode as Docker Engine's socket.
         let socket = fs::metadata(node.dir().join("s"))?;
         ensure!(socket.file_type().is_socket());
         ensure!((socket.uid(), socket.gid(), socket.mode() & 0o777) == (0, GROUP, 0o660));
         node.init(&[])?;
 
-        // 1. No TLS, no certificate, another CA's, one that has expired, a node's.
+        // 1. Reject plain TCP, a missing certificate, another CA's, an expired one, and a node's.
         let plain = node.docker.over_tcp(&host, None).run(&["node", "ls"])?;
         ensure!(plain.code != 0, "{}", plain.out());
         let nobody = scene.dir().join("nobody");
@@ -118,7 +118,7 @@ fn who_has_a_certificate_may_call_over_tcp_and_nobody_else() -> Result<()> {
                 ensure!(docker.run(&["node", "ls"])?.code != 0);
             }
         }
-        // 2. What the stock CLI and ours do with a certificate; TLS 1.2 is not taken unasked.
+        // 2. Both CLIs work with a valid certificate. TLS 1.2 is rejected unless it is enabled.
         let client = ours.client("client", 10, &trusted)?;
         for (protocol, taken) in [("-tls1_2", false), ("-tls1_3", true)] {
             let said = exchange(address, &client, &[protocol])?;
@@ -139,7 +139,7 @@ fn who_has_a_certificate_may_call_over_tcp_and_nobody_else() -> Result<()> {
         );
         let other = node.cli.over_tcp(&host, Some(&stranger));
         ensure!(other.run(&["secret", "ls"])?.code == 3);
-        // 3. Nodes may call only where the file of CAs says so.
+        // 3. Node certificates are accepted only if the CA file includes the cluster's root.
         node.stop()?;
         let both = scene.dir().join("both.pem");
         let mut text = fs::read(&trusted)?;
@@ -159,7 +159,7 @@ fn who_has_a_certificate_may_call_over_tcp_and_nobody_else() -> Result<()> {
     })
 }
 
-/// What openssl is told by `GET /_ping` with these files, or that it is refused.
+/// Sends `GET /_ping` through openssl with these files, and returns the response or the error.
 fn exchange(address: std::net::Ipv4Addr, files: &Path, words: &[&str]) -> Result<String> {
     let mut command = Command::new(require("openssl", "openssl")?);
     command.args([

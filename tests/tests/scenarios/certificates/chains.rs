@@ -1,6 +1,7 @@
-//! Every chain that members show in every phase of a rotation, in the eyes of others: OpenSSL,
-//! strictly; Go's crypto/x509, which stock engines verify with, in Debian's cfssl; rustls' webpki
-//! verifiers, and our own. Their clocks are right, 50 min slow or 50 min fast.
+//! Verifies every chain that members present in every phase of a rotation. The verifiers are
+//! OpenSSL in strict mode, Go's crypto/x509 (which Docker Engine uses) through Debian's cfssl, the
+//! webpki verifiers in rustls, and Waxseal's own. Their clocks are correct, 50 minutes slow, or 50
+//! minutes fast.
 
 use std::{
     fs,
@@ -25,25 +26,26 @@ use waxseal_ca::{
 use waxseal_tests::{require, run};
 
 const LIMIT: Duration = Duration::from_secs(30);
-/// How far verifiers' clocks are off; certificates are backdated by an hour.
+/// Clock skews of the verifiers. Certificates are backdated by an hour.
 const SKEWS: [time::Duration; 3] = [
     time::Duration::minutes(-50),
     time::Duration::ZERO,
     time::Duration::minutes(50),
 ];
 
-/// A chain as a member shows it, and whom it is to convince.
+/// A chain as a member presents it, and the roots under which it should and shouldn't verify.
 struct Case {
     name: String,
-    /// Leaf first.
+    /// The chain, with the leaf first.
     chain: String,
-    /// Roots whose holders believe it.
+    /// Roots under which the chain must verify.
     believed_by: Vec<(&'static str, String)>,
-    /// Roots whose holders do not.
+    /// Roots under which the chain must be rejected.
     refused_by: Vec<(&'static str, String)>,
 }
 
-/// A leaf of a manager: both sides of a connection verify it.
+/// Issues a manager's leaf certificate, which is verified as both a client and a server
+/// certificate.
 fn leaf(authority: &RootAuthority, now: OffsetDateTime) -> Result<String> {
     let key = NodeKey::generate()?;
     let csr = Csr::parse(key.csr_pem()?.as_bytes())?;
@@ -59,7 +61,7 @@ fn leaf(authority: &RootAuthority, now: OffsetDateTime) -> Result<String> {
     Ok(issued.pem)
 }
 
-/// Roots that an operator made some hours ago, and an intermediate below the first.
+/// Roots that an operator created a few hours ago, and an intermediate under the first root.
 struct Brought {
     directory: tempfile::TempDir,
 }
@@ -122,7 +124,8 @@ impl Brought {
     }
 }
 
-/// What members show from before a rotation until after the next one has begun.
+/// Returns the chains that members present from before one rotation until after the next has
+/// started.
 fn phases(names: &str, roots: [&RootAuthority; 3], now: OffsetDateTime) -> Result<Vec<Case>> {
     let [old, new, third] = roots;
     let [by_old, by_new, by_third] = [leaf(old, now)?, leaf(new, now)?, leaf(third, now)?];
@@ -167,7 +170,7 @@ fn below(intermediate: &RootAuthority, other: &RootAuthority, now: OffsetDateTim
     })
 }
 
-/// Where a case's files are.
+/// The paths of a case's files.
 struct Files {
     leaf: PathBuf,
     chain: PathBuf,
@@ -185,13 +188,13 @@ fn write(directory: &Path, case: &Case, root: &str) -> Result<Files> {
     let (leaf, rest) = case.chain.split_at(after);
     Ok(Files {
         leaf: write("leaf.pem", leaf)?,
-        // Where there is nothing between them, tools still want a file.
+        // The tools require an intermediates file even if there are no intermediates.
         chain: write("between.pem", if rest.is_empty() { root } else { rest })?,
         root: write("root.pem", root)?,
     })
 }
 
-/// Whether OpenSSL takes it, as either side of a connection.
+/// Returns true if OpenSSL accepts the chain for both clients and servers.
 fn openssl(files: &Files, now: OffsetDateTime) -> Result<bool> {
     let mut verdicts = Vec::new();
     for purpose in ["sslclient", "sslserver"] {
@@ -211,7 +214,7 @@ fn openssl(files: &Files, now: OffsetDateTime) -> Result<bool> {
     Ok(verdicts[0])
 }
 
-/// Whether Go's crypto/x509 takes it, at this very time.
+/// Returns true if Go's crypto/x509 accepts the chain at the current time.
 fn go(files: &Files) -> Result<bool> {
     let verdict = run(
         Command::new(require("cfssl", "golang-cfssl")?)
@@ -233,7 +236,7 @@ fn go(files: &Files) -> Result<bool> {
     }
 }
 
-/// Whether rustls' own verifiers take it.
+/// Returns true if the verifiers in rustls accept the chain.
 fn webpki(chain: &[CertificateDer<'static>], root: &str, now: OffsetDateTime) -> Result<bool> {
     let mut roots = RootCertStore::empty();
     for der in chain_from_pem(root.as_bytes())? {
@@ -266,7 +269,7 @@ fn ours(chain: &[CertificateDer<'static>], root: &str, now: OffsetDateTime) -> R
     Ok(client)
 }
 
-/// What everybody says of one chain under one root.
+/// Returns each verifier's verdict on one chain under one root.
 fn judge(
     directory: &Path,
     case: &Case,
@@ -292,7 +295,8 @@ fn everybody_verifies_every_chain_in_every_phase() -> Result<()> {
     let mut wrong = Vec::new();
     let mut judged = 0;
     for skew in SKEWS {
-        // The cluster's clock is off, so that the verifiers', who cannot all be told a time, are.
+        // Skew the cluster's clock instead of the verifiers', because not all of them accept a
+        // time.
         let issued_at = now - skew;
         let generated = || RootAuthority::generate(issued_at);
         let equal = [generated()?, generated()?, generated()?];
@@ -323,7 +327,8 @@ fn everybody_verifies_every_chain_in_every_phase() -> Result<()> {
         }
     }
     ensure!(wrong.is_empty(), "{}", wrong.join("\n"));
-    // Two sets of names, four phases and three roots, the intermediate, by four, at three clocks.
+    // Two sets of names × four phases × three roots, plus two intermediate checks, for four
+    // verifiers and three clocks.
     ensure!(judged == (2 * 4 * 3 + 2) * 4 * 3, "{judged} verdicts");
     Ok(())
 }

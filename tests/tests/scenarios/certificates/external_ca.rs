@@ -1,4 +1,4 @@
-//! Roots that operators bring: signed with by cfssl, or kept offline above an intermediate.
+//! Tests operator-supplied roots that cfssl signs with, or that stay offline above an intermediate.
 
 use std::{
     fs,
@@ -13,7 +13,7 @@ use waxseal_tests::{Running, Scene, Waxseal, eventually, require, run, scenario}
 
 const LIMIT: Duration = Duration::from_secs(20);
 const SOON: Duration = Duration::from_secs(40);
-/// A life of ten years, as an operator's root has.
+/// A ten-year lifetime, which is typical for an operator's root.
 const DAYS: &str = "3650";
 const CONFIG: &str = r#"{"signing": {
     "default": {
@@ -26,7 +26,7 @@ const CONFIG: &str = r#"{"signing": {
     }}
 }}"#;
 
-/// Runs a few lines of shell in a directory.
+/// Runs a shell script in a directory.
 fn shell(directory: &Path, script: &str) -> Result<String> {
     require("openssl", "openssl")?;
     let made = run(
@@ -39,7 +39,7 @@ fn shell(directory: &Path, script: &str) -> Result<String> {
     Ok(made.out())
 }
 
-/// A root with its key in `root.pem` and `root.key`.
+/// Generates a root and its key as `root.pem` and `root.key`.
 fn root(directory: &Path, subject: &str) -> Result<()> {
     fs::create_dir_all(directory)?;
     shell(
@@ -53,7 +53,8 @@ fn root(directory: &Path, subject: &str) -> Result<()> {
     Ok(())
 }
 
-/// cfssl with the root in a directory, behind TLS that asks for a member's certificate.
+/// A cfssl server that signs with the root in a directory, and requires a member's client
+/// certificate.
 struct Cfssl {
     directory: PathBuf,
     port: u16,
@@ -99,7 +100,7 @@ impl Cfssl {
         })
     }
 
-    /// Also serves members that have certificates of this root.
+    /// Also accepts clients that have certificates from this root.
     fn also_serves(&self, root: &str) -> Result<()> {
         let callers = self.directory.join("callers.pem");
         let known = fs::read_to_string(&callers)?;
@@ -122,14 +123,14 @@ impl Cfssl {
         )
     }
 
-    /// How many certificates it has signed.
+    /// Returns the number of certificates that cfssl has signed.
     fn signed(&self) -> Result<usize> {
         let log = fs::read_to_string(self.directory.join("log"))?;
         Ok(log.matches("signed certificate with serial number").count())
     }
 }
 
-/// `waxseal swarm init` with a certificate and key of the operator's.
+/// Runs `waxseal swarm init` with the operator's certificate and key.
 fn init(manager: &Waxseal, cert: &Path, key: &Path) -> Result<()> {
     let remote = manager.remote();
     let (cert, key) = (cert.display().to_string(), key.display().to_string());
@@ -150,7 +151,7 @@ fn certificate(node: &Waxseal) -> PathBuf {
     node.data_root().join("swarm/certificates/swarm-node.crt")
 }
 
-/// All are there, and hold certificates of who signs now.
+/// Waits until `count` nodes are ready and have certificates from the current signer.
 fn are_ready(manager: &Waxseal, count: usize) -> Result<()> {
     eventually(format!("{count} nodes are ready"), SOON, || {
         let rows = manager
@@ -162,7 +163,7 @@ fn are_ready(manager: &Waxseal, count: usize) -> Result<()> {
     })
 }
 
-/// Waits until `docker info` warns of the CA, or does so no longer.
+/// Waits until `docker info` warns about the CA, or stops warning if `down` is false.
 fn is_shown_down(manager: &Waxseal, down: bool) -> Result<()> {
     eventually(format!("the CA is shown as down: {down}"), SOON, || {
         let info = manager.engine.get("/info")?;
@@ -186,7 +187,7 @@ fn cfssl_signs_with_the_operators_root_and_the_key_leaves_the_cluster() -> Resul
         init(&manager, &cert, &directory.join("root.key"))?;
         let mut cfssl = Cfssl::new(&directory)?;
 
-        // 1. An address that nobody answers at: the key is kept.
+        // 1. If the external CA is unreachable, the cluster keeps the key.
         let brought = cert.display().to_string();
         let external = cfssl.option();
         let rotate = ["swarm", "ca", "--rotate", "--detach", "--ca-cert", &brought];
@@ -195,7 +196,7 @@ fn cfssl_signs_with_the_operators_root_and_the_key_leaves_the_cluster() -> Resul
         let text = "there must be at least one valid, reachable external CA";
         ensure!(refused.err().contains(text), "{}", refused.err());
 
-        // 2. With one that answers the cluster gives its key away.
+        // 2. Once the external CA responds, the cluster drops its copy of the key.
         cfssl.start()?;
         manager.docker.ok(&handed)?;
         let worker = scene.waxseal("worker")?;
@@ -203,12 +204,13 @@ fn cfssl_signs_with_the_operators_root_and_the_key_leaves_the_cluster() -> Resul
         are_ready(&manager, 2)?;
         ensure!(cfssl.signed()? == 1, "{} signed", cfssl.signed()?);
 
-        // 3. It is down: a renewal waits, members go on, and it is shown; back, all is well.
+        // 3. While the CA is down, a renewal waits, members keep working, and a warning is shown.
+        //    Everything recovers when it is back.
         cfssl.stop()?;
         let node = worker.engine.get("/info")?["Swarm"]["NodeID"].clone();
         let node = node.as_str().context("a node id")?.to_owned();
         let before = fs::read(certificate(&worker))?;
-        // The command would wait for it.
+        // Use the API, because the CLI command would wait for the renewal.
         let renew = format!("/waxseal/v1/nodes/{node}/renew");
         let asked = manager.engine.call("POST", &renew, None)?;
         ensure!(
@@ -231,7 +233,7 @@ fn cfssl_signs_with_the_operators_root_and_the_key_leaves_the_cluster() -> Resul
     })
 }
 
-/// What `openssl` says of a node's chain under a root in a file, strictly.
+/// Strictly verifies a node's chain against a root file with `openssl`.
 fn verifies(root: &Path, chain: &Path) -> Result<()> {
     let (root, chain) = (root.display(), chain.display());
     let directory = Path::new("/");
@@ -265,7 +267,8 @@ fn the_root_rotates_to_an_external_ca_and_away_from_it() -> Result<()> {
         let founding = trusted()?;
         fs::write(directory.join("founding.pem"), &founding)?;
 
-        // 1. From the cluster's own root to one whose key is with cfssl, which signs for all.
+        // 1. Rotate from the cluster's own root to a root that cfssl holds. cfssl signs for all
+        //    nodes.
         let mut cfssl = Cfssl::new(&directory)?;
         cfssl.also_serves(&founding)?;
         cfssl.start()?;
@@ -282,7 +285,7 @@ fn the_root_rotates_to_an_external_ca_and_away_from_it() -> Result<()> {
             verifies(&directory.join("founding.pem"), chain)?;
         }
 
-        // 2. Nobody here can ask for a signature of a root whose key is elsewhere, too.
+        // 2. Rotating from one external CA directly to another isn't supported.
         let other = scene.dir().join("other");
         root(&other, "/CN=other")?;
         let mut another = Cfssl::new(&other)?;
@@ -306,7 +309,7 @@ fn the_root_rotates_to_an_external_ca_and_away_from_it() -> Result<()> {
         ensure!(refused.contains(text), "{refused}");
         another.stop()?;
 
-        // 3. Back to a root of the cluster's own: cfssl signs that, and is asked no more.
+        // 3. Rotate back to an internal root. cfssl cross-signs it, and is then no longer used.
         manager.docker.ok(&rotate)?;
         let own = scene.dir().join("own.pem");
         fs::write(&own, trusted()?)?;
@@ -322,7 +325,7 @@ fn the_root_rotates_to_an_external_ca_and_away_from_it() -> Result<()> {
     })
 }
 
-/// CAs below one root, each with key and certificate.
+/// Generates intermediate CAs under one root, each with a key and a certificate.
 fn intermediates(directory: &Path) -> Result<()> {
     root(directory, "/CN=offline")?;
     fs::write(
@@ -345,7 +348,7 @@ fn intermediates(directory: &Path) -> Result<()> {
     Ok(())
 }
 
-/// What a manager says to the certificate of a manager that another CA of the root made up.
+/// Checks that a manager rejects a manager certificate forged by another CA under the same root.
 fn stranger(
     scene: &Scene,
     manager: &Waxseal,
@@ -377,7 +380,8 @@ fn stranger(
             ),
         )
     };
-    // The same by the cluster's own CA gets through the handshake: the issuer is what decides.
+    // The same certificate from the cluster's own CA passes the handshake, so the issuer is what
+    // matters.
     let own = call(own)?;
     ensure!(!own.contains("alert"), "{own}");
     let foreign = call(other)?;
@@ -400,7 +404,7 @@ fn an_intermediate_signs_and_others_below_its_root_make_no_members() -> Result<(
             &directory.join("ours-chain.pem"),
             &directory.join("ours.key"),
         )?;
-        // The root's key never was on this host's disk for the daemon: it starts without.
+        // The daemon was never given the root's key, and works without it.
         fs::rename(directory.join("root.key"), directory.join("root.away"))?;
         let worker = scene.waxseal("worker")?;
         let token = manager.worker_token()?;
@@ -420,7 +424,8 @@ fn an_intermediate_signs_and_others_below_its_root_make_no_members() -> Result<(
         stranger(scene, &manager, &directory, "ours", "theirs")?;
         are_ready(&manager, 3)?;
 
-        // Nothing here can vouch for another root; another CA below the same one takes over.
+        // The cluster can't cross-sign a new root, but another CA under the same root can take
+        // over.
         let refused = manager.docker.fails(&["swarm", "ca", "--rotate"])?;
         ensure!(refused.contains("below the same root"), "{refused}");
         let (next, key) = (directory.join("next-chain.pem"), directory.join("next.key"));
@@ -437,12 +442,12 @@ fn an_intermediate_signs_and_others_below_its_root_make_no_members() -> Result<(
         for chain in &chains {
             verifies(&top, chain)?;
         }
-        // Who has renewed is left alone.
+        // Nodes that have renewed don't renew again.
         let held = fs::read(&chains[1])?;
         std::thread::sleep(Duration::from_secs(3));
         ensure!(fs::read(&chains[1])? == held, "it renews again and again");
         ensure!(token == manager.worker_token()?, "the root is the same");
-        // Nobody needs the former one any more: whoever has its key makes no members.
+        // The previous CA is no longer needed, so its key can't be used to add members.
         stranger(scene, &manager, &directory, "next", "ours")?;
         engine.docker.ok(&["swarm", "leave"])?;
         worker.docker.ok(&["swarm", "leave"])?;

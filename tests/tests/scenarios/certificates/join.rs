@@ -1,4 +1,4 @@
-//! Our own nodes join: what is refused, what workers say, wrong clocks.
+//! Tests joining Waxseal nodes: rejected joins, worker responses, and wrong clocks.
 
 use std::{collections::BTreeMap, io::Write, net::TcpListener, thread, time::Duration};
 
@@ -9,7 +9,7 @@ use crate::texts;
 
 const SOON: Duration = Duration::from_secs(30);
 
-/// `docker swarm join` that must fail, and leave the node inactive.
+/// Runs a `docker swarm join` that must fail and leave the node inactive.
 pub(crate) fn refused(node: &Waxseal, token: &str, remote: &str) -> Result<String> {
     let own = node.remote();
     let said = node.docker.fails(&[
@@ -41,7 +41,7 @@ fn joins_are_refused_with_their_reason() -> Result<()> {
         let wrong_secret = format!("SWMTKN-1-{digest}-{zeros}");
         let wrong_digest = format!("SWMTKN-1-{}-{secret}", "0".repeat(50));
         let remote = manager.remote();
-        // Three different errors for three different faults.
+        // Three different problems produce three different errors.
         for secret in [&wrong_secret, ""] {
             ensure!(refused(&node, secret, &remote)?.contains(texts::WRONG_TOKEN));
         }
@@ -55,10 +55,10 @@ fn joins_are_refused_with_their_reason() -> Result<()> {
             let said = refused(&node, shape, &remote)?;
             ensure!(said.contains("invalid join token"), "{shape:?}: {said}");
         }
-        // Nobody listens.
+        // Nothing is listening on the port.
         let said = refused(&node, &token, &format!("{}:1", manager.address))?;
         ensure!(said.contains("connection refused"), "{said}");
-        // Somebody listens who says nothing, and somebody who is no manager.
+        // Try a server that never responds, and then a server that isn't a manager.
         let stranger = TcpListener::bind((manager.address, 0))?;
         let said = refused(&node, &token, &stranger.local_addr()?.to_string())?;
         ensure!(said.contains("i/o timeout"), "{said}");
@@ -85,7 +85,7 @@ fn joins_are_refused_with_their_reason() -> Result<()> {
             said.contains("run `waxseal engine attach`, or leave the address out"),
             "{said}"
         );
-        // The good one, with our own CLI's words too.
+        // The valid token works, and the Waxseal CLI confirms it.
         node.join(&token, &remote)?;
         ensure!(node.cli.run(&["status"])?.code == 0);
         node.docker.ok(&["swarm", "leave"])?;
@@ -102,7 +102,7 @@ fn a_join_that_failed_behind_the_callers_back_says_why() -> Result<()> {
         manager.init(&[])?;
         let token = manager.worker_token()?;
         let node = scene.waxseal("node")?;
-        // Nobody listens there; the caller gives up before the node does.
+        // Nothing listens there, and the caller gives up before the node does.
         let body = serde_json::json!({
             "ListenAddr": "0.0.0.0:2377",
             "RemoteAddrs": [format!("{}:1", manager.address)],
@@ -124,7 +124,7 @@ fn a_join_that_failed_behind_the_callers_back_says_why() -> Result<()> {
             &["swarm", "join", "--token", &token, &manager.remote()],
             texts::ALREADY,
         )?;
-        // Nothing of it stays.
+        // The failed join leaves nothing behind.
         node.docker.ok(&["swarm", "leave"])?;
         node.join(&token, &manager.remote())?;
         node.docker.ok(&["swarm", "leave"])?;
@@ -227,7 +227,7 @@ fn as_worker(manager: &Waxseal, node: &Waxseal) -> Result<()> {
     Ok(())
 }
 
-/// Running tasks by node.
+/// Returns the number of running tasks per node.
 fn spread(manager: &Waxseal) -> Result<BTreeMap<String, usize>> {
     let mut nodes = BTreeMap::new();
     let tasks = manager
@@ -241,7 +241,8 @@ fn spread(manager: &Waxseal) -> Result<BTreeMap<String, usize>> {
     Ok(nodes)
 }
 
-/// A worker is cut off: its tasks are made anew elsewhere; it comes back and drops the old ones.
+/// Kills a worker, and checks that its tasks are recreated elsewhere and that it drops them when it
+/// comes back.
 fn a_worker_goes(manager: &Waxseal, workers: &mut Vec<Waxseal>) -> Result<()> {
     let mut gone = workers.pop().context("no worker")?;
     gone.kill()?;
@@ -280,8 +281,8 @@ fn a_wrong_clock_is_named_with_its_direction() -> Result<()> {
         let manager = scene.waxseal("manager")?;
         manager.init(&[])?;
         let token = manager.worker_token()?;
-        // Which way and how much: before the certificates begin, more than an hour ahead, and
-        // past their end.
+        // The error gives the direction and size of the skew. Try a clock before the certificates'
+        // start, more than an hour ahead, and past their expiration.
         for (name, offset, words) in [
             ("behind", "-3h", ["3 h 0 min behind", "2 h 59 min behind"]),
             ("ahead", "+3h", ["3 h 0 min ahead", "2 h 59 min ahead"]),
@@ -294,7 +295,7 @@ fn a_wrong_clock_is_named_with_its_direction() -> Result<()> {
                 "{offset}: {said}"
             );
         }
-        // Half an hour either way is no fault, and shown.
+        // A skew of half an hour in either direction is allowed, and is displayed.
         for (name, offset, shown) in [
             ("slow", "-30m", ["-30 min", "-29 min"]),
             ("fast", "+30m", ["+30 min", "+29 min"]),
@@ -305,7 +306,7 @@ fn a_wrong_clock_is_named_with_its_direction() -> Result<()> {
             ensure!(shown.iter().any(|shown| rows.contains(shown)), "{rows}");
             node.docker.ok(&["swarm", "leave"])?;
         }
-        // Where it comes close to one, whoever plans a rotation is told.
+        // A skew that is close to the limit is reported when an operator plans a rotation.
         let node = with_clock(scene, "late", "-55m")?;
         node.join(&token, &manager.remote())?;
         let plan = manager.cli.ok(&["ca", "rotate", "--plan"])?;
@@ -317,7 +318,7 @@ fn a_wrong_clock_is_named_with_its_direction() -> Result<()> {
     })
 }
 
-/// A daemon whose wall clock is off; its monotonic clock is not.
+/// Starts a daemon whose wall clock is skewed. Its monotonic clock isn't affected.
 fn with_clock(scene: &Scene, name: &str, offset: &str) -> Result<Waxseal> {
     let options = DaemonOptions {
         environment: clock_environment(offset)?,

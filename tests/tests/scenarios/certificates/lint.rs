@@ -1,4 +1,4 @@
-//! Every kind of certificate that we issue, in the eyes of a third-party linter: pkilint, which
+//! Checks every kind of certificate that Waxseal issues with pkilint, a third-party linter that
 //! checks RFC 5280 clause by clause.
 
 use std::{
@@ -20,8 +20,8 @@ use crate::installed::installed;
 
 const LIMIT: Duration = Duration::from_secs(60);
 
-/// Findings that the profile brings with it, each with its reason. All are as swarmkit's
-/// certificates have them (cfssl's as well), which Docker Engines and our members share a wire
+/// Findings that are inherent in the certificate profile, each with its reason. They also apply to
+/// certificates from swarmkit and cfssl, which Docker Engines and Waxseal nodes must interoperate
 /// with.
 const EXCEPTIONS: &[(&str, &str)] = &[
     (
@@ -38,7 +38,7 @@ const EXCEPTIONS: &[(&str, &str)] = &[
 
 struct Certificates {
     directory: tempfile::TempDir,
-    /// Issuer and subject of each pair.
+    /// Pairs of issuer and subject certificates.
     pairs: Vec<(PathBuf, PathBuf)>,
     all: BTreeSet<PathBuf>,
 }
@@ -51,20 +51,21 @@ impl Certificates {
         Ok(path)
     }
 
-    /// The root and a leaf for each role.
+    /// Adds a root and a leaf for each role.
     fn root(&mut self, name: &str, root: &RootAuthority) -> Result<()> {
         let issuer = self.write(&format!("{name}.pem"), root.cert_pem())?;
         self.leaves(name, root, &issuer)
     }
 
-    /// Leaves of an operator's intermediate, which itself is the operator's to lint.
+    /// Adds leaves issued by an operator's intermediate. Linting the intermediate is up to the
+    /// operator.
     fn below(&mut self, name: &str, intermediate: &RootAuthority) -> Result<()> {
         let issuer = self.directory.path().join(format!("{name}.pem"));
         std::fs::write(&issuer, intermediate.issuer_chain_pem())?;
         self.leaves(name, intermediate, &issuer)
     }
 
-    /// A root that another one signed, and a leaf of it.
+    /// Adds a cross-signed root and a leaf issued by it.
     fn crossed(&mut self, name: &str, old: &RootAuthority, new: &RootAuthority) -> Result<()> {
         let issuer = self.write(&format!("{name}-old.pem"), old.cert_pem())?;
         let cross = old.cross_sign(new.trust(), SystemClock.now())?;
@@ -92,7 +93,7 @@ impl Certificates {
     }
 }
 
-/// A root with a P-384 key and another subject, as an operator may give it.
+/// Returns a root with a P-384 key and a custom subject, as an operator might supply.
 fn given_root(directory: &Path) -> Result<RootAuthority> {
     let (key, cert) = (directory.join("given.key"), directory.join("given.crt"));
     let script = format!(
@@ -113,7 +114,7 @@ fn given_root(directory: &Path) -> Result<RootAuthority> {
     Ok(root)
 }
 
-/// An operator's CA below a root whose key is elsewhere.
+/// Returns an operator's intermediate CA under a root whose key is kept elsewhere.
 fn given_intermediate(directory: &Path) -> Result<RootAuthority> {
     let script = "openssl req -new -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes \
              -keyout below.key -subj /O=Example/CN=Below -out below.csr
@@ -145,7 +146,7 @@ fn linter(name: &str) -> Result<Command> {
     Ok(command)
 }
 
-/// What the linter finds, as `code: where`.
+/// Returns the linter's findings as pairs of code and location.
 fn findings(command: &mut Command) -> Result<Vec<(String, String)>> {
     let output = run(command, LIMIT)?;
     let report: Value = serde_json::from_str(&output.out())
@@ -179,7 +180,7 @@ fn a_third_party_linter_finds_only_what_the_profile_states() -> Result<()> {
     certificates.root("given", &given)?;
     let below = given_intermediate(certificates.directory.path())?;
     certificates.below("below", &below)?;
-    // Of equal names, and to and from a root of the operator's.
+    // Cross-sign between roots with the same name, and to and from an operator's root.
     let next = RootAuthority::generate(SystemClock.now())?;
     certificates.crossed("equal", &generated, &next)?;
     certificates.crossed("to-given", &generated, &given)?;
@@ -205,7 +206,8 @@ fn a_third_party_linter_finds_only_what_the_profile_states() -> Result<()> {
         judge(subject, pair.arg(issuer).arg(subject))?;
     }
     ensure!(unexpected.is_empty(), "{}", unexpected.join("\n"));
-    // An exception that is no longer needed goes; and a linter that finds nothing looks at nothing.
+    // Every exception must still occur. This catches stale exceptions, and a linter that isn't
+    // checking anything.
     for (exception, reason) in EXCEPTIONS {
         ensure!(
             seen.contains(*exception),

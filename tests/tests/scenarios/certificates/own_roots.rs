@@ -1,4 +1,5 @@
-//! Roots of operators, in files as `openssl` writes them: nodes of both kinds follow.
+//! Tests that both kinds of nodes follow a rotation to operator roots in the formats that `openssl`
+//! writes.
 
 use std::{fs, path::Path, process::Command, time::Duration};
 
@@ -8,8 +9,8 @@ use waxseal_tests::{Waxseal, eventually, require, run, scenario};
 const LIMIT: Duration = Duration::from_secs(20);
 const SOON: Duration = Duration::from_secs(40);
 
-/// A file each with certificate and key: what `openssl pkcs12` makes of an RSA root, and a SEC 1
-/// key on P-521 with its parameters, beside a certificate in words.
+/// Generates two files, each with a certificate and a key: the `openssl pkcs12` output for an RSA
+/// root, and a SEC 1 key on P-521 with its parameters and a certificate with a text dump.
 const MAKE: &str = "
     openssl req -x509 -newkey rsa:2048 -nodes -days 3650 -subj '/DC=com/DC=example/CN=rsa' \
         -keyout rsa.key -out rsa.crt
@@ -53,7 +54,7 @@ fn nodes_follow_to_roots_of_other_kinds_and_join_under_them() -> Result<()> {
         let worker = scene.waxseal("worker")?;
         worker.join(&manager.worker_token()?, &manager.remote())?;
 
-        // 1. What cannot be taken says what to do with that file, and changes nothing.
+        // 1. An unusable file changes nothing, and the error explains how to convert it.
         let rotate = ["swarm", "ca", "--rotate", "--quiet", "--ca-cert"];
         let (p521, sealed) = (path("p521.pem"), path("sealed.key"));
         let refused = manager
@@ -62,7 +63,7 @@ fn nodes_follow_to_roots_of_other_kinds_and_join_under_them() -> Result<()> {
         ensure!(refused.contains("openssl pkey -in"), "{refused}");
         ensure!(!refused.contains("docker swarm"), "{refused}");
 
-        // 2. Through an RSA root to one on P-521; an engine joins between.
+        // 2. Rotate to an RSA root and then to a P-521 root. An engine joins in between.
         let engine = scene.dockerd("engine")?;
         for (name, nodes) in [("rsa", 2), ("p521", 3)] {
             let file = path(&format!("{name}.pem"));
@@ -88,7 +89,7 @@ fn nodes_follow_to_roots_of_other_kinds_and_join_under_them() -> Result<()> {
             format!("openssl verify -x509_strict -CAfile now.pem -untrusted {chain} {chain}");
         shell(&directory, &verify)?;
 
-        // 3. Later certificates, too.
+        // 3. Later renewals work too.
         manager.cli.ok(&["node", "renew", "--all"])?;
         are_ready(&manager, 3)
     })

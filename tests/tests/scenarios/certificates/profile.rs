@@ -1,4 +1,4 @@
-//! Certificates, seen by openssl.
+//! Inspects certificates with openssl.
 
 use std::{fs, os::unix::fs::PermissionsExt, path::Path, process::Command, time::Duration};
 
@@ -6,9 +6,9 @@ use anyhow::{Context, Result, ensure};
 use waxseal_tests::{Waxseal, eventually, require, run, scenario};
 
 const LIMIT: Duration = Duration::from_secs(20);
-/// 90 days, and the hour by which a certificate is backdated.
+/// 90 days, plus the hour by which a certificate is backdated.
 const DEFAULT_LIFE_SECS: i64 = (90 * 24 + 1) * 3600;
-/// Certificates begin at a whole minute.
+/// A certificate's validity starts on a full minute.
 const MINUTE_SECS: i64 = 60;
 
 fn openssl(words: &[&str], file: &Path) -> Result<String> {
@@ -27,7 +27,7 @@ fn openssl(words: &[&str], file: &Path) -> Result<String> {
     Ok(output.out())
 }
 
-/// A date of `openssl x509 -dates -dateopt iso_8601`, in seconds.
+/// Parses a date from `openssl x509 -dates -dateopt iso_8601` into Unix seconds.
 fn seconds(line: &str) -> Result<i64> {
     let output = run(Command::new("date").args(["-u", "+%s", "-d", line]), LIMIT)?;
     ensure!(output.code == 0, "date: {}", output.err());
@@ -66,7 +66,7 @@ fn openssl_accepts_our_chain_and_reads_its_fields() -> Result<()> {
         root(&Certificates::of(&manager))?;
         leaf(&manager, &manager, "swarm-manager", &["swarm-ca"])?;
         leaf(&worker, &manager, "swarm-worker", &[])?;
-        // The root's key is in the sealed state only.
+        // The root's key exists only in the encrypted state.
         for node in [&manager, &worker] {
             let names = fs::read_dir(node.data_root().join("swarm/certificates"))?;
             let names = names
@@ -145,7 +145,7 @@ fn leaf(node: &Waxseal, manager: &Waxseal, role: &str, more_names: &[&str]) -> R
         ensure!(text.contains(&part), "no {part:?} in {text}");
     }
     ensure!(life(&files)? == DEFAULT_LIFE_SECS, "{text}");
-    // The key fits, is nobody else's to read, and openssl reads it.
+    // The key matches the certificate, only its owner can read it, and openssl can parse it.
     let public = openssl(&["pkey", "-pubout", "-in"], &files.key)?;
     ensure!(public == openssl(&["x509", "-noout", "-pubkey", "-in"], &files.leaf)?);
     let mode = fs::metadata(&files.key)?.permissions().mode() & 0o777;
@@ -153,7 +153,7 @@ fn leaf(node: &Waxseal, manager: &Waxseal, role: &str, more_names: &[&str]) -> R
     Ok(())
 }
 
-/// Length of the leaf's life; it begins an hour ago.
+/// Returns the leaf's lifetime, and checks that it started an hour ago.
 fn life(files: &Certificates) -> Result<i64> {
     let dates = openssl(&["x509", "-noout", "-dates", "-in"], &files.leaf)?;
     let date = |name: &str| {
@@ -172,7 +172,7 @@ fn life(files: &Certificates) -> Result<i64> {
     Ok(end - begin)
 }
 
-/// What a client sees that connects to the port.
+/// Checks what a client sees when it connects to the manager's port.
 fn listener(manager: &Waxseal) -> Result<()> {
     let files = Certificates::of(manager);
     for name in ["swarm-manager", "swarm-ca"] {
@@ -220,7 +220,8 @@ fn listener(manager: &Waxseal) -> Result<()> {
     Ok(())
 }
 
-/// A renewal on demand gives another serial and another key; the old file is gone.
+/// Checks that a requested renewal yields a new serial number and key, and that the old file is
+/// gone.
 fn renewed(manager: &Waxseal, worker: &Waxseal) -> Result<()> {
     for node in [worker, manager] {
         let files = Certificates::of(node);
@@ -248,7 +249,7 @@ fn renewed(manager: &Waxseal, worker: &Waxseal) -> Result<()> {
     Ok(())
 }
 
-/// A shorter life holds for what is issued from then on.
+/// Checks that a shorter lifetime applies to certificates issued afterward.
 fn shorter_life(manager: &Waxseal, worker: &Waxseal) -> Result<()> {
     manager
         .docker

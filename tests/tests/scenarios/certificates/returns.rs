@@ -1,4 +1,4 @@
-//! Nodes whose certificates ended while they were off.
+//! Tests nodes whose certificates expired while they were offline.
 
 use std::{fs, path::PathBuf, process::Command, time::Duration};
 
@@ -9,10 +9,10 @@ use waxseal_tests::{
 };
 
 const SOON: Duration = Duration::from_secs(60);
-/// Beyond the life of a certificate of an hour.
+/// Longer than the lifetime of a one-hour certificate.
 const LATER: Duration = Duration::from_secs(90 * 60);
 
-/// The wall clock of some daemons, which a test moves while they run.
+/// A wall clock shared by several daemons, which a test advances while they run.
 struct WallClock {
     clock: DaemonClock,
     ahead: Duration,
@@ -36,7 +36,7 @@ impl WallClock {
     }
 }
 
-/// What a node says is wrong.
+/// Returns the warnings that a node reports.
 fn warnings(node: &Waxseal) -> Result<String> {
     let status = node.engine.get("/waxseal/v1/status")?;
     Ok(status["warnings"].to_string())
@@ -61,7 +61,7 @@ fn serial(node: &Waxseal) -> Result<String> {
     Ok(run(&mut openssl, SOON)?.out())
 }
 
-/// Gives a node a certificate of an hour; what is issued later lives as before.
+/// Gives a node a one-hour certificate. Later certificates get the normal lifetime.
 fn shorten(manager: &Waxseal, id: &str) -> Result<()> {
     manager
         .cli
@@ -73,7 +73,7 @@ fn shorten(manager: &Waxseal, id: &str) -> Result<()> {
     Ok(())
 }
 
-/// Off for longer than its certificate lived.
+/// Keeps a node offline until its certificate has expired.
 fn miss(clock: &mut WallClock, manager: &Waxseal, node: &mut Waxseal, id: &str) -> Result<()> {
     shorten(manager, id)?;
     is_ready(manager, id)?;
@@ -99,7 +99,7 @@ fn a_worker_whose_certificate_expired_returns_once_and_not_for_ever() -> Result<
         let id = node_id(&worker.engine)?;
         is_ready(&manager, &id)?;
 
-        // 1. Within the window: by itself, as the same node, with a new key.
+        // 1. Within the window, the node rejoins automatically with the same ID and a new key.
         miss(&mut clock, &manager, &mut worker, &id)?;
         let old = serial(&worker)?;
         let copy = copied(scene, &worker, &clock)?;
@@ -113,10 +113,10 @@ fn a_worker_whose_certificate_expired_returns_once_and_not_for_ever() -> Result<
             Ok(())
         })?;
 
-        // 2. A copy of its disk of before: refused, and shown.
+        // 2. An earlier copy of its disk is rejected and reported.
         clone_is_refused(&manager, &worker, copy, &id)?;
 
-        // 3. Outside the window: an operator decides.
+        // 3. Outside the window, an operator has to approve the node.
         manager.cli.ok(&["node", "return-window", "0s"])?;
         miss(&mut clock, &manager, &mut worker, &id)?;
         worker.up()?;
@@ -136,7 +136,7 @@ fn a_worker_whose_certificate_expired_returns_once_and_not_for_ever() -> Result<
         manager.cli.ok(&["node", "approve", &id])?;
         is_ready(&manager, &id)?;
 
-        // 4. Once it was removed, never.
+        // 4. A removed node can never rejoin.
         manager.cli.ok(&["node", "return-window", "30d"])?;
         miss(&mut clock, &manager, &mut worker, &id)?;
         manager.docker.ok(&["node", "rm", "--force", &id])?;
@@ -149,7 +149,7 @@ fn a_worker_whose_certificate_expired_returns_once_and_not_for_ever() -> Result<
     })
 }
 
-/// A daemon on a copy of another's disk, at an address of its own.
+/// Sets up a daemon with a copy of another daemon's disk and its own address.
 fn copied(scene: &Scene, node: &Waxseal, clock: &WallClock) -> Result<Waxseal> {
     let copy = Waxseal::prepare(scene, "copy", &clock.clock.options())?;
     let mut cp = Command::new("cp");
@@ -182,7 +182,7 @@ fn clone_is_refused(
         Ok(())
     })?;
     copy.kill()?;
-    // Who came first is a member as before.
+    // The host that rejoined first is still a member.
     is_ready(manager, id)?;
     ensure!(warnings(worker)? == "[]", "{}", warnings(worker)?);
     Ok(())
@@ -218,7 +218,7 @@ fn a_manager_whose_certificate_expired_returns_to_the_others() -> Result<()> {
     })
 }
 
-/// Replaces the root without waiting for nodes that are away.
+/// Rotates the root without waiting for offline nodes.
 fn rotate(manager: &Waxseal, more: &[&str]) -> Result<String> {
     let mut words = vec!["ca", "rotate", "--deadline", "3s"];
     words.extend(["--laggards", "quarantine"]);
@@ -241,7 +241,7 @@ fn a_worker_that_missed_rotations_returns_unless_the_root_was_compromised() -> R
         is_ready(&manager, &id)?;
         let held = || fs::read_to_string(worker_root(scene));
 
-        // 1. Two in a row: from root to root to the present one.
+        // 1. After two rotations, the node follows the chain of roots to the current one.
         let old = serial(&worker)?;
         worker.stop()?;
         let first = rotate(&manager, &[])?;
@@ -256,7 +256,7 @@ fn a_worker_that_missed_rotations_returns_unless_the_root_was_compromised() -> R
             Ok(())
         })?;
 
-        // 2. Nothing leads on from a root whose key is in foreign hands.
+        // 2. There is no path from a compromised root.
         worker.stop()?;
         rotate(&manager, &["--compromised"])?;
         worker.up()?;

@@ -1,4 +1,4 @@
-//! Certificates on record, superseded and revoked, with three managers.
+//! Tests recorded, superseded, and revoked certificates with three managers.
 
 use std::{
     thread::sleep,
@@ -10,12 +10,12 @@ use serde_json::Value;
 use waxseal_tests::{Managers, Waxseal, eventually, local_scenario, node_id, scenario, standings};
 
 const SOON: Duration = Duration::from_secs(40);
-/// A person who looks for what he has just done, on a busy machine.
+/// Time limit for a change to appear immediate to an operator, on a busy machine.
 const AT_ONCE: Duration = Duration::from_secs(5);
-/// After the first session with the newer one, and a little for who looks.
+/// How long the previous certificate stays valid after the first session with a newer one.
 const GRACE: Duration = Duration::from_secs(60);
 
-/// A node's certificates as a manager shows them, the newest first.
+/// Returns a node's certificates as a manager lists them, newest first.
 fn certificates(manager: &Waxseal, node: &str) -> Result<Vec<Value>> {
     let list = manager
         .cli
@@ -41,7 +41,7 @@ fn certificates_are_on_record_and_are_revoked_everywhere() -> Result<()> {
         let engine = scene.dockerd("engine")?;
         engine.join(&leader.worker_token()?, &follower.remote())?;
         let engine_id = engine.node_id()?;
-        // 1. Refused: what is not there, and a manager's newest.
+        // 1. Revoking an unknown certificate or a manager's newest certificate is rejected.
         let said = leader.cli.fails(&["cert", "revoke", "00ff00ff"])?;
         ensure!(said.contains("certificate 00ff00ff not found"), "{said}");
         let manager_id = node_id(&follower.engine)?;
@@ -49,7 +49,7 @@ fn certificates_are_on_record_and_are_revoked_everywhere() -> Result<()> {
             .cli
             .fails(&["cert", "revoke", "--node", &manager_id])?;
         ensure!(said.contains("waxseal node renew"), "{said}");
-        // 2. On record on each manager: who asked, over what, from where.
+        // 2. Every manager has a record of the requester, the token, and the source address.
         let first = certificates(follower, &id)?;
         ensure!(first.len() == 1, "{first:?}");
         let joined = &first[0];
@@ -66,7 +66,7 @@ fn certificates_are_on_record_and_are_revoked_everywhere() -> Result<()> {
             founding.iter().any(|one| one["origin"] == "founding"),
             "{founding:?}"
         );
-        // 3. A renewal supersedes, from the first session with the new one.
+        // 3. A renewed certificate supersedes the old one, starting with its first session.
         leader.cli.ok(&["node", "renew", &id, &engine_id])?;
         let renewed = eventually("the node uses its new certificate", SOON, || {
             let all = certificates(follower, &id)?;
@@ -87,7 +87,7 @@ fn certificates_are_on_record_and_are_revoked_everywhere() -> Result<()> {
             Ok(text(&shown[0]["standing"]))
         };
         ensure!(standing(&serial[..16])? == "valid", "superseded at once");
-        // Those of the managers too, which relay calls of nodes to the leader.
+        // Also renew the managers, which relay the nodes' calls to the leader.
         let managers = standings(&leader.engine)?;
         let managers = managers.iter().filter(|node| !node.reachability.is_empty());
         let mut renew = vec!["node", "renew"];
@@ -99,8 +99,8 @@ fn certificates_are_on_record_and_are_revoked_everywhere() -> Result<()> {
             ensure!(standing == "superseded", "{standing}");
             Ok(())
         })?;
-        // An engine that kept its session over the renewal was cut off once, and is back with its
-        // newest: what it is to run reaches it.
+        // An engine that kept its session through the renewal was disconnected once, and has
+        // reconnected with its newest certificate. New tasks still reach it.
         eventually("the engine uses its new certificate", SOON, || {
             let all = certificates(follower, &engine_id)?;
             let of = |origin| all.iter().find(move |one| one["origin"] == origin);
@@ -134,7 +134,8 @@ fn certificates_are_on_record_and_are_revoked_everywhere() -> Result<()> {
         leader.docker.ok(&["service", "rm", "after"])?;
         let log = std::fs::read_to_string(worker.log())?;
         ensure!(!log.contains("session ended"), "{}", worker.tail());
-        // 4. Revoked: the node is cut off, and told so; it is down at once.
+        // 4. After a revocation, the node is disconnected, told why, and immediately marked as
+        //    down.
         let serial = text(&renewed["serial"]);
         let begun = Instant::now();
         let said = follower
@@ -166,7 +167,7 @@ fn certificates_are_on_record_and_are_revoked_everywhere() -> Result<()> {
             shown.contains("stolen host") && shown.contains("uid "),
             "{shown}"
         );
-        // 5. As it was told: it leaves and joins as a new node.
+        // 5. As advised, the node leaves and joins as a new node.
         worker.docker.ok(&["swarm", "leave", "--force"])?;
         worker.join(&leader.worker_token()?, &leader.remote())?;
         ensure!(node_id(&worker.engine)? != id);
@@ -196,7 +197,7 @@ fn a_revoked_manager_is_told_to_join_again_and_nothing_else() -> Result<()> {
             );
             Ok(())
         })?;
-        // What it hears changes from try to try, and the advice does not.
+        // The errors that the node gets vary between attempts, but the advice must not.
         for _ in 0..20 {
             let said = revoked.cli.ok(&["status"])?;
             ensure!(!said.contains("--force-new-cluster"), "{said}");
@@ -205,7 +206,7 @@ fn a_revoked_manager_is_told_to_join_again_and_nothing_else() -> Result<()> {
         let said = leader.cli.ok(&["status"])?;
         ensure!(said.contains("certificate was revoked"), "{said}");
         ensure!(!said.contains("  start "), "{said}");
-        // As `cert revoke` said.
+        // Follow the advice from `cert revoke`.
         leader.cli.ok(&["node", "demote", &id])?;
         eventually("its record is removed", SOON, || {
             leader.cli.ok(&["node", "rm", "--force", &id]).map(drop)

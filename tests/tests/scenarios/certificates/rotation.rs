@@ -1,4 +1,4 @@
-//! Rotation of the root: managers, engines and our workers all at once.
+//! Tests root rotation with managers, Docker Engines, and Waxseal workers together.
 
 use std::{fs, path::Path, process::Command, time::Duration};
 
@@ -11,7 +11,7 @@ use waxseal_tests::{
 const SOON: Duration = Duration::from_secs(60);
 const LIMIT: Duration = Duration::from_secs(20);
 
-/// The cluster as a manager shows it.
+/// Returns the cluster as a manager reports it.
 fn swarm(engine: &Engine) -> Result<Value> {
     engine.get("/swarm")
 }
@@ -22,7 +22,7 @@ fn trust_root(engine: &Engine) -> Result<String> {
     Ok(root.to_owned())
 }
 
-/// Our own word for how it stands.
+/// Returns the rotation status from `waxseal ca status`.
 fn status(node: &Waxseal) -> Result<Value> {
     let text = node.cli.ok(&["ca", "status", "--format", "json"])?;
     serde_json::from_str(&text).context("no JSON")
@@ -44,7 +44,7 @@ fn begins(engine: &Engine) -> Result<Value> {
     swarm(engine)
 }
 
-/// Every node shows the cluster's root and issuer, and `docker node ls` says so.
+/// Waits until `docker node ls` shows that every node has the cluster's root and issuer.
 fn all_ready(node: &Waxseal, count: usize) -> Result<()> {
     eventually("every node is ready", SOON, || {
         let rows = node
@@ -56,7 +56,7 @@ fn all_ready(node: &Waxseal, count: usize) -> Result<()> {
     })
 }
 
-/// What `openssl` says of a node's chain under a root, strictly.
+/// Strictly verifies a node's chain against a root with `openssl`.
 fn verifies(scene: &Scene, chain: &Path, root: &str) -> Result<()> {
     let roots = scene.dir().join("root.pem");
     fs::write(&roots, root)?;
@@ -111,7 +111,7 @@ fn managers_an_engine_and_our_worker_rotate_with_a_task_running() -> Result<()> 
         })?;
         let (old_root, old_token) = (trust_root(&asked.engine)?, asked.worker_token()?);
 
-        // 1. The stock CLI sees it through and prints the new root.
+        // 1. The Docker CLI waits for the rotation and prints the new root.
         let said = asked.docker.ok(&["swarm", "ca", "--rotate"])?;
         let root = trust_root(&asked.engine)?;
         ensure!(root != old_root, "the root is the old one");
@@ -120,7 +120,7 @@ fn managers_an_engine_and_our_worker_rotate_with_a_task_running() -> Result<()> 
         ensure!(asked.docker.ok(&["swarm", "ca"])? == root.trim_end());
         all_ready(asked, 5)?;
 
-        // 2. Tasks did not notice; both tokens are new and the old ones dead.
+        // 2. Tasks weren't affected. Both tokens are new, and the old ones no longer work.
         ensure!(engine.containers()? == containers, "the task was restarted");
         ensure!(asked.worker_token()? != old_token);
         let late = scene.waxseal("late")?;
@@ -129,7 +129,7 @@ fn managers_an_engine_and_our_worker_rotate_with_a_task_running() -> Result<()> 
                 .fails(&["swarm", "join", "--token", &old_token, &asked.remote()])?;
         ensure!(!refused.is_empty());
 
-        // 3. Chains lead to both roots, for anybody's verifier.
+        // 3. Any verifier can validate the chains against both roots.
         let mut chains: Vec<_> = group
             .nodes
             .iter()
@@ -142,7 +142,7 @@ fn managers_an_engine_and_our_worker_rotate_with_a_task_running() -> Result<()> 
             verifies(scene, chain, &old_root)?;
         }
 
-        // 4. It goes on as before: who joins now, a secret, another leader.
+        // 4. The cluster works as before: a node can join, and a secret can be created.
         late.join(&asked.worker_token()?, &asked.remote())?;
         all_ready(asked, 6)?;
         verifies(scene, &chain_of(late.data_root()), &root)?;
@@ -167,7 +167,7 @@ fn a_rotation_outlives_its_leader_a_second_one_and_an_abort() -> Result<()> {
         let old_root = trust_root(&node.engine)?;
         worker.stop()?;
 
-        // 1. One that is away holds it up, and is named.
+        // 1. An offline node blocks the rotation, and the status names it.
         let first = begins(&node.engine)?;
         ensure!(first["RootRotationInProgress"] == true, "{first}");
         ensure!(trust_root(&node.engine)? == old_root, "trust comes last");
@@ -176,15 +176,15 @@ fn a_rotation_outlives_its_leader_a_second_one_and_an_abort() -> Result<()> {
             ensure!(status["nodes_done"] == 3, "{status}");
             Ok(())
         })?;
-        // 2. A second one takes its place.
+        // 2. A second rotation replaces the first.
         let second = begins(&node.engine)?;
         let key = "CertIssuerPublicKey";
         ensure!(second["TLSInfo"][key] != first["TLSInfo"][key]);
-        // 3. Who joins in the middle joins with the tokens that there are.
+        // 3. A node can join during the rotation with the existing tokens.
         let late = scene.waxseal("late")?;
         late.join(&node.worker_token()?, &node.remote())?;
         verifies(scene, &chain_of(late.data_root()), &old_root)?;
-        // 4. Back to the root that is trusted, and all hold its certificates again.
+        // 4. After an abort, every node gets a certificate from the trusted root again.
         node.cli.ok(&["ca", "rotate", "--abort"])?;
         eventually("all hold certificates of the old root", SOON, || {
             let status = status(node)?;
@@ -193,7 +193,8 @@ fn a_rotation_outlives_its_leader_a_second_one_and_an_abort() -> Result<()> {
             Ok(())
         })?;
         ensure!(trust_root(&node.engine)? == old_root);
-        // 5. The leader dies in the middle of the next one; it ends when all are there.
+        // 5. The leader is killed during the next rotation, which finishes once all nodes are
+        //    online.
         node.cli.ok(&["ca", "rotate", "--detach"])?;
         group.nodes[leader].kill()?;
         let node = &group.nodes[asked];
@@ -231,7 +232,7 @@ fn all_trust_the_root(manager: &Waxseal, count: usize) -> Result<()> {
     })
 }
 
-/// A manager with a worker that is killed and one that is not.
+/// Creates a manager with one running worker and one killed worker.
 fn one_is_away(scene: &Scene) -> Result<(Waxseal, Waxseal, Waxseal)> {
     let manager = scene.waxseal("manager")?;
     manager.init(&[])?;
@@ -272,7 +273,8 @@ fn a_deadline_ends_it_without_those_who_are_away() -> Result<()> {
             .iter()
             .filter(|node| node["progress"] == "quarantined");
         ensure!(out.count() == 1, "{status}");
-        // Its certificate counts no more: it proves itself by its old key and is back.
+        // The node's certificate is no longer accepted, so it rejoins by proving that it has its
+        // old key.
         away.up()?;
         all_trust_the_root(&manager, 3)?;
         Ok(())
@@ -284,7 +286,7 @@ fn laggards_are_removed_at_the_deadline_if_the_operator_says_so() -> Result<()> 
     local_scenario("rotation-evict", |scene| {
         let (manager, mut away, _here) = one_is_away(scene)?;
         let old_root = trust_root(&manager.engine)?;
-        // 1. It would wait for ever, one node at a time.
+        // 1. The rotation renews one node at a time, and would wait indefinitely.
         let paced = ["ca", "rotate", "--detach", "--pace", "1"];
         manager.cli.ok(&paced)?;
         eventually("only one is missing", SOON, || {
@@ -296,7 +298,7 @@ fn laggards_are_removed_at_the_deadline_if_the_operator_says_so() -> Result<()> 
             ensure!(status["nodes_done"] == 2, "{status}");
             Ok(())
         })?;
-        // 2. Told otherwise it ends, and the one that is away is none of the cluster's.
+        // 2. With new settings the rotation finishes, and the offline node is evicted.
         let evict = ["--laggards", "evict", "--deadline", "1s"];
         let running = ["ca", "rotate", "--running"];
         manager.cli.ok(&[&running[..], &evict].concat())?;

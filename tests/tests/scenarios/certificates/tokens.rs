@@ -1,4 +1,4 @@
-//! Join tokens with limits, used by nodes of ours and by an unmodified Docker Engine.
+//! Tests limited tokens with Waxseal nodes and a stock Docker Engine.
 
 use std::{thread::sleep, time::Duration};
 
@@ -8,7 +8,7 @@ use waxseal_tests::{Waxseal, eventually, local_scenario, scenario};
 
 const SOON: Duration = Duration::from_secs(30);
 
-/// What `waxseal join-token ls` shows of a token.
+/// Returns a token's entry in `waxseal join-token ls`.
 fn token(manager: &Waxseal, label: &str) -> Result<Value> {
     let tokens: Value =
         serde_json::from_str(&manager.cli.ok(&["join-token", "ls", "--format", "json"])?)?;
@@ -61,7 +61,7 @@ fn joins_are_refused_for_what_limits_their_token() -> Result<()> {
             ensure!(said.contains(text), "{said}");
             worker.reaches("inactive")
         };
-        // 1. Its time, its networks, the operator.
+        // 1. A token is rejected after it expires, from other networks, or after it is revoked.
         let short = create(&manager, "short", &["--ttl", "1s"])?;
         sleep(Duration::from_secs(2));
         refused(&short, "has expired\nhint: make another")?;
@@ -72,7 +72,7 @@ fn joins_are_refused_for_what_limits_their_token() -> Result<()> {
         let id = id.as_str().context("no id")?;
         manager.cli.ok(&["join-token", "revoke", &id[..12]])?;
         refused(&revoked, "was revoked\nhint: make another")?;
-        // 2. One use is one node; what is kept of it is not the token.
+        // 2. A single use admits one node, and the stored record doesn't contain the token.
         let once = create(&manager, "once", &["--cidr", "127.0.0.0/8"])?;
         worker.join(&once, &manager.remote())?;
         ensure!(token(&manager, "once")?["standing"] == "spent");
@@ -83,7 +83,7 @@ fn joins_are_refused_for_what_limits_their_token() -> Result<()> {
         ensure!(table.contains("spent") && table.contains("1/1"), "{table}");
         worker.cli.ok(&["swarm", "leave"])?;
         refused(&once, "is spent: 1 of 1 nodes joined")?;
-        // 3. The cluster's own tokens have no limits.
+        // 3. The cluster's regular join tokens have no limits.
         worker.join(&manager.worker_token()?, &manager.remote())?;
         worker.cli.ok(&["swarm", "leave"])?;
         manager.cli.ok(&["swarm", "leave", "--force"])?;

@@ -1,4 +1,4 @@
-//! Our own command line, every verb against daemons: what it prints, how it ends.
+//! Runs every Waxseal CLI command against real daemons, and checks its output and exit code.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use serde_json::Value;
 use waxseal_tests::{Scene, Waxseal, eventually, local_scenario, node_id, scenario};
 
 const SOON: Duration = Duration::from_secs(30);
-/// Exit code of every verb that a locked manager cannot serve.
+/// The exit code of any command that a locked manager can't serve.
 const LOCKED: i32 = 4;
 
 #[test]
@@ -46,7 +46,7 @@ fn service_commands_do_what_their_help_says() -> Result<()> {
     })
 }
 
-/// Standard error of a command that must fail with 1: what happened, and a hint.
+/// Checks that a command exits with code 1 and prints an error followed by a hint.
 fn refused(node: &Waxseal, words: &[&str], what: &str) -> Result<()> {
     let said = node.cli.fails(words)?;
     let lines: Vec<&str> = said.lines().collect();
@@ -72,8 +72,12 @@ fn before_a_cluster(node: &Waxseal) -> Result<()> {
     ensure!(node.cli.ok(&["status"])?.contains("waxseal swarm init"));
     let version = json(node, &["version"])?;
     ensure!(version["Server"]["ApiVersion"] == "1.55", "{version}");
-    refused(node, &["node", "ls"], "this node is in no cluster")?;
-    refused(node, &["swarm", "leave"], "this node is in no cluster")?;
+    refused(node, &["node", "ls"], "this node is not part of a cluster")?;
+    refused(
+        node,
+        &["swarm", "leave"],
+        "this node is not part of a cluster",
+    )?;
     let said = node.cli.fails_with_input(&["unlock"], b"SWMKEY-1-x\n")?;
     ensure!(said.contains("hint: "), "{said}");
     Ok(())
@@ -100,7 +104,7 @@ fn found(manager: &Waxseal) -> Result<()> {
     ] {
         ensure!(said.contains(text), "no {text:?} in {said}");
     }
-    refused(manager, &init, "this node is in a cluster already")?;
+    refused(manager, &init, "this node is already part of a cluster")?;
     let table = manager.cli.ok(&["swarm", "inspect"])?;
     ensure!(table.contains("Certificates live:   90days"), "{table}");
     ensure!(table.contains("BEGIN CERTIFICATE"), "{table}");
@@ -112,7 +116,7 @@ fn found(manager: &Waxseal) -> Result<()> {
         status.contains("manager") && status.contains(" days"),
         "{status}"
     );
-    // A Docker Engine can be no manager.
+    // A Docker Engine can't be a manager.
     let said = manager.cli.ok(&["swarm", "join-token", "manager"])?;
     ensure!(
         said.contains("waxseal swarm join") && !said.contains("docker swarm join"),
@@ -153,7 +157,7 @@ fn join(manager: &Waxseal, worker: &Waxseal) -> Result<()> {
     Ok(())
 }
 
-/// The worker's id.
+/// Returns the worker's ID.
 fn worker_id(manager: &Waxseal) -> Result<String> {
     manager
         .cli
@@ -335,7 +339,7 @@ fn secrets_and_configs(scene: &Scene, manager: &Waxseal) -> Result<()> {
             .ok(&["secret", "ls", "-q", "--filter", "name=x"])?
             .is_empty()
     );
-    // Names that are not there do not keep the others from being shown; data is never.
+    // Missing names don't prevent the others from being shown. Secret data is never shown.
     let said = manager
         .cli
         .run(&["secret", "inspect", "none", "db", "neither"])?;

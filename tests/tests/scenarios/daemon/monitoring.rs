@@ -1,4 +1,4 @@
-//! What a probe and Prometheus are told.
+//! Tests health probes and Prometheus metrics.
 
 use std::{
     fs,
@@ -14,7 +14,7 @@ use waxseal_tests::{DaemonOptions, Waxseal, eventually, scenario};
 const PORT: u16 = 9323;
 const LIMIT: Duration = Duration::from_secs(20);
 
-/// The metrics of the swarm that dockerd 20.10 has, with their types.
+/// The swarm metrics that dockerd 20.10 exports, with their types.
 const OF_DOCKERD: [(&str, &str); 18] = [
     ("engine_daemon_engine_info", "gauge"),
     ("engine_daemon_engine_cpus_cpus", "gauge"),
@@ -54,7 +54,8 @@ fn probes_and_scrapers_are_told_how_the_node_is() -> Result<()> {
         let other = scrape(address, "/")?;
         ensure!(other.starts_with("HTTP/1.1 404 "), "{other}");
         ensure!(value(&scrape(address, "/metrics")?, "swarm_node_manager")? == 0.0);
-        // A port that is taken is named, and no reason to run without metrics.
+        // If the port is in use, the daemon reports it and exits instead of running without
+        // metrics.
         let mut second = Waxseal::prepare(scene, "second", &options)?;
         second.launch()?;
         ensure!(second.ends()? != 0);
@@ -132,7 +133,7 @@ fn probes_and_scrapers_are_told_how_the_node_is() -> Result<()> {
     })
 }
 
-/// A service that runs on this node, and waits.
+/// Creates a service that runs on this node, and waits for it to start.
 fn serve(node: &Waxseal, name: &str, words: &[&str]) -> Result<()> {
     let start = ["service", "create", "--network", "host", "--name", name];
     let work = ["--update-monitor", "1s", "host", "sleep", "600"];
@@ -140,7 +141,7 @@ fn serve(node: &Waxseal, name: &str, words: &[&str]) -> Result<()> {
     Ok(())
 }
 
-/// A secret whose service was removed, one that nobody has used, and one in use.
+/// Checks three secrets: one whose service was removed, one that was never used, and one in use.
 fn unused_secrets(node: &Waxseal, address: Ipv4Addr) -> Result<()> {
     for name in ["former", "present"] {
         let create = ["secret", "create", name, "-"];
@@ -176,7 +177,7 @@ fn unused_secrets(node: &Waxseal, address: Ipv4Addr) -> Result<()> {
     Ok(())
 }
 
-/// The metric of tasks without the present version of a secret.
+/// Checks the metric for tasks that don't have the current version of a secret.
 fn earlier_secrets(node: &Waxseal, address: Ipv4Addr) -> Result<()> {
     let name = "waxseal_tasks_with_earlier_secrets";
     let lag = |count: f64| {
@@ -201,7 +202,7 @@ fn earlier_secrets(node: &Waxseal, address: Ipv4Addr) -> Result<()> {
 }
 
 fn health(node: &Waxseal, status: u16, state: &str) -> Result<()> {
-    // A manager that was unlocked or made just now knows its leader a moment later.
+    // A manager that was just unlocked or created takes a moment to learn who the leader is.
     eventually("the node's health", LIMIT, || {
         let answer = node.engine.call("GET", "/waxseal/v1/healthz", None)?;
         let told = answer.expect(status)?.json()?;
@@ -210,7 +211,7 @@ fn health(node: &Waxseal, status: u16, state: &str) -> Result<()> {
     })
 }
 
-/// An answer with its head.
+/// Returns an HTTP response, including its headers.
 fn scrape(address: Ipv4Addr, path: &str) -> Result<String> {
     let mut stream = TcpStream::connect((address, PORT))?;
     stream.set_read_timeout(Some(LIMIT))?;

@@ -1,4 +1,4 @@
-//! A manager that does not run for a while, as when its host swaps or a debugger holds it.
+//! Tests a manager that is paused for a while, as when its host swaps or a debugger stops it.
 
 use std::{thread::sleep, time::Duration};
 
@@ -8,9 +8,9 @@ use serde_json::Value;
 use waxseal_tests::{Waxseal, eventually, holds_for, node_id, scenario, standings};
 
 const SOON: Duration = Duration::from_secs(30);
-/// Far longer than three heartbeats of a second.
+/// Much longer than three one-second heartbeats.
 const PAUSE: Duration = Duration::from_secs(8);
-/// As long as a silent node needs to be down, and more.
+/// Longer than it takes to mark a silent node as down.
 const AFTER: Duration = Duration::from_secs(6);
 
 pub(crate) fn pause(node: &Waxseal, span: Duration) -> Result<()> {
@@ -53,7 +53,7 @@ fn a_pause_of_the_only_manager_is_no_silence_of_its_nodes() -> Result<()> {
             ensure!(running()? == task, "another task");
             Ok(())
         })?;
-        // A node that is silent itself is down as ever.
+        // A node that really is silent is still marked as down.
         worker.docker.ok(&["swarm", "leave"])?;
         eventually("the node is down", SOON, || {
             let all = standings(&manager.engine)?;

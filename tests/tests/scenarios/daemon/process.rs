@@ -1,4 +1,4 @@
-//! The daemon as a process: its signals, and where it listens.
+//! Tests the daemon's signal handling and listen addresses.
 
 use std::{fs, process::Command, time::Duration};
 
@@ -42,7 +42,7 @@ fn a_manager_survives_signals_and_reads_its_configuration_again() -> Result<()> 
             let words = ["node", "inspect", "self", "-f", format];
             node.docker.ok(&words)
         };
-        // 1. What cannot be used changes nothing, and is told.
+        // 1. An invalid configuration is reported and changes nothing.
         for broken in [
             r#"{"labels": ["#,
             r#"{"bip": "x"}"#,
@@ -53,7 +53,7 @@ fn a_manager_survives_signals_and_reads_its_configuration_again() -> Result<()> 
             logs(&node, "the configuration stays as it is")?;
             ensure!(labels(&node)? == "[rack=1]");
         }
-        // 2. What a running daemon follows; what it does not is named.
+        // 2. Reloadable settings are applied, and the others are named in the log.
         fs::write(&file, r#"{"labels": ["rack=2"], "tls12": true}"#)?;
         send(&node, Signal::HUP)?;
         logs(
@@ -66,14 +66,14 @@ fn a_manager_survives_signals_and_reads_its_configuration_again() -> Result<()> 
             ensure!(seen == "2", "{seen}");
             Ok(())
         })?;
-        // 3. The rest of what may come.
+        // 3. Other signals do no harm.
         send(&node, Signal::USR1)?;
         logs(&node, "its agent")?;
         for signal in [Signal::USR2, Signal::ALARM, Signal::PIPE, Signal::XFSZ] {
             send(&node, signal)?;
         }
         node.reaches("active")?;
-        // 4. Locked, it reads its configuration as well.
+        // 4. A locked daemon also reloads its configuration.
         node.restart()?;
         node.reaches("locked")?;
         fs::write(&file, r#"{"labels": ["rack=3"], "tls12": true}"#)?;
@@ -89,7 +89,7 @@ fn a_manager_survives_signals_and_reads_its_configuration_again() -> Result<()> 
     })
 }
 
-/// A daemon in a network of its own.
+/// Starts a daemon in its own network namespace.
 fn inside(scene: &Scene, network: &NetworkNamespace, name: &str) -> Result<Waxseal> {
     let options = DaemonOptions {
         wrapper: network.enter(),
@@ -118,7 +118,7 @@ fn a_cluster_is_joined_where_it_says_that_it_is() -> Result<()> {
             "link set lan0 up",
             "addr add 192.0.2.1/24 dev lan0",
             "addr add 2001:db8::1/64 dev lan0 nodad",
-            // As a Docker Engine makes it.
+            // Create the bridge as Docker Engine does.
             "link add docker0 type bridge",
             "addr add 172.17.0.1/16 dev docker0",
             "link set docker0 up",

@@ -1,4 +1,4 @@
-//! Bad input: a clear error in two parts, and a state as it was.
+//! Tests that bad input produces a clear error with a hint, and leaves the state unchanged.
 
 use std::{
     fs,
@@ -18,7 +18,7 @@ use waxseal_tests::{
 
 const SOON: Duration = Duration::from_secs(20);
 
-/// A daemon that must end by itself with an error.
+/// Starts a daemon that must exit with an error, and returns its log.
 fn does_not_start(scene: &Scene, name: &str, options: &DaemonOptions) -> Result<String> {
     let mut daemon = Waxseal::prepare(scene, name, options)?;
     daemon.launch()?;
@@ -34,7 +34,7 @@ fn does_not_start(scene: &Scene, name: &str, options: &DaemonOptions) -> Result<
 #[ignore = "needs root and Docker Engine; run tests/run"]
 fn a_daemon_does_not_start_where_it_must_not() -> Result<()> {
     scenario("start", |scene| {
-        // 1. A state directory in use.
+        // 1. A state directory that is in use.
         let mut first = scene.waxseal("first")?;
         let data_root = Some(first.data_root().to_owned());
         let options = DaemonOptions {
@@ -47,7 +47,7 @@ fn a_daemon_does_not_start_where_it_must_not() -> Result<()> {
             "{said}"
         );
         first.init(&[])?;
-        // 2. A socket in use, one that cannot be made, one that is a file.
+        // 2. A socket path that is in use, can't be created, or is a regular file.
         let socket = first.engine.socket().to_owned();
         let plain = scene.dir().join("plain");
         fs::write(&plain, b"file")?;
@@ -72,7 +72,7 @@ fn a_daemon_does_not_start_where_it_must_not() -> Result<()> {
             "a file was replaced by a socket"
         );
         first.docker.ok(&["node", "ls"])?;
-        // 3. A stock engine's directory stays untouched.
+        // 3. A stock engine's directory, which must stay untouched.
         let engine = scene.dockerd("engine")?;
         let data = engine.dir().join("data");
         drop(engine);
@@ -90,7 +90,7 @@ fn a_daemon_does_not_start_where_it_must_not() -> Result<()> {
             names(&data)? == before,
             "the engine's directory was changed"
         );
-        // 4. A directory that cannot be made.
+        // 4. A directory that can't be created.
         let options = DaemonOptions {
             data_root: Some(plain.join("data")),
             ..DaemonOptions::default()
@@ -115,7 +115,7 @@ fn names(dir: &Path) -> Result<Vec<PathBuf>> {
     Ok(names)
 }
 
-/// A manager with some secrets, stopped.
+/// Returns a stopped manager that has some secrets.
 fn stopped(scene: &Scene, name: &str) -> Result<Waxseal> {
     let mut node = scene.waxseal(name)?;
     node.init(&[])?;
@@ -128,7 +128,8 @@ fn stopped(scene: &Scene, name: &str) -> Result<Waxseal> {
     Ok(node)
 }
 
-/// Up in state error, naming the file; every call says so; the file stays as it is.
+/// Checks that the daemon starts in the error state, that every call reports an error naming the
+/// file, and that the file is unchanged.
 fn in_error(node: &mut Waxseal, file: &Path) -> Result<String> {
     let damaged = fs::read(file)?;
     node.up()?;
@@ -149,7 +150,7 @@ fn in_error(node: &mut Waxseal, file: &Path) -> Result<String> {
     Ok(error)
 }
 
-/// One bit in the middle, turned.
+/// Flips one bit in the middle of a file.
 fn flip(file: &Path) -> Result<()> {
     let length = fs::metadata(file)?.len();
     flip_at(file, length / 2)
@@ -166,7 +167,7 @@ fn flip_at(file: &Path, place: u64) -> Result<()> {
     Ok(())
 }
 
-/// The log's first segment.
+/// Returns the path of the log's first segment.
 fn segment(node: &Waxseal) -> Result<PathBuf> {
     let found = names(&node.data_root().join("swarm"))?;
     let mut found = found
@@ -182,7 +183,7 @@ fn damaged_files_stop_the_node_and_are_named() -> Result<()> {
         let swarm = node.data_root().join("swarm");
         let log = segment(&node)?;
         let whole = |path: &Path| fs::read(path);
-        // What is put back works again: nothing else was changed meanwhile.
+        // Restoring the file fixes the node, which shows that nothing else was changed.
         let put_back = |path: &Path, bytes: &[u8]| fs::write(path, bytes);
         let mut faults = Vec::new();
         for file in [
@@ -206,7 +207,7 @@ fn damaged_files_stop_the_node_and_are_named() -> Result<()> {
             }
         }
         ensure!(faults.is_empty(), "{}", faults.join("\n"));
-        // Public files are made again from the log.
+        // Public files are recreated from the log.
         for name in ["swarm-node.crt", "swarm-root-ca.crt"] {
             let file = swarm.join("certificates").join(name);
             let good = whole(&file)?;
@@ -218,7 +219,7 @@ fn damaged_files_stop_the_node_and_are_named() -> Result<()> {
                 ensure!(whole(&file)? == good, "{name} is another one");
             }
         }
-        // The log: a bit in a record that was acknowledged.
+        // Flip a bit in an acknowledged log record.
         let good = whole(&log)?;
         flip_at(&log, 4096)?;
         let error = in_error(&mut node, &log)?;
@@ -231,7 +232,7 @@ fn damaged_files_stop_the_node_and_are_named() -> Result<()> {
         node.up()?;
         node.reaches("active")?;
         ensure!(node.cli.ok(&["secret", "ls", "-q"])?.lines().count() == 20);
-        // In state error, leaving by force still works.
+        // A forced leave still works in the error state.
         node.stop()?;
         fs::write(&log, b"no log")?;
         node.up()?;
@@ -244,7 +245,7 @@ fn damaged_files_stop_the_node_and_are_named() -> Result<()> {
     })
 }
 
-/// The second part of a message: what to do.
+/// Checks that an error includes advice on what to do.
 fn helps(error: &str) -> Result<()> {
     let words = ["restore", "leave", "join again", "start", "fetch"];
     ensure!(
@@ -286,12 +287,12 @@ fn full(scene: &Scene, disk: &Path) -> Result<()> {
     node.init(&[])?;
     node.docker
         .ok_with_input(&["secret", "create", "before", "-"], b"x")?;
-    // 1. Something else fills the disk to the last byte.
+    // 1. Another file fills the disk completely.
     let filler = disk.join("filler");
     let mut file = fs::File::create(&filler)?;
     while file.write(&[0; 4096]).is_ok_and(|written| written > 0) {}
     drop(file);
-    // 2. The log has space of its own for a while; then a write is refused.
+    // 2. The log's preallocated space lasts for a while, and then a write is rejected.
     let data = STANDARD.encode(vec![b'x'; 400_000]);
     let mut made = vec!["before".to_owned()];
     let refusal = (0..300).find_map(|number| {
@@ -313,7 +314,7 @@ fn full(scene: &Scene, disk: &Path) -> Result<()> {
         refusal.status
     );
     ensure!(message.to_lowercase().contains("no space"), "{message}");
-    // 3. Reads are answered, with all that was acknowledged.
+    // 3. Reads still work, and show everything that was acknowledged.
     let list = node.docker.ok(&["secret", "ls", "--format", "{{.Name}}"])?;
     let found: Vec<&str> = list.lines().collect();
     for name in &made {
@@ -321,12 +322,13 @@ fn full(scene: &Scene, disk: &Path) -> Result<()> {
     }
     node.docker.ok(&["node", "ls"])?;
     node.docker.ok(&["info"])?;
-    // 4. With space again, writes are taken again, at the latest after a restart.
+    // 4. Once there is space, writes are accepted again, after a restart at the latest.
     fs::remove_file(&filler)?;
     for number in 0..10 {
         let name = format!("more{number}");
         let body = json!({"Name": name, "Data": data});
-        // The log asks for its next file behind the refusal: the first one may still be late.
+        // The log allocates its next file in the background after a rejection, so the first write
+        // may still fail.
         eventually(format!("{name} is taken, {}", free(disk)), SOON, || {
             node.engine
                 .call("POST", "/secrets/create", Some(&body))?
@@ -336,7 +338,7 @@ fn full(scene: &Scene, disk: &Path) -> Result<()> {
     }
     node.docker
         .ok_with_input(&["secret", "create", "after", "-"], b"x")?;
-    // 5. A start needs room for a file of the log.
+    // 5. Startup needs enough space for one log file.
     mount_remount(disk, MountFlags::empty(), c"size=128m")?;
     node.restart()?;
     node.reaches("active")?;
@@ -348,7 +350,7 @@ fn full(scene: &Scene, disk: &Path) -> Result<()> {
     node.stop()
 }
 
-/// Free bytes of a file system.
+/// Describes the free space on a file system.
 fn free(path: &Path) -> String {
     let stat = rustix::fs::statvfs(path);
     stat.map_or_else(
@@ -472,7 +474,7 @@ fn bodies(node: &Waxseal) -> Result<()> {
         "{}",
         answer.message()?
     );
-    // Larger than any object: refused before it is all read, and nothing is kept of it.
+    // A body larger than any object is rejected before it is fully read, and none of it is kept.
     let head = format!("POST {path} HTTP/1.1\r\nHost: d\r\nContent-Type: application/json\r\n");
     let huge = format!("{head}Content-Length: {}\r\n\r\n", 1_u64 << 40);
     let mut bytes = huge.into_bytes();
@@ -483,7 +485,7 @@ fn bodies(node: &Waxseal) -> Result<()> {
     Ok(())
 }
 
-/// Bytes that are no HTTP at all.
+/// Sends bytes that aren't valid HTTP.
 fn raw(node: &Waxseal) -> Result<()> {
     let long = format!("GET /{} HTTP/1.1\r\n\r\n", "a".repeat(1 << 20));
     let headers = format!(

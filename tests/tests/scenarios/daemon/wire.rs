@@ -1,4 +1,4 @@
-//! Garbage, silence and floods at the port that nodes call.
+//! Tests garbage, silent connections, and floods on the port that nodes connect to.
 
 use std::{
     collections::BTreeMap,
@@ -26,13 +26,13 @@ use waxseal_wire::{
 };
 
 const SOON: Duration = Duration::from_secs(30);
-/// The deadline of a handshake is 5 s; twice that on a busy machine.
+/// Twice the 5 s handshake deadline, to allow for a busy machine.
 const CLOSED: Duration = Duration::from_secs(10);
-/// More than the 256 connections without a certificate that are held.
+/// More than the limit of 256 connections without a certificate.
 const CROWD: usize = 300;
-/// Refused joins: 50 at once, then 10 in a second.
+/// Number of bad joins. The rate limit allows a burst of 50, and then 10 per second.
 const FLOOD: usize = 200;
-/// What a manager may grow by while it is shouted at.
+/// Maximum growth of a manager's memory during a flood.
 const GROWTH_BYTES: u64 = 150 << 20;
 
 #[test]
@@ -52,7 +52,7 @@ fn garbage_and_silence_end_and_harm_nobody() -> Result<()> {
         runtime.block_on(bytes_instead_of_http(&manager))?;
         runtime.block_on(bytes_instead_of_grpc(&manager))?;
         silence(&manager)?;
-        // Who is a member did not notice, and who comes is let in.
+        // Existing members weren't affected, and new nodes can still join.
         all_ready(&manager, 2)?;
         let late = scene.waxseal("late")?;
         late.join(&manager.worker_token()?, &manager.remote())?;
@@ -98,7 +98,7 @@ fn all_ready(manager: &Waxseal, count: usize) -> Result<()> {
     })
 }
 
-/// The other side must close within the deadline; what it said before.
+/// Checks that the peer closes the connection within the deadline, and returns what it sent.
 fn closed(stream: &mut TcpStream) -> Result<Vec<u8>> {
     stream.set_read_timeout(Some(CLOSED))?;
     let mut said = Vec::new();
@@ -123,7 +123,7 @@ fn bytes_instead_of_tls(manager: &Waxseal) -> Result<()> {
         let mut stream = TcpStream::connect(manager.remote())?;
         let _ = stream.write_all(bytes);
         let said = closed(&mut stream)?;
-        // Nothing, or one TLS alert.
+        // Expect either nothing or a single TLS alert.
         ensure!(
             said.is_empty() || (said[0] == 0x15 && said.len() < 32),
             "answered {said:?}"
@@ -142,7 +142,7 @@ async fn tls(manager: &Waxseal) -> Result<TlsStream<tokio::net::TcpStream>> {
 async fn bytes_instead_of_http(manager: &Waxseal) -> Result<()> {
     let preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
     let mut frames = vec![preface.to_vec()];
-    // A frame of 16 MiB, an unknown setting, a window of nothing, a continuation of nothing.
+    // Send a 16 MiB frame, an unknown setting, a zero window update, and a stray CONTINUATION.
     for frame in [
         &[0xff, 0xff, 0xff, 0, 0, 0, 0, 0, 1][..],
         &[
@@ -161,7 +161,7 @@ async fn bytes_instead_of_http(manager: &Waxseal) -> Result<()> {
         let begin = Instant::now();
         let _ = stream.write_all(&bytes).await;
         let mut said = Vec::new();
-        // A connection that keeps the preface's rules may stay; nothing else may.
+        // Only a connection that starts with a valid preface may stay open.
         let polite = bytes.starts_with(preface);
         let ended = timeout(CLOSED, stream.read_to_end(&mut said)).await;
         ensure!(
@@ -177,7 +177,7 @@ async fn bytes_instead_of_http(manager: &Waxseal) -> Result<()> {
     Ok(())
 }
 
-/// The code of an answer to a request with this path and body.
+/// Sends a request with this path and body, and returns the HTTP status and the gRPC code.
 async fn call(
     manager: &Waxseal,
     path: &str,
@@ -215,11 +215,11 @@ async fn bytes_instead_of_grpc(manager: &Waxseal) -> Result<()> {
         (issue, frame(u32::MAX, b"x")),
         (issue, [&[1][..], &frame(3, b"abc")[1..]].concat()),
         (issue, frame(5 << 20, &vec![0; 5 << 20])),
-        // A field's length that goes past the message.
+        // The field's length runs past the end of the message.
         (issue, frame(6, &[0x12, 0xff, 0xff, 0xff, 0xff, 0x0f])),
         ("/docker.swarmkit.v1.NodeCA/Nothing", frame(0, b"")),
         ("/docker.swarmkit.v1.Nothing/Nothing", frame(0, b"")),
-        // For nodes with a certificate only.
+        // These require a node certificate.
         ("/docker.swarmkit.v1.Dispatcher/Session", frame(0, b"")),
         ("/docker.swarmkit.v1.Dispatcher/Heartbeat", frame(0, b"")),
         ("/docker.swarmkit.v1.Dispatcher/Assignments", frame(0, b"")),
@@ -233,14 +233,14 @@ async fn bytes_instead_of_grpc(manager: &Waxseal) -> Result<()> {
         ),
         ("/docker.swarmkit.v1.LogBroker/PublishLogs", frame(0, b"")),
         ("/docker.swarmkit.v1.CA/GetUnlockKey", frame(0, b"")),
-        // Of managers among themselves, which no engine may call.
+        // These are calls between managers, which an engine must never make.
         ("/docker.swarmkit.v1.Raft/ProcessRaftMessage", frame(0, b"")),
         ("/docker.swarmkit.v1.Control/ListSecrets", frame(0, b"")),
     ] {
         let short = &body[..body.len().min(16)];
         let (status, code) = match call(manager, path, grpc, body.clone()).await {
             Ok(answer) => answer,
-            // A connection that is dropped is a refusal too.
+            // A dropped connection also counts as a rejection.
             Err(_) => continue,
         };
         ensure!(
@@ -253,7 +253,7 @@ async fn bytes_instead_of_grpc(manager: &Waxseal) -> Result<()> {
     Ok(())
 }
 
-/// Connections that say nothing are closed, and more of them than are held harm nobody.
+/// Checks that silent connections are closed, and that exceeding their limit does no harm.
 fn silence(manager: &Waxseal) -> Result<()> {
     let mut crowd = Vec::new();
     for _ in 0..CROWD {
@@ -288,7 +288,7 @@ fn a_flood_of_wrong_joins_is_slowed_and_good_ones_pass() -> Result<()> {
             count(Code::ResourceExhausted) >= FLOOD / 4,
             "the flood was not slowed: {codes:?}"
         );
-        // A good token passes, also from the address of the flood.
+        // A valid token still works, even from the address that sent the flood.
         let worker = scene.waxseal("worker")?;
         worker.join(&token, &manager.remote())?;
         all_ready(&manager, 2)?;
@@ -314,7 +314,7 @@ async fn channel(manager: &Waxseal) -> Result<ManagerChannel> {
         .map_err(Into::into)
 }
 
-/// Bad requests with a good token, and a caller without a certificate that asks for others.
+/// Checks bad requests with a valid token, and an anonymous caller that asks about other nodes.
 fn refusals(runtime: &Runtime, manager: &Waxseal, token: &str) -> Result<()> {
     let secrets = manager
         .data_root()
@@ -328,7 +328,7 @@ fn refusals(runtime: &Runtime, manager: &Waxseal, token: &str) -> Result<()> {
                 .issue_node_certificate(request(token, csr))
                 .await;
             let code = answer.err().map(|status| status.code());
-            // The largest is more than any message of this call may have.
+            // The largest request exceeds this call's message size limit.
             let too_large = csr.len() == 1 << 20 && code == Some(Code::OutOfRange);
             ensure!(too_large || code == Some(Code::InvalidArgument), "{code:?}");
         }
@@ -349,7 +349,7 @@ fn refusals(runtime: &Runtime, manager: &Waxseal, token: &str) -> Result<()> {
     Ok(())
 }
 
-/// How many wrong joins got which code.
+/// Sends joins with a wrong token, and returns the number of responses with each code.
 async fn flood(manager: &Waxseal, token: &str) -> Result<BTreeMap<i32, usize>> {
     let (head, _) = token.rsplit_once('-').context("no token")?;
     let wrong = Arc::new(format!("{head}-{}", "0".repeat(25)));

@@ -1,4 +1,4 @@
-//! A daemon of ours as a worker of a stock Docker Engine.
+//! Tests a Waxseal daemon as a worker of a stock Docker Engine.
 
 use std::time::Duration;
 
@@ -10,9 +10,9 @@ use waxseal_tests::{
 
 use crate::certificates::join::refused;
 
-/// Until tasks have moved.
+/// Timeout for tasks to change state.
 const SOON: Duration = Duration::from_secs(40);
-/// Secrets of this size, so many that the first assignment set passes 5 MiB.
+/// The size and number of secrets needed to make the first assignment set exceed 5 MiB.
 const LARGE_BYTES: usize = 480_000;
 const LARGE_COUNT: usize = 11;
 
@@ -20,7 +20,7 @@ const LARGE_COUNT: usize = 11;
 #[ignore = "needs root and Docker Engine; run tests/run"]
 fn our_agent_serves_a_stock_manager() -> Result<()> {
     scenario("stock-manager", |scene| {
-        // A stock manager makes bridges and tunnels: it gets a network of its own.
+        // A stock manager creates bridges and tunnels, so give it its own network namespace.
         let namespace = NetworkNamespace::new(scene)?;
         let manager = Dockerd::start(scene, "manager", Some(&namespace))?;
         let options = DaemonOptions {
@@ -45,8 +45,8 @@ fn our_agent_serves_a_stock_manager() -> Result<()> {
         let token = manager
             .docker
             .ok(&["swarm", "join-token", "-q", "worker"])?;
-        // It does not tell its time. Its certificates do, as far as they can: the root begins five
-        // minutes before it was made.
+        // A stock manager doesn't report its time, but its certificates give a bound: the root
+        // becomes valid five minutes before it was created.
         for (name, offset, words) in [
             ("behind", "-3h", "at least 2 h 5"),
             ("beyond", "+2400h", "clock is ahead by that much"),
@@ -147,7 +147,7 @@ fn small_task(manager: &Dockerd, worker: &Waxseal) -> Result<()> {
         ensure!(text == "from stock\ng1", "{text}");
         Ok(())
     })?;
-    // Any other image is refused with its reason.
+    // Any other image is rejected with a reason.
     docker.ok(&[
         "service",
         "create",
@@ -184,7 +184,7 @@ fn nothing_runs(worker: &Waxseal) -> Result<()> {
     })
 }
 
-/// 5 MiB of secrets arrive with a task, and again as the first assignment set of a session.
+/// Checks that 5 MiB of secrets arrive with a task, and again in a session's first assignment set.
 fn large_set(manager: &Dockerd, worker: &mut Waxseal) -> Result<()> {
     let docker = &manager.docker;
     let mut words: Vec<String> = [
@@ -237,7 +237,7 @@ fn large_set(manager: &Dockerd, worker: &mut Waxseal) -> Result<()> {
     eventually("the worker is back", SOON, || {
         status_is(manager, &id, "Ready")
     })?;
-    // The task is the one from before: the set was taken, and it was adopted.
+    // The task is the same as before, so the set was accepted and the task was adopted.
     holds_for("the task goes on", Duration::from_secs(8), || {
         let now = running()?;
         ensure!(now == before, "{now}");

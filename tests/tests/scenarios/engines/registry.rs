@@ -1,11 +1,11 @@
-//! Images behind a password: what `--with-registry-auth` brings to an engine.
+//! Tests that `--with-registry-auth` lets an engine pull password-protected images.
 
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use waxseal_tests::{Dockerd, Registry, Waxseal, eventually, scenario};
 
-/// Until tasks have moved.
+/// Timeout for tasks to change state.
 const SOON: Duration = Duration::from_secs(40);
 
 #[test]
@@ -22,14 +22,15 @@ fn an_engine_pulls_with_the_credentials_of_the_service() -> Result<()> {
         let first = registry.client_config(&scene.dir().join("first"), "first")?;
         let second = registry.client_config(&scene.dir().join("second"), "second")?;
         let docker = |words: &[&str]| manager.docker.ok(words);
-        // 1. Without credentials nothing is pulled.
+        // 1. Without credentials, nothing is pulled.
         let create = ["service", "create", "-d", "--restart-condition", "none"];
         let plain = image("plain");
         docker(&[&create[..], &["--name", "plain", &plain]].concat())?;
         task_says(&manager, "plain", "Rejected")?;
         ensure!(registry.refused() > 0 && registry.granted("plain") == 0);
         docker(&["service", "rm", "plain"])?;
-        // 2. With them it is, and the CLI has the manager look up the digest first.
+        // 2. With credentials, the image is pulled, and the CLI first has the manager look up its
+        //    digest.
         let one = image("one");
         let update_policy = ["--stop-grace-period", "1s", "--update-monitor", "1s"];
         let words = [
@@ -48,7 +49,7 @@ fn an_engine_pulls_with_the_credentials_of_the_service() -> Result<()> {
             said.err()
         );
         runs(&manager, &one)?;
-        // A tag that was pushed again is a change, and the new image runs.
+        // Pushing the same tag again counts as a change, and the new image runs.
         let first_digest = image_of(&manager, "web")?;
         ensure!(
             first_digest.starts_with(&format!("{one}@sha256:")),
@@ -62,7 +63,7 @@ fn an_engine_pulls_with_the_credentials_of_the_service() -> Result<()> {
         let second_digest = image_of(&manager, "web")?;
         ensure!(first_digest != second_digest, "{second_digest}");
         runs(&manager, &second_digest)?;
-        // So it is for a task that is to end.
+        // The same credentials work for a job.
         let job = image("job");
         let words = [
             &["--config", &first, "service", "create", "-d"][..],
@@ -75,11 +76,11 @@ fn an_engine_pulls_with_the_credentials_of_the_service() -> Result<()> {
             ensure!(registry.granted("job") == 1);
             Ok(())
         })?;
-        // 3. An update without the flag goes on with those of the service.
+        // 3. An update without the flag keeps the service's credentials.
         let two = image("two");
         docker(&["service", "update", "-d", "--image", &two, "web"])?;
         runs(&manager, &two)?;
-        // 4. The password changes, and with it what the service holds.
+        // 4. The password changes, and an update gives the service the new one.
         registry.set_password("second");
         let three = image("three");
         let update = ["service", "update", "-d", "--with-registry-auth", "--image"];
@@ -89,7 +90,8 @@ fn an_engine_pulls_with_the_credentials_of_the_service() -> Result<()> {
         ensure!(said.code == 2 && said.err().contains(&none), "{said:?}");
         manager.cli.with_config(second.as_ref()).ok(&update)?;
         runs(&manager, &three)?;
-        // 5. What rolls back has those of the version before, which nobody grants any more.
+        // 5. A rollback restores the previous version's credentials, which the registry now
+        //    rejects.
         let refused = registry.refused();
         engine.docker.ok(&["image", "rm", "-f", &two])?;
         docker(&["service", "rollback", "-d", "web"])?;
@@ -115,7 +117,7 @@ fn task_says(manager: &Waxseal, service: &str, state: &str) -> Result<()> {
     })
 }
 
-/// The image of a service, with its digest.
+/// Returns a service's image, including its digest.
 fn image_of(manager: &Waxseal, service: &str) -> Result<String> {
     let format = "{{.Spec.TaskTemplate.ContainerSpec.Image}}";
     let image = manager
@@ -124,7 +126,7 @@ fn image_of(manager: &Waxseal, service: &str) -> Result<String> {
     Ok(image.trim().to_owned())
 }
 
-/// Waits until a task of this image runs.
+/// Waits until a task with this image is running.
 fn runs(manager: &Waxseal, image: &str) -> Result<()> {
     eventually(format!("{image} runs"), SOON, || {
         let format = "{{.Image}} {{.CurrentState}} {{.Error}}";

@@ -1,4 +1,4 @@
-//! An unmodified Docker Engine as a worker of ours.
+//! Tests a stock Docker Engine as a worker of a Waxseal manager.
 
 use std::{collections::BTreeSet, fs, time::Duration};
 
@@ -7,18 +7,18 @@ use waxseal_tests::{Dockerd, Scene, Waxseal, eventually, holds_for, scenario};
 
 use crate::{services::container_spec::carried_to_the_container, texts};
 
-/// Until tasks have moved.
+/// Timeout for tasks to change state.
 const SOON: Duration = Duration::from_secs(40);
-/// What the containers do: they end at SIGTERM.
+/// The containers' script, which exits on SIGTERM.
 const SHOW: &str =
     "trap 'exit 0' TERM; cat /run/secrets/db_pass; echo complaint >&2; sleep 1000 & wait";
 const SECRET: &[u8] = b"s3cret for an engine\n";
 
-/// A manager of ours with an engine that has joined it.
+/// A Waxseal manager and an engine that has joined it.
 pub(crate) struct Pair {
     pub(crate) manager: Waxseal,
     pub(crate) engine: Dockerd,
-    /// The engine's node id.
+    /// The engine's node ID.
     pub(crate) id: String,
 }
 
@@ -27,7 +27,7 @@ impl Pair {
         Pair::offering(scene, init, &[])
     }
 
-    /// The same with generic resources of the engine.
+    /// Like `new`, with an engine that offers generic resources.
     fn offering(scene: &Scene, init: &[&str], resources: &[&str]) -> Result<Pair> {
         let manager = scene.waxseal("manager")?;
         manager.init(init)?;
@@ -43,7 +43,7 @@ impl Pair {
         Ok(pair)
     }
 
-    /// Waits for the engine's status in `node ls`.
+    /// Waits until `node ls` shows this status for the engine.
     fn node_is(&self, status: &str) -> Result<()> {
         eventually(format!("the engine is {status}"), SOON, || {
             let rows =
@@ -56,7 +56,7 @@ impl Pair {
         })
     }
 
-    /// A service of the imported image that shows a secret.
+    /// Creates a service that runs the imported image and prints a secret.
     fn service(&self, replicas: &str) -> Result<()> {
         self.manager
             .docker
@@ -83,7 +83,7 @@ impl Pair {
         Ok(())
     }
 
-    /// Waits for the number of running tasks, as `service ls` has it.
+    /// Waits until `service ls` shows this number of running tasks.
     fn replicas(&self, count: &str) -> Result<()> {
         eventually(format!("web has {count}"), SOON, || {
             let list = [
@@ -121,7 +121,7 @@ impl Pair {
         })
     }
 
-    /// The serial number of the engine's certificate, as openssl reads it.
+    /// Returns the serial number of the engine's certificate, as openssl reads it.
     fn serial(&self) -> Result<String> {
         let path = self
             .engine
@@ -160,7 +160,7 @@ fn a_wrong_token_is_refused_with_its_reason() -> Result<()> {
         ensure!(said.contains(texts::WRONG_DIGEST), "{said}");
         let said = refused("SWMTKN-1-short-short")?;
         ensure!(said.contains("invalid join token"), "{said}");
-        // One manager, and never a stock engine: said before anything is recorded.
+        // A stock engine can't join as a manager, and is rejected before anything is recorded.
         let said = refused(
             &manager
                 .docker
@@ -179,7 +179,7 @@ fn a_wrong_token_is_refused_with_its_reason() -> Result<()> {
             manager.docker.ok(&["node", "ls", "-q"])?.lines().count() == 1,
             "a record was made"
         );
-        // A token that was rotated away is as good as a wrong one; the new one joins.
+        // A rotated token is rejected like any wrong token, and the new token works.
         manager
             .docker
             .ok(&["swarm", "join-token", "--rotate", "worker"])?;
@@ -192,7 +192,7 @@ fn a_wrong_token_is_refused_with_its_reason() -> Result<()> {
     })
 }
 
-/// The same text with its last letter changed.
+/// Returns `text` with its last character changed.
 fn other(text: &str) -> String {
     let (head, last) = text.split_at(text.len() - 1);
     format!("{head}{}", if last == "0" { "1" } else { "0" })
@@ -235,7 +235,7 @@ fn joined(pair: &Pair) -> Result<()> {
     ensure!(info.contains(&pair.manager.remote()), "{info}");
     pair.engine.docker.refused(&["node", "ls"], texts::WORKER)?;
     let run = ["run", "--rm", "--network", "front", "bb:1", "true"];
-    // With the code of the client's for what the engine refuses.
+    // The CLI exits with 125 when the engine rejects the request.
     let refused = pair.engine.docker.run(&run)?;
     ensure!(
         refused.code == 125 && refused.err().contains("desc = network front not found"),
@@ -256,7 +256,7 @@ fn joined(pair: &Pair) -> Result<()> {
         .docker
         .ok(&["node", "ls", "--format", "{{.ID}} {{.TLSStatus}}"])?;
     ensure!(tls.contains(&format!("{} Ready", pair.id)), "{tls}");
-    // Promotion of a stock engine is refused before anything is recorded.
+    // Promoting a stock engine is rejected before anything is recorded.
     let said = pair.manager.docker.fails(&["node", "promote", &pair.id])?;
     ensure!(said.starts_with("Error response from daemon: "), "{said}");
     let role =
@@ -267,7 +267,8 @@ fn joined(pair: &Pair) -> Result<()> {
     Ok(())
 }
 
-/// What tasks of a service reserve is counted, given to them by name, and known to the container.
+/// Checks that reserved resources are counted, assigned to tasks by name, and visible in the
+/// container.
 fn generic_resources(pair: &Pair) -> Result<()> {
     let docker = &pair.manager.docker;
     let offered = [
@@ -317,7 +318,7 @@ fn generic_resources(pair: &Pair) -> Result<()> {
     pair.clear(&["one", "two"])
 }
 
-/// Waits for the container of a service, which must have these variables and no other of the kind.
+/// Waits for a service's container, and checks that it has exactly these resource variables.
 fn given(pair: &Pair, service: &str, expected: &[&str]) -> Result<()> {
     let label = format!("label=com.docker.swarm.service.name={service}");
     let container = eventually(format!("{service} runs"), SOON, || {
@@ -415,7 +416,7 @@ fn drain(pair: &Pair) -> Result<()> {
         ensure!(left.is_empty(), "{left:?}");
         Ok(())
     })?;
-    // No other node can run the image: the reason is told.
+    // No other node can run the image, and the task shows the reason.
     eventually("the reason is told", SOON, || {
         let rows = docker.ok(&[
             "service",
@@ -438,7 +439,8 @@ fn drain(pair: &Pair) -> Result<()> {
     pair.replicas("2/2")
 }
 
-/// A new certificate on demand, no container lost, and the session comes back.
+/// Checks that a requested renewal issues a new certificate, keeps all containers, and restores the
+/// session.
 fn renewal(pair: &Pair) -> Result<()> {
     let (before, containers) = (pair.serial()?, pair.containers()?);
     pair.manager.cli.ok(&["node", "renew", &pair.id])?;
@@ -469,7 +471,7 @@ fn leaves(pair: &Pair) -> Result<()> {
     pair.node_is("Down")?;
     docker.ok(&["node", "rm", &pair.id])?;
     ensure!(!docker.ok(&["node", "ls", "-q"])?.contains(&pair.id));
-    // It may come again, as another node.
+    // The engine can join again as a new node.
     pair.engine
         .join(&pair.manager.worker_token()?, &pair.manager.remote())?;
     let again = pair.engine.node_id()?;
@@ -497,7 +499,7 @@ fn containers_outlive_restarts_of_the_manager() -> Result<()> {
         pair.replicas("2/2")?;
         let key = pair.manager.unlock_key()?;
         let containers = pair.containers()?;
-        // 1. Killed, and locked for longer than a heartbeat's expiry.
+        // 1. The manager is killed, and stays locked for longer than the heartbeat timeout.
         pair.manager.kill()?;
         pair.manager.up()?;
         pair.manager.reaches("locked")?;
@@ -509,7 +511,7 @@ fn containers_outlive_restarts_of_the_manager() -> Result<()> {
                 Ok(())
             },
         )?;
-        // 2. Unlocked: the same containers, seen again.
+        // 2. After the unlock, the manager sees the same containers again.
         pair.manager.unlock(&key)?;
         pair.node_is("Ready")?;
         pair.replicas("2/2")?;
@@ -517,7 +519,7 @@ fn containers_outlive_restarts_of_the_manager() -> Result<()> {
             ensure!(pair.containers()? == containers, "{:?}", pair.containers()?);
             Ok(())
         })?;
-        // 3. The engine's own restart loses them; new ones come, with the secret.
+        // 3. Restarting the engine loses the containers, and their replacements get the secret.
         pair.engine.stop()?;
         pair.engine.up()?;
         pair.node_is("Ready")?;
@@ -538,7 +540,7 @@ fn containers_outlive_restarts_of_the_manager() -> Result<()> {
     })
 }
 
-/// Neither side has the secret in a file of its swarm state.
+/// Checks that the secret isn't in any swarm state file on either side.
 fn secret_on_no_disk(pair: &Pair) -> Result<()> {
     for dir in [
         pair.manager.data_root().to_owned(),

@@ -1,4 +1,4 @@
-//! Clocks of managers that are wrong.
+//! Tests managers with wrong clocks.
 
 use std::{fs, process::Command, thread::sleep, time::Duration};
 
@@ -13,18 +13,20 @@ use waxseal_tests::{
 
 use super::{FAILOVER, SOON};
 
-/// The cluster is made in the past, so that a clock that goes back lies within its certificates.
+/// The cluster is created this far in the past, so that its certificates stay valid for a clock
+/// that is set back.
 const YOUTH: time::Duration = time::Duration::days(-10);
-/// Off by so much, either way; within certificates and beyond them.
+/// Clock skews to apply in both directions, one within the certificates' validity and one beyond
+/// it.
 const HOURS: time::Duration = time::Duration::hours(2);
 const DAYS: time::Duration = time::Duration::days(100);
-/// A clock is wrong for so long.
+/// How long a clock stays wrong.
 const WRONG: Duration = Duration::from_secs(2);
-/// From the correction until the manager is one of them again (issue 3).
+/// Time limit for a manager to be back in the group after its clock is corrected (issue 3).
 const BACK: Duration = Duration::from_secs(10);
-/// What is recorded may be so old, or the test so slow.
+/// Tolerance for recorded times, which allows for a slow test.
 const MINUTES: time::Duration = time::Duration::minutes(2);
-/// Certificates begin that much before they are signed.
+/// How far certificates are backdated.
 const BACKDATE: time::Duration = time::Duration::HOUR;
 
 fn with_clock(scene: &Scene, name: &str) -> Result<(Waxseal, DaemonClock)> {
@@ -33,7 +35,7 @@ fn with_clock(scene: &Scene, name: &str) -> Result<(Waxseal, DaemonClock)> {
     Ok((Waxseal::start(scene, name, &options)?, clock))
 }
 
-/// What is on record is of the cluster's youth or of this test.
+/// Checks that recorded times date from either the cluster's creation or this test.
 struct Times {
     begin: OffsetDateTime,
 }
@@ -49,7 +51,7 @@ impl Times {
         Ok(())
     }
 
-    /// All objects that a manager shows.
+    /// Checks the times of all objects that a manager lists.
     fn of_objects(&self, node: &Waxseal) -> Result<()> {
         for kind in ["secrets", "nodes", "services", "tasks"] {
             let list = node.engine.get(&format!("/{kind}"))?;
@@ -69,13 +71,13 @@ impl Times {
         Ok(())
     }
 
-    /// The certificate that a node has.
+    /// Checks the time of a node's certificate.
     fn of_certificate(&self, node: &Waxseal) -> Result<()> {
         self.check(begins(node)? + BACKDATE, "a certificate")
     }
 }
 
-/// When a node's certificate begins to be valid.
+/// Returns the time at which a node's certificate becomes valid.
 fn begins(node: &Waxseal) -> Result<OffsetDateTime> {
     let file = node.data_root().join("swarm/certificates/swarm-node.crt");
     let mut command = Command::new(require("openssl", "openssl")?);
@@ -92,14 +94,15 @@ fn begins(node: &Waxseal) -> Result<OffsetDateTime> {
     Ok(OffsetDateTime::parse(&date.replace(' ', "T"), &Rfc3339)?)
 }
 
-/// A node's certificate as it is on disk.
+/// Returns a node's certificate as it is stored on disk.
 fn certificate(node: &Waxseal) -> Result<Vec<u8>> {
     Ok(fs::read(
         node.data_root().join("swarm/certificates/swarm-node.crt"),
     )?)
 }
 
-/// Whether a manager answers for the cluster, is known by `asked` to be there, and has its session.
+/// Checks that a manager serves cluster requests, is reachable according to `asked`, and has a
+/// session.
 fn is_back(node: &Waxseal, asked: &Waxseal) -> Result<()> {
     let hasty = node.engine.clone().with_limit(BACK);
     hasty.get("/secrets")?;
@@ -161,7 +164,8 @@ fn one_wrong_clock_of_three_is_outvoted() -> Result<()> {
             let (one, other) = ((wrong + 1) % 3, (wrong + 2) % 3);
             let what = format!("{offset}, the leader's: {leads}");
             clocks[wrong].set(*offset)?;
-            // 1. Both others acknowledge, and what is signed is signed by a right clock.
+            // 1. The other two acknowledge writes, and certificates are signed with a correct
+            //    clock.
             for asked in [one, other] {
                 let name = format!("c{round}-{asked}");
                 let took = next_write(&group.nodes[asked].engine, &name, FAILOVER)
@@ -184,20 +188,21 @@ fn one_wrong_clock_of_three_is_outvoted() -> Result<()> {
                 Ok(())
             })
             .with_context(|| what.clone())?;
-            // 2. Set right, it is one of them again.
+            // 2. Once its clock is corrected, the manager is back in the group.
             clocks[wrong].set_right()?;
             eventually("it is back", BACK, || {
                 is_back(&group.nodes[wrong], &group.nodes[one])
             })
             .with_context(|| what.clone())?;
             group.settled()?;
-            // 3. Nothing on record has its time.
+            // 3. Nothing was recorded with the wrong time.
             times.of_objects(&group.nodes[one]).context(what.clone())?;
             for node in group.nodes.iter().chain([&worker]) {
                 times.of_certificate(node).context(what.clone())?;
             }
         }
-        // 4. One that starts with a wrong clock is in error until it is set.
+        // 4. A manager that starts with a wrong clock is in the error state until the clock is
+        //    corrected.
         let wrong = group.followers()?[0];
         let other = (wrong + 1) % 3;
         group.nodes[wrong].kill()?;
@@ -232,11 +237,11 @@ fn alone_or_two_a_manager_in_the_past_signs_nothing_and_says_so() -> Result<()> 
         for clock in clocks.iter().chain([&worker_clock]) {
             clock.set_right()?;
         }
-        // Who led hands over: its clock jumped.
+        // The leader hands over leadership, because its clock jumped.
         sleep(WRONG);
         group.settled()?;
-        // 1. One of two. One that jumps while it leads would hand over; this one takes over
-        //    as it is.
+        // 1. One of two managers has a wrong clock. A leader whose clock jumps would hand over, so
+        //    this manager becomes the leader with its clock already wrong.
         let leader = group.leader(0)?;
         let other = 1 - leader;
         next_write(&group.nodes[leader].engine, "now", SOON)?;
@@ -248,7 +253,7 @@ fn alone_or_two_a_manager_in_the_past_signs_nothing_and_says_so() -> Result<()> 
             Ok(())
         })?;
         signs_nothing(scene, &group.nodes[other], &clocks[other], "two")?;
-        // 2. Alone, also when it starts so.
+        // 2. The same applies to a lone manager, even if it starts with the wrong clock.
         group.settled()?;
         let mut alone = group.nodes.remove(other);
         group.nodes[0].docker.ok(&["swarm", "leave", "--force"])?;
@@ -264,7 +269,7 @@ fn alone_or_two_a_manager_in_the_past_signs_nothing_and_says_so() -> Result<()> 
         alone.up()?;
         alone.reaches("active")?;
         signs_nothing(scene, &alone, clock, "alone")?;
-        // 3. Who has a certificate and is to renew it is told as well.
+        // 3. A node that needs to renew its certificate also gets the reason.
         clock.set(-HOURS)?;
         let former = certificate(&worker)?;
         let id = node_id(&worker.engine)?;
@@ -287,10 +292,11 @@ fn is_told(text: &str) -> bool {
         && behind.iter().any(|words| text.contains(words))
 }
 
-/// Its clock goes back, it signs nothing, its clock is set right, it signs.
+/// Checks that a manager stops signing when its clock is set back, and resumes when it is
+/// corrected.
 fn signs_nothing(scene: &Scene, manager: &Waxseal, clock: &DaemonClock, name: &str) -> Result<()> {
     clock.set(-HOURS)?;
-    // 1. Writes go on; the operator sees what is wrong.
+    // 1. Writes still succeed, and the operator can see the problem.
     let body = json!({"Name": format!("past-{name}"), "Data": "eA=="});
     let answer = manager
         .engine
@@ -303,14 +309,14 @@ fn signs_nothing(scene: &Scene, manager: &Waxseal, clock: &DaemonClock, name: &s
         ensure!(is_told(&info.err()), "{}", info.err());
         Ok(())
     })?;
-    // 2. Who asks for a certificate is told why there is none; a clock as wrong as this one
-    //    shows no difference to it.
+    // 2. A joining node is told why it can't get a certificate. Its clock is equally wrong, so it
+    //    sees no skew.
     let (joiner, joiners_clock) = with_clock(scene, &format!("joins-{name}"))?;
     joiners_clock.set(-HOURS)?;
     let token = manager.worker_token()?;
     let said = crate::certificates::join::refused(&joiner, &token, &manager.remote())?;
     ensure!(is_told(&said), "{said}");
-    // 3. Set right, it signs.
+    // 3. With its clock corrected, the manager signs again.
     clock.set_right()?;
     joiners_clock.set_right()?;
     eventually("it signs", BACK, || {

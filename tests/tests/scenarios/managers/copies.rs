@@ -1,4 +1,4 @@
-//! A manager whose disk runs on a second host as well.
+//! Tests a manager whose disk is also running on a second host.
 
 use std::process::Command;
 
@@ -9,14 +9,14 @@ use waxseal_tests::{
 
 use super::{FAILOVER, SOON, host};
 
-/// A host that left is judged down before its copy has its place.
+/// Timeout for a copy to take over, which requires the original host to be marked as down first.
 const TAKE_OVER: std::time::Duration = std::time::Duration::from_secs(60);
 
 fn status(node: &Waxseal) -> Result<String> {
     node.cli.ok(&["status"])
 }
 
-/// Where one manager reaches another.
+/// Returns the address at which one manager reaches another.
 fn address(asked: &Waxseal, id: &str) -> Result<String> {
     let shown = asked.engine.get(&format!("/nodes/{id}"))?["ManagerStatus"]["Addr"].clone();
     Ok(shown.as_str().unwrap_or_default().to_owned())
@@ -34,7 +34,7 @@ fn a_copied_manager_takes_the_first_ones_place_only_when_that_has_left() -> Resu
         let mut group = Managers::with(scene, (0..3).map(options).collect(), &[])?;
         let first = group.followers()?[0];
         let id = node_id(&group.nodes[first].engine)?;
-        // 1. A copy of its disk starts on another host, beside it.
+        // 1. A copy of a manager's disk starts on another host while the original is running.
         group.nodes[first].stop()?;
         let mut copy = Waxseal::prepare(scene, "copy", &options(3))?;
         let mut cp = Command::new("cp");
@@ -66,12 +66,12 @@ fn a_copied_manager_takes_the_first_ones_place_only_when_that_has_left() -> Resu
             );
             Ok(())
         })?;
-        // 2. It leaves, and nothing changes for the first one.
+        // 2. The copy leaves, and nothing changes for the original.
         copy.docker.ok(&["swarm", "leave", "--force"])?;
         group.settled()?;
         let leader = group.leader(0)?;
         ensure!(address(&group.nodes[leader], &id)? == group.nodes[first].remote());
-        // 3. It comes again, and the first one leaves: the swarm has three managers still.
+        // 3. The copy starts again and the original leaves. The swarm still has three managers.
         copy.stop()?;
         std::fs::remove_dir_all(copy.data_root())?;
         let copying = run(

@@ -1,4 +1,4 @@
-//! Disks of managers that are copied, set back, or left by a manager that is none any more.
+//! Tests manager disks that are copied, restored to an older state, or left behind by a demotion.
 
 use std::{
     fs,
@@ -23,19 +23,20 @@ use super::{
 };
 use crate::texts;
 
-/// For so long it is watched that nobody leads.
+/// How long to verify that there is no leader.
 const WATCH: Duration = Duration::from_secs(4);
-/// What a restored disk lacks: so much that its manager, on a slow disk, does not get it in no time.
+/// The data that a restored disk is missing. It is large enough that catching up on a slow disk
+/// takes a while.
 const LARGE: usize = 20;
 const LARGE_BYTES: usize = 480 * 1024;
 const SLOW: Duration = Duration::from_millis(500);
-/// By then it has asked the leader what it had.
+/// Time for the restored manager to ask the leader which entries it used to have.
 const ASKED: Duration = Duration::from_secs(1);
-/// An answer that says that there is a leader comes at once.
+/// Time limit for a request. If there were a leader, the response would be immediate.
 const AT_ONCE: Duration = Duration::from_millis(700);
-/// Longer than the ids that a key file and other files both hold, shorter than a key.
+/// A search window that is longer than the IDs shared with other files, and shorter than a key.
 const WINDOW_BYTES: usize = 30;
-/// A part of an id that nothing else holds.
+/// Length of an ID fragment that is long enough not to occur by chance.
 const ID_PIECE_BYTES: usize = 6;
 
 fn copy(from: &Path, to: &Path) -> Result<()> {
@@ -44,7 +45,7 @@ fn copy(from: &Path, to: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Whoever has the disk and not the key learns nothing of it, and controls nothing.
+/// Checks that a disk without its key reveals no secrets and grants no control.
 fn gives_nothing(node: &Waxseal, markers: &Markers, key: &str) -> Result<()> {
     node.reaches("locked")?;
     for words in [
@@ -72,7 +73,7 @@ fn gives_nothing(node: &Waxseal, markers: &Markers, key: &str) -> Result<()> {
         ensure!(markers.in_file(&file)?.is_empty(), "{}", file.display());
         let bytes = fs::read(&file)?;
         for word in words {
-            // Sealed ones are named so.
+            // Skip sealed blocks, whose labels contain these words.
             let open = text_without_sealed(&bytes);
             ensure!(
                 find(&open, word).is_none(),
@@ -110,7 +111,7 @@ fn a_restored_disk_does_not_vote_before_it_has_caught_up() -> Result<()> {
         fill(&group.nodes[0], &markers)?;
         let leader = group.leader(0)?;
         let (restored, stale) = ((leader + 1) % 3, (leader + 2) % 3);
-        // 1. A copy of a manager's disk. Started elsewhere, it is locked.
+        // 1. A copy of a manager's disk is locked when it is started elsewhere.
         group.nodes[restored].kill()?;
         let copied = scene.dir().join("copied");
         let data_root = group.nodes[restored].data_root().to_owned();
@@ -126,7 +127,8 @@ fn a_restored_disk_does_not_vote_before_it_has_caught_up() -> Result<()> {
         group.nodes[restored].up()?;
         group.nodes[restored].unlock(&key)?;
         group.settled()?;
-        // 2. What is acknowledged now is on two disks, one of which is set back then.
+        // 2. New writes are acknowledged by two disks, and one of them is then restored from the
+        //    copy.
         group.nodes[stale].kill()?;
         next_write(&group.nodes[leader].engine, "kept", FAILOVER)?;
         let mut connection = group.nodes[leader].engine.connect()?;
@@ -141,12 +143,13 @@ fn a_restored_disk_does_not_vote_before_it_has_caught_up() -> Result<()> {
         copy(&copied, &data_root)?;
         group.nodes[restored].up()?;
         gives_nothing(&group.nodes[restored], &markers, &key)?;
-        // 3. It learns what it had, and takes long to get it again.
+        // 3. The restored manager learns which entries it lost, and is slow to fetch them again.
         let fault = Fault::on(&group.nodes[restored]);
         fault.delay("raft/log-", Op::Write, SLOW)?;
         group.nodes[restored].unlock(&key)?;
         sleep(ASKED);
-        // 4. It and the one that never had it are two of three, and elect nobody.
+        // 4. It forms a majority with the manager that never had them, but they don't elect a
+        //    leader.
         group.nodes[leader].kill()?;
         group.nodes[stale].up()?;
         group.nodes[stale].unlock(&key)?;
@@ -160,7 +163,7 @@ fn a_restored_disk_does_not_vote_before_it_has_caught_up() -> Result<()> {
         holds_for("nobody is elected", WATCH, none_leads)?;
         fault.clear()?;
         holds_for("nobody is elected", WATCH / 2, none_leads)?;
-        // 5. Who has all leads.
+        // 5. The manager that has all entries becomes the leader.
         group.nodes[leader].up()?;
         group.nodes[leader].unlock(&key)?;
         next_write(&group.nodes[leader].engine, "after", SOON)?;
@@ -169,14 +172,14 @@ fn a_restored_disk_does_not_vote_before_it_has_caught_up() -> Result<()> {
             let names = node.docker.ok(&["secret", "ls", "--format", "{{.Name}}"])?;
             ensure!(names.lines().any(|name| name == "kept-1"), "{names}");
         }
-        // 6. Then the restored one is as good as the others.
+        // 6. After that, the restored manager is a full member again.
         group.nodes[leader].kill()?;
         next_write(&group.nodes[restored].engine, "without", FAILOVER)?;
         clean(&group, &markers, "after all")
     })
 }
 
-/// What a manager's key file holds, to be looked for on its disk when it is a worker.
+/// The contents of a manager's key file, to search for on its disk after it becomes a worker.
 struct KeyMaterial {
     needles: Vec<Vec<u8>>,
 }
@@ -184,7 +187,7 @@ struct KeyMaterial {
 impl KeyMaterial {
     fn of(node: &Waxseal, unlock_key: Option<&str>) -> Result<KeyMaterial> {
         let text = key_file(node)?;
-        // Other files name them as well.
+        // Exclude the node and cluster IDs, which other files contain too.
         let swarm = node.engine.get("/info")?["Swarm"].clone();
         let ids = [&swarm["NodeID"], &swarm["Cluster"]["ID"]];
         let ids = ids.map(|id| id.as_str().unwrap_or_default().as_bytes().to_vec());
@@ -201,7 +204,7 @@ impl KeyMaterial {
                 is_tls_key = line.contains("BEGIN PRIVATE KEY");
             } else if line.starts_with("-----END") {
                 let bytes = STANDARD.decode(&block).context("no base64")?;
-                // The standard header of a key is in each key file.
+                // Skip the TLS key, whose standard header is in every key file.
                 if !is_tls_key {
                     let windows = bytes.windows(WINDOW_BYTES);
                     needles.extend(windows.filter(|part| !names_one(part)).map(<[u8]>::to_vec));
@@ -237,7 +240,7 @@ impl KeyMaterial {
     }
 }
 
-/// A role that the cluster shows, and the node's own word for it.
+/// Waits until both the cluster and the node itself report the expected role.
 fn becomes(asked: &Waxseal, node: &Waxseal, manager: bool) -> Result<()> {
     let id = node_id(&node.engine)?;
     eventually(format!("{id} is a manager: {manager}"), SOON, || {
@@ -273,7 +276,7 @@ fn a_demoted_managers_disk_holds_nothing_of_the_cluster() -> Result<()> {
                 key = Some(one.unlock_key()?);
             }
             let key_file = [node.data_root().join("swarm/certificates/swarm-node.key")];
-            // The file is written anew with each certificate, which a promotion brings.
+            // The file is rewritten with each new certificate, and a promotion issues one.
             let material = eventually("there is something to look for", SOON, || {
                 let material = KeyMaterial::of(node, key.as_deref())?;
                 ensure!(material.is_gone(&key_file).is_err(), "nothing");
@@ -288,7 +291,7 @@ fn a_demoted_managers_disk_holds_nothing_of_the_cluster() -> Result<()> {
                 ensure!(!raft.exists(), "{} is there", raft.display());
                 Ok(())
             })?;
-            // The key file and node.pb are written again right after, under temporary names.
+            // The key file and node.pb are rewritten right afterward, under temporary names.
             let left = eventually("its keys are gone", SOON, || {
                 let left = files(node.data_root().to_owned())?;
                 material.is_gone(&left)?;

@@ -1,4 +1,4 @@
-//! Slow and full disks of managers.
+//! Tests managers with slow and full disks.
 
 use std::{thread::sleep, time::Duration};
 
@@ -11,7 +11,7 @@ use waxseal_tests::{
 
 use super::{FAILOVER, SOON};
 
-/// A sync of a slow disk: shorter than what a follower waits, with a heartbeat before it.
+/// Duration of a slow sync. Even with a heartbeat interval added, it is below a follower's timeout.
 const STALL: Duration = Duration::from_secs(1);
 const CLIENTS: usize = 2;
 
@@ -28,7 +28,7 @@ fn slow_and_full_disks_lose_nothing() -> Result<()> {
         let all = group.engines(0..3);
         let load = Workload::start(&all, CLIENTS, &[])?;
         sleep(STALL);
-        // 1. Syncs of the leader take a second each: somebody acknowledges all the time.
+        // 1. Each of the leader's syncs takes a second, but writes are acknowledged throughout.
         let leader = group.leader(0)?;
         let fault = Fault::on(&group.nodes[leader]);
         fault.delay("raft/log-", Op::Sync, STALL)?;
@@ -38,7 +38,7 @@ fn slow_and_full_disks_lose_nothing() -> Result<()> {
         }
         fault.clear()?;
         group.settled()?;
-        // 2. A follower's disk is full: the others go on, and it is one of them again.
+        // 2. A follower's disk fills up. The others continue, and the follower recovers afterward.
         let follower = group.followers()?[0];
         let fault = Fault::on(&group.nodes[follower]);
         for op in [Op::Write, Op::Allocate, Op::Open] {
@@ -55,7 +55,7 @@ fn slow_and_full_disks_lose_nothing() -> Result<()> {
         sleep(2 * STALL);
         fault.clear()?;
         let mut group = group;
-        // One that stopped for it says so and is started again.
+        // If the full disk stopped the follower, it reports that and is restarted.
         let state = group.nodes[follower].engine.get("/info")?["Swarm"]["LocalNodeState"].clone();
         if state != "active" {
             println!("the follower was {state}");

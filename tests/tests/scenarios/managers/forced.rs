@@ -1,4 +1,4 @@
-//! Managers of before `--force-new-cluster` that come back.
+//! Tests managers that come back after `--force-new-cluster`.
 
 use std::{thread::sleep, time::Duration};
 
@@ -7,7 +7,7 @@ use waxseal_tests::{Managers, Waxseal, eventually, next_write, node_id, scenario
 
 use super::{FAILOVER, SOON, host, on_switch};
 
-/// Managers that may elect a leader have one by then.
+/// Time within which managers that can elect a leader have done so.
 const ELECTION: Duration = Duration::from_secs(6);
 const FORCE: [&str; 3] = ["swarm", "init", "--force-new-cluster"];
 
@@ -34,12 +34,12 @@ fn former_managers_begin_no_second_swarm() -> Result<()> {
         }
         let forced = &group.nodes[1];
         forced.docker.ok(&FORCE)?;
-        // 1. Nobody is told to start them as they are.
+        // 1. The status doesn't advise starting the old managers as they are.
         says(forced, "of another swarm since --force-new-cluster")?;
         let said = forced.cli.ok(&["status"])?;
         ensure!(!said.contains("  start "), "{said}");
-        // 2. Two of three come back: they are a quorum of the former swarm, and stop. So they do when
-        //    the new one does not know them any more.
+        // 2. Two of the three come back. They form a quorum of the old swarm, but they stop. The
+        //    same happens after the new swarm has removed them.
         for round in 0..2 {
             for index in former {
                 group.nodes[index].up()?;
@@ -80,13 +80,13 @@ fn two_swarms_say_so_and_neither_stops() -> Result<()> {
         })?;
         next_write(&group.nodes[0].engine, "majority", FAILOVER)?;
         next_write(&group.nodes[1].engine, "forced", FAILOVER)?;
-        // 1. They hear of each other.
+        // 1. The two swarms discover each other.
         switch.heal()?;
         for node in &group.nodes {
             says(node, "there are two swarms")?;
             says(node, "decide which of the two swarms to keep")?;
         }
-        // 2. What went on with a leader goes on after a restart of all its managers.
+        // 2. The swarm that continued with a leader still works after all of its managers restart.
         sleep(Duration::from_secs(2));
         for index in [0, 2] {
             group.nodes[index].kill()?;
@@ -96,7 +96,7 @@ fn two_swarms_say_so_and_neither_stops() -> Result<()> {
         }
         next_write(&group.nodes[2].engine, "restarted", SOON)?;
         says(&group.nodes[2], "there are two swarms")?;
-        // 3. As it says: the majority is kept.
+        // 3. Follow the advice and keep the majority.
         let id = node_id(&group.nodes[1].engine)?;
         group.nodes[1].docker.ok(&["swarm", "leave", "--force"])?;
         let kept = &group.nodes[0];

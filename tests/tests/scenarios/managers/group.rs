@@ -1,4 +1,4 @@
-//! Managers join, die and come back.
+//! Tests managers that join, are killed, and come back.
 
 use std::{
     sync::atomic::{AtomicBool, Ordering},
@@ -16,19 +16,19 @@ use waxseal_tests::{
 
 use super::{FAILOVER, SOON};
 
-/// Deaths of a manager under load.
+/// Number of times that a manager is killed under load.
 const KILLS: usize = 4;
 const LONG_KILLS: usize = 60;
-/// How often three of seven die.
+/// Number of times that three of seven managers are killed.
 const TRIPLES: usize = 1;
 const LONG_TRIPLES: usize = 12;
-/// Entries that a manager missed, and the time to get them.
+/// Number of entries that a manager misses, and the time limit for catching up.
 const ENTRIES: u64 = 400;
 const LONG_ENTRIES: u64 = 100_000;
 const CATCH_UP: Duration = Duration::from_secs(60);
-/// Clients at each manager.
+/// Number of clients per manager.
 const CLIENTS: usize = 2;
-/// Load before a manager dies, and until it is started again.
+/// How long the load runs before a manager is killed, and before it is restarted.
 const LOAD: Duration = Duration::from_millis(700);
 
 #[test]
@@ -37,7 +37,7 @@ fn three_managers_as_the_stock_cli_shows_them() -> Result<()> {
     scenario("group", |scene| {
         let group = Managers::start(scene, 3, &[])?;
         for node in &group.nodes {
-            // 1. The table, and one node.
+            // 1. Check the node list and a single node.
             let rows =
                 node.docker
                     .ok(&["node", "ls", "--format", "{{.Status}} {{.ManagerStatus}}"])?;
@@ -60,7 +60,7 @@ fn three_managers_as_the_stock_cli_shows_them() -> Result<()> {
                 "Leader is there only when it is true: {status}"
             );
             ensure!(own["Spec"]["Role"] == "manager", "{own}");
-            // 2. What the daemon says of itself.
+            // 2. Check what the daemon reports about itself.
             eventually("info names all managers", SOON, || {
                 let info = node.docker.ok(&["info"])?;
                 for line in ["Is Manager: true", "Managers: 3", "Nodes: 3"] {
@@ -81,7 +81,8 @@ fn three_managers_as_the_stock_cli_shows_them() -> Result<()> {
             let other = node.docker.ok(&["node", "inspect", "self", "--pretty"])?;
             ensure!(other.contains("Raft Status:\t\tReachable"), "{other}");
         }
-        // 3. All answer all: what one acknowledged, each of the others has at once.
+        // 3. Every manager serves every request, and immediately sees writes that another one
+        //    acknowledged.
         for (index, node) in group.nodes.iter().enumerate() {
             let name = format!("made-{index}");
             node.docker
@@ -122,7 +123,7 @@ fn an_address_that_nobody_reaches_is_refused_before_it_counts() -> Result<()> {
         first.init(&[])?;
         let node = scene.waxseal("node")?;
         let token = manager_token(&first)?;
-        // Nobody listens there.
+        // Nothing listens on this address.
         let nowhere = format!("{}:1", node.address);
         let said = node.docker.fails(&[
             "swarm",
@@ -145,7 +146,7 @@ fn an_address_that_nobody_reaches_is_refused_before_it_counts() -> Result<()> {
             .docker
             .ok(&["info", "--format", "{{.Swarm.Managers}}"])?;
         ensure!(managers == "1", "{managers}");
-        // The same node, reached.
+        // The same node can join with a reachable address.
         node.join(&token, &first.remote())?;
         let group = Managers {
             nodes: vec![first, node],
@@ -171,7 +172,7 @@ fn a_minority_dies_under_load_and_comes_back() -> Result<()> {
         let mut times = Vec::new();
         for round in 0..kills {
             sleep(LOAD);
-            // The leader and a follower in turn.
+            // Alternate between killing the leader and a follower.
             let leader = group.leader(round % 3)?;
             let dies = match round % 2 {
                 0 => leader,
@@ -251,7 +252,7 @@ fn without_a_quorum_nothing_is_answered_as_if_there_were() -> Result<()> {
             "{}",
             info["Swarm"]["Error"]
         );
-        // One of the two is enough.
+        // Restarting one of the two is enough.
         let back = (leader + 1) % 3;
         group.nodes[back].up()?;
         next_write(&group.nodes[leader].engine, "again", SOON)?;
@@ -275,7 +276,7 @@ fn five_managers_lose_two() -> Result<()> {
         let asked = (leader + 2) % 5;
         let time = next_write(&group.nodes[asked].engine, "three", FAILOVER)?;
         println!("next write after two of five died: {time:?}");
-        // They are seen to be away; a third may not go.
+        // Once both are marked as unreachable, a third manager can't be demoted.
         let engine = group.nodes[asked].engine.clone();
         eventually("two are away", SOON, || {
             let all = standings(&engine)?;
@@ -308,7 +309,7 @@ fn seven_managers_lose_any_three() -> Result<()> {
         let rounds = if long_run() { LONG_TRIPLES } else { TRIPLES };
         for round in 0..rounds {
             sleep(LOAD);
-            // With the leader, and without it.
+            // Alternate between including the leader and leaving it out.
             let first = group.leader(round % 7)? + round % 2;
             let step = 1 + round % 3;
             let dead: Vec<usize> = (0..3).map(|number| (first + number * step) % 7).collect();
@@ -330,7 +331,7 @@ fn seven_managers_lose_any_three() -> Result<()> {
     })
 }
 
-/// One that was away catches up while the others go on.
+/// A manager that was offline catches up while the others keep working.
 #[test]
 #[ignore = "slow; run tests/run"]
 fn a_manager_that_missed_many_entries_catches_up() -> Result<()> {
@@ -339,7 +340,8 @@ fn a_manager_that_missed_many_entries_catches_up() -> Result<()> {
         let away = group.followers()?[0];
         group.nodes[away].kill()?;
         let engine = group.nodes[group.leader((away + 1) % 3)?].engine.clone();
-        // Each waits for the one before, so that none shares an entry; what is made goes again.
+        // Send the writes sequentially so that each gets its own entry, and remove each secret
+        // again.
         let mut connection = engine.connect()?;
         let entries = if long_run() { LONG_ENTRIES } else { ENTRIES };
         let begin = Instant::now();
@@ -366,7 +368,7 @@ fn a_manager_that_missed_many_entries_catches_up() -> Result<()> {
         let count = secrets.as_array().map_or(0, Vec::len);
         ensure!(count == 2, "{count} secrets");
         group.settled()?;
-        // It is as good as the others: it carries on when one of them goes.
+        // The manager is a full member again, and keeps working when another one is killed.
         let other = (0..3).find(|index| *index != away).context("no other")?;
         group.nodes[other].kill()?;
         next_write(&all[away], "after", FAILOVER)?;
@@ -375,7 +377,7 @@ fn a_manager_that_missed_many_entries_catches_up() -> Result<()> {
     })
 }
 
-/// Whoever talks to a manager that stays gets its answers, if late.
+/// Clients of the managers that stay up get their responses, even if they are delayed.
 #[test]
 fn managers_are_restarted_one_by_one_and_no_call_fails() -> Result<()> {
     local_scenario("rolling", |scene| {
@@ -429,7 +431,7 @@ fn managers_are_restarted_one_by_one_and_no_call_fails() -> Result<()> {
     })
 }
 
-/// A write and a read of it.
+/// Writes a secret and reads it back.
 fn one_call(engine: &Engine, name: &str) -> Result<()> {
     let body = json!({"Name": name, "Data": "eA=="});
     let made = engine

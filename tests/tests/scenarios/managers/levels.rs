@@ -1,4 +1,4 @@
-//! Managers of two feature levels.
+//! Tests managers at two different feature levels.
 
 use anyhow::{Result, ensure};
 use waxseal_cluster::{FEATURE_LEVEL, feature_level_plugin};
@@ -9,7 +9,7 @@ use waxseal_tests::{
 
 use super::{FAILOVER, SOON};
 
-/// A binary from the future.
+/// The feature level of a future binary.
 const NEXT: u32 = FEATURE_LEVEL + 1;
 
 fn with_level(level: u32) -> DaemonOptions {
@@ -26,7 +26,7 @@ fn replaced(node: &mut Waxseal, level: u32) -> Result<()> {
     node.restart()
 }
 
-/// Waits until a node is known to have a level.
+/// Waits until a node's description shows this feature level.
 fn describes(asked: &Waxseal, node: &Waxseal, level: u32) -> Result<()> {
     let path = format!("/nodes/{}", node_id(&node.engine)?);
     eventually("its level is known", SOON, || {
@@ -45,7 +45,8 @@ fn managers_of_two_levels_serve_until_all_have_the_newer() -> Result<()> {
         let mut group = Managers::with(scene, options, &[])?;
         let all = group.engines(0..3);
         let load = Workload::start(&all, 1, &[])?;
-        // 1. They serve together, whoever leads, and nothing is newer than the older reads.
+        // 1. They work together under either leader, and nothing is written that the older one
+        //    can't read.
         for index in [1, 0] {
             describes(&group.nodes[0], &group.nodes[index], levels[index])?;
             group.nodes[index].restart()?;
@@ -55,7 +56,7 @@ fn managers_of_two_levels_serve_until_all_have_the_newer() -> Result<()> {
         replaced(&mut group.nodes[1], FEATURE_LEVEL)?;
         group.settled()?;
         next_write(&all[1], "back", FAILOVER)?;
-        // 2. One after the other gets the newer one; the level rises with the last.
+        // 2. Upgrade the managers one at a time. The level rises with the last one.
         let cluster =
             || -> Result<String> { Ok(all[0].get("/swarm")?["Version"]["Index"].to_string()) };
         let before = cluster()?;
@@ -71,7 +72,7 @@ fn managers_of_two_levels_serve_until_all_have_the_newer() -> Result<()> {
             ensure!(cluster()? != before, "the cluster is as it was");
             Ok(())
         })?;
-        // 3. From then on the older one stops and says why, and does no harm.
+        // 3. From then on, the older binary stops with an explanation and does no harm.
         let old = group.followers()?[0];
         replaced(&mut group.nodes[old], FEATURE_LEVEL)?;
         group.nodes[old].reaches("error")?;
@@ -99,7 +100,7 @@ fn managers_of_two_levels_serve_until_all_have_the_newer() -> Result<()> {
         ])?;
         let needed = format!("feature level {FEATURE_LEVEL}, the swarm needs {NEXT}");
         ensure!(said.contains(&needed), "{said}");
-        // 4. Its disk is as it was.
+        // 4. Its disk is unchanged.
         replaced(&mut group.nodes[old], NEXT)?;
         eventually("it follows again", SOON, || all[old].get("/secrets"))?;
         load.finish(&all, scene.dir())?;

@@ -1,4 +1,4 @@
-//! Autolock across managers.
+//! Tests autolock with several managers.
 
 use std::{fs, path::PathBuf};
 
@@ -11,10 +11,10 @@ use super::{FAILOVER, SOON};
 
 const SECRETS: u64 = 50;
 
-/// No secret stands on the disk of any of them.
+/// Checks that no manager has a plaintext secret on its disk.
 pub(super) fn clean(group: &Managers, markers: &Markers, when: &str) -> Result<()> {
     for node in &group.nodes {
-        // What is renamed while it is looked for is looked for again.
+        // Retry if a file is renamed during the search.
         let found = eventually("every file is read", SOON, || {
             let mut found = Vec::new();
             for file in files(node.data_root().to_owned())? {
@@ -48,7 +48,8 @@ pub(super) fn key_file(node: &Waxseal) -> Result<String> {
     fs::read_to_string(&path).with_context(|| path.display().to_string())
 }
 
-/// Whether the private key is sealed in each one's key file.
+/// Waits until the private key in every manager's key file is encrypted, or isn't if `sealed` is
+/// false.
 pub(super) fn sealed(group: &Managers, sealed: bool) -> Result<()> {
     for node in &group.nodes {
         eventually(format!("sealed: {sealed}"), SOON, || {
@@ -91,7 +92,7 @@ fn all_lock_and_are_unlocked_one_by_one() -> Result<()> {
             node.up()?;
             node.reaches("locked")?;
         }
-        // The first answers without a quorum, the second brings it.
+        // The first unlock succeeds without a quorum, and the second restores the quorum.
         group.nodes[2].unlock(&key)?;
         group.nodes[2].reaches("active")?;
         group.nodes[0].unlock(&key)?;
@@ -114,7 +115,7 @@ fn autolock_goes_on_rotates_and_goes_off_on_all() -> Result<()> {
         fill(&group.nodes[0], &markers)?;
         clean(&group, &markers, "autolock off")?;
         sealed(&group, false)?;
-        // 1. On, asked of a follower.
+        // 1. Turn autolock on through a follower.
         let follower = group.followers()?[0];
         group.nodes[follower]
             .cli
@@ -122,7 +123,7 @@ fn autolock_goes_on_rotates_and_goes_off_on_all() -> Result<()> {
         let first = group.nodes[0].unlock_key()?;
         sealed(&group, true)?;
         clean(&group, &markers, "autolock turned on")?;
-        // 2. Rotated while one is down: it needs the old key, then catches up.
+        // 2. Rotate the key while one manager is down. It needs the old key, and then catches up.
         let down = group.followers()?[0];
         let up = (down + 1) % 3;
         group.nodes[down].kill()?;
@@ -139,7 +140,7 @@ fn autolock_goes_on_rotates_and_goes_off_on_all() -> Result<()> {
             .fails_with_input(unlock, format!("{second}\n").as_bytes())?;
         group.nodes[down].unlock(&first)?;
         group.settled()?;
-        // It has taken the new key over soon, and the old one opens nothing any more.
+        // The manager soon switches to the new key, and the old key stops working.
         let node = &mut group.nodes[down];
         eventually("the new key opens it", SOON, || {
             node.restart()?;
@@ -158,7 +159,7 @@ fn autolock_goes_on_rotates_and_goes_off_on_all() -> Result<()> {
         node.unlock(&second)?;
         group.settled()?;
         clean(&group, &markers, "rotated")?;
-        // 3. Off: a restart needs nobody.
+        // 3. With autolock off, a restart is unattended.
         group.nodes[down]
             .cli
             .ok(&["swarm", "update", "--autolock=false"])?;

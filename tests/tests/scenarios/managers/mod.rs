@@ -1,4 +1,4 @@
-//! Several managers.
+//! Tests clusters with several managers.
 
 mod clocks;
 mod copies;
@@ -21,13 +21,13 @@ use std::time::Duration;
 use anyhow::Result;
 use waxseal_tests::{DaemonOptions, Managers, Scene, Switch};
 
-/// What happens by itself has happened by then, on a busy machine too.
+/// Timeout for anything that happens automatically, even on a busy machine.
 const SOON: Duration = Duration::from_secs(30);
-/// From the death of the leader to the next acknowledged write, on a machine that does many other
-/// things; the bench has the real figure.
+/// Timeout from killing the leader to the next acknowledged write, on a busy machine. The benchmark
+/// measures the real failover time.
 const FAILOVER: Duration = Duration::from_secs(15);
 
-/// Managers on hosts of their own.
+/// Starts managers, each on its own host.
 fn on_switch(scene: &Scene, count: u8) -> Result<(Switch, Managers)> {
     let switch = Switch::new(scene, count)?;
     let options = (0..count)

@@ -1,11 +1,11 @@
-//! Managers that come back at other addresses.
+//! Tests managers that come back at different addresses.
 
 use anyhow::{Result, ensure};
 use waxseal_tests::{Managers, Switch, Workload, eventually, next_write, node_id, scenario};
 
 use super::{FAILOVER, SOON, host, on_switch};
 
-/// Stops some managers, gives their hosts other addresses, and starts them again.
+/// Stops some managers, gives their hosts new addresses, and starts them again.
 fn move_some(switch: &mut Switch, group: &mut Managers, who: &[(usize, u8)]) -> Result<()> {
     for (index, _) in who {
         group.nodes[*index].kill()?;
@@ -19,7 +19,7 @@ fn move_some(switch: &mut Switch, group: &mut Managers, who: &[(usize, u8)]) -> 
     Ok(())
 }
 
-/// All say of all where they are.
+/// Waits until every manager reports the current address of every other manager.
 fn all_know(group: &Managers) -> Result<()> {
     group.settled()?;
     for node in &group.nodes {
@@ -46,18 +46,19 @@ fn one_a_minority_and_all_managers_move() -> Result<()> {
         let (mut switch, mut group) = on_switch(scene, 5)?;
         let all = group.engines(0..5);
         let load = Workload::start(&all, 1, &[])?;
-        // 1. One, which leads.
+        // 1. Move the leader.
         let leader = group.leader(0)?;
         move_some(&mut switch, &mut group, &[(leader, 101)])?;
         next_write(&group.nodes[(leader + 1) % 5].engine, "one", FAILOVER)?;
         all_know(&group)?;
-        // 2. Two, one of which gets the address of the other.
+        // 2. Move two managers, one of them to the other's old address.
         let (one, other) = ((leader + 1) % 5, (leader + 2) % 5);
         let former = group.nodes[one].address.octets()[3];
         move_some(&mut switch, &mut group, &[(one, 102), (other, former)])?;
         next_write(&group.nodes[leader].engine, "two", FAILOVER)?;
         all_know(&group)?;
-        // 3. All. Nobody is where anybody looks; one address for each is enough.
+        // 3. Move all managers. None can find the others, but giving each one peer address is
+        //    enough.
         let everybody: Vec<_> = (0..5).map(|index| (index, host(index) + 201)).collect();
         move_some(&mut switch, &mut group, &everybody)?;
         let said = group.nodes[0].docker.fails(&["node", "ls"])?;

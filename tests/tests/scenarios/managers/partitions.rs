@@ -1,4 +1,4 @@
-//! Cables that are cut.
+//! Tests network partitions.
 
 use std::{thread::sleep, time::Duration};
 
@@ -8,7 +8,7 @@ use waxseal_tests::{Workload, eventually, next_write, scenario};
 
 use super::{FAILOVER, SOON, host, on_switch};
 
-/// For a partition that holds.
+/// How long a partition lasts.
 const WHILE: Duration = Duration::from_secs(4);
 const CLIENTS: usize = 2;
 
@@ -23,10 +23,10 @@ fn a_leader_that_is_cut_off_acknowledges_nothing_more() -> Result<()> {
         let leader = group.leader(0)?;
         let other = (leader + 1) % 3;
         switch.isolate(host(leader))?;
-        // 1. The others go on.
+        // 1. The other managers keep working.
         let time = next_write(&group.nodes[other].engine, "majority", FAILOVER)?;
         println!("next write after the leader was cut off: {time:?}");
-        // 2. The former leader knows that it does not know.
+        // 2. The previous leader stops serving, because it can't confirm that its state is current.
         let hasty = group.nodes[leader].engine.clone().with_limit(WHILE);
         eventually("it answers no reads", SOON, || {
             ensure!(hasty.get("/secrets").is_err(), "it answers");
@@ -39,7 +39,7 @@ fn a_leader_that_is_cut_off_acknowledges_nothing_more() -> Result<()> {
             "a write was acknowledged without a quorum"
         );
         sleep(WHILE);
-        // 3. And is one of them again.
+        // 3. After the partition heals, it is back in the group.
         switch.heal()?;
         group.settled()?;
         load.finish(&all, scene.dir())?;
@@ -59,19 +59,21 @@ fn one_way_cuts_and_a_cut_follower_split_nothing() -> Result<()> {
             let leader = group.leader(0)?;
             let (one, other) = ((leader + 1) % 3, (leader + 2) % 3);
             match round {
-                // The leader is heard and hears nobody.
+                // The leader can send, but can't receive.
                 0 => {
                     switch.cut_one_way(host(one), host(leader))?;
                     switch.cut_one_way(host(other), host(leader))?;
                 }
-                // The leader hears all and one of them does not hear it.
+                // The leader receives from everyone, but one follower doesn't receive from the
+                // leader.
                 1 => switch.cut_one_way(host(leader), host(one))?,
-                // The leader and one follower do not see each other; the third sees both.
+                // The leader and one follower can't reach each other, but the third manager reaches
+                // both.
                 2 => switch.cut(host(leader), host(one))?,
-                // A follower alone.
+                // A follower is isolated.
                 _ => switch.isolate(host(one))?,
             }
-            // Whatever leads, one of the three acknowledges.
+            // Whichever manager is the leader, one of the three acknowledges writes.
             eventually("somebody acknowledges", FAILOVER, || {
                 let tries = all.iter().enumerate().map(|(index, engine)| {
                     let name = format!("r{round}-{index}");

@@ -1,4 +1,4 @@
-//! What is cut short on the way to more managers, or back to one.
+//! Tests interrupted manager joins and interrupted forced new clusters.
 
 use std::{thread, thread::sleep, time::Duration};
 
@@ -11,11 +11,11 @@ use waxseal_tests::{
 
 use super::{FAILOVER, SOON};
 
-/// Moments at which it is cut short, after it was asked for.
+/// Delays between the request and the interruption.
 const MOMENTS_MS: [u64; 3] = [30, 250, 600];
 const LONG_MOMENTS: u64 = 24;
 const LONG_STEP_MS: u64 = 45;
-/// Each sync of the disk takes so long, so that there is something to cut.
+/// Duration of each disk sync, which leaves a window for the interruption.
 const SYNC: Duration = Duration::from_millis(60);
 
 fn moments() -> Vec<Duration> {
@@ -40,7 +40,7 @@ fn slows_down(node: &Waxseal) -> Result<()> {
     Fault::on(node).delay("raft/", Op::Sync, SYNC)
 }
 
-/// Asks a daemon for something that is cut short by the death of one.
+/// Runs a command, and kills a daemon after `moment`. Returns true if the command succeeded.
 fn cut_short<'a>(
     asked: &Waxseal,
     words: &'a [&'a str],
@@ -57,7 +57,7 @@ fn cut_short<'a>(
     })
 }
 
-/// A secret that was acknowledged; names are given once.
+/// Checks that an acknowledged secret exists. Names are never reused.
 fn has(node: &Waxseal, name: &str) -> Result<()> {
     let names = node.docker.ok(&["secret", "ls", "--format", "{{.Name}}"])?;
     ensure!(
@@ -79,7 +79,7 @@ fn a_forced_new_cluster_that_is_cut_short_is_one_or_none() -> Result<()> {
             let name = format!("kept{round}");
             next_write(&one.engine, &name, SOON)?;
             two.kill()?;
-            // 1. It dies in the middle of being forced.
+            // 1. The manager is killed while it is forcing a new cluster.
             slows_down(&one)?;
             let pid = one.pid()?;
             let force = ["swarm", "init", "--force-new-cluster"];
@@ -87,7 +87,7 @@ fn a_forced_new_cluster_that_is_cut_short_is_one_or_none() -> Result<()> {
             one.kill()?;
             one.up()?;
             one.reaches("active")?;
-            // 2. Either it is alone, and acknowledges, or it waits for the other.
+            // 2. Either it is now alone and acknowledges writes, or it waits for the other manager.
             let name = format!("alone{round}");
             let hasty = one.engine.clone().with_limit(Duration::from_secs(3));
             let alone = next_write(&hasty, &name, Duration::from_secs(2)).is_ok();
@@ -96,7 +96,7 @@ fn a_forced_new_cluster_that_is_cut_short_is_one_or_none() -> Result<()> {
             two.up()?;
             two.reaches("active")?;
             if alone {
-                // 3. What it acknowledged alone, no former member takes away.
+                // 3. A removed member can't undo the writes that the manager acknowledged alone.
                 eventually("the other is told what to do", SOON, || {
                     let said = two.cli.ok(&["status"])?;
                     ensure!(said.contains("goes on without this manager"), "{said}");
@@ -118,14 +118,14 @@ fn a_forced_new_cluster_that_is_cut_short_is_one_or_none() -> Result<()> {
             let Ok([first, second]) = <[Waxseal; 2]>::try_from(group.nodes) else {
                 anyhow::bail!("not two");
             };
-            // Each of them is forced in turn.
+            // Force the new cluster on each manager in turn.
             (one, two) = (second, first);
         }
         Ok(())
     })
 }
 
-/// SIGKILL of a daemon that another thread holds.
+/// Sends SIGKILL by PID, for a daemon that another thread has borrowed.
 fn kill(pid: u32) -> Result<()> {
     let pid = i32::try_from(pid)
         .ok()
@@ -158,7 +158,7 @@ fn a_join_that_is_cut_short_costs_no_quorum() -> Result<()> {
                 &token,
                 &remote,
             ];
-            // 1. In turn the manager dies that takes it in, or the one that joins.
+            // 1. Alternate between killing the existing manager and the joining one.
             for daemon in [&first, &node] {
                 slows_down(daemon)?;
             }
@@ -175,13 +175,13 @@ fn a_join_that_is_cut_short_costs_no_quorum() -> Result<()> {
             for daemon in [&first, &node] {
                 Fault::on(daemon).clear()?;
             }
-            // 2. Whatever the joiner was told, the two of them have a quorum.
+            // 2. Whatever response the joining node got, there is still a quorum.
             let name = format!("after{round}");
             next_write(&first.engine, &name, SOON)?;
             let state = node.engine.get("/info")?["Swarm"]["LocalNodeState"].clone();
             println!("cut after {moment:?}: told {told}, the joiner is {state}");
             has(&first, &format!("before{round}-1"))?;
-            // 3. And it can join, or is a member.
+            // 3. The node is either already a member or able to join.
             if state == "inactive" {
                 node.join(&manager_token(&first)?, &first.remote())?;
             }
@@ -194,7 +194,8 @@ fn a_join_that_is_cut_short_costs_no_quorum() -> Result<()> {
                 anyhow::bail!("not two");
             };
             (first, node) = (one, two);
-            // 4. Back to one, for the next round; what a cut join left is removed.
+            // 4. Go back to one manager for the next round. Leftovers of an interrupted join are
+            //    removed.
             node.docker.ok(&["swarm", "leave", "--force"])?;
             eventually("it is alone again", SOON, || {
                 let shown = first.cli.ok(&["manager", "ls"])?;

@@ -1,4 +1,5 @@
-//! Who is removed, demoted or leaves is cut off by every manager within a second.
+//! Tests that every manager disconnects a node within a second after it is removed, is demoted, or
+//! leaves.
 
 use std::{
     fs,
@@ -23,12 +24,12 @@ use waxseal_wire::{
 
 use super::SOON;
 
-/// Issue 3: removal acts at once.
+/// Removal must take effect immediately (issue 3).
 const AT_ONCE: Duration = Duration::from_secs(1);
-/// How often the machine is asked whether it stands still.
+/// Interval for checking whether the machine has stalled.
 const TICK: Duration = Duration::from_millis(5);
 
-/// Measures for how long this process got no processor: that is nobody's fault.
+/// Measures how long this process went without CPU time, which isn't the daemon's fault.
 struct Stalls {
     stop: Arc<AtomicBool>,
     longest: Arc<AtomicU64>,
@@ -58,7 +59,7 @@ impl Stalls {
     }
 }
 
-/// Whoever took a node's key and certificate from its disk.
+/// An impostor that has copied a node's key and certificate from its disk.
 struct Double {
     tls: Arc<LiveTls>,
     remotes: Vec<String>,
@@ -67,7 +68,7 @@ struct Double {
 }
 
 impl Double {
-    /// Connected as `node` to each of the managers.
+    /// Connects to each of the managers as `node`.
     async fn of(node: &Waxseal, managers: &[&Waxseal], is_manager: bool) -> Result<Double> {
         let dir = node.data_root().join("swarm/certificates");
         let read = |name: &str| fs::read(dir.join(name)).with_context(|| name.to_owned());
@@ -95,7 +96,7 @@ impl Double {
         Ok(double)
     }
 
-    /// Whether a call is refused for who makes it.
+    /// Returns true if a call is rejected because of the caller's identity.
     async fn is_refused(&self, channel: &ManagerChannel) -> Result<bool> {
         let code = match self.is_manager {
             true => {
@@ -116,7 +117,8 @@ impl Double {
         Ok(code.is_some_and(|code| refused.contains(&code)))
     }
 
-    /// When the last of its connections ended, and that no new one is of use from then on.
+    /// Returns the time at which the last connection closed, and checks that new connections are
+    /// rejected.
     async fn cut_off(self) -> Result<Instant> {
         let mut last = Instant::now();
         for channel in &self.channels {
@@ -140,7 +142,7 @@ impl Double {
     }
 }
 
-/// Does it, and says how long after the answer the node was cut off.
+/// Runs `act`, and reports how long after its response the node was disconnected.
 fn acts_at_once(
     runtime: &Runtime,
     what: &str,
@@ -182,7 +184,7 @@ fn removal_demotion_and_leave_act_at_once_on_every_manager() -> Result<()> {
             anyhow::bail!("not two followers");
         };
         let leader = group.leader(first)?;
-        // 1. A worker is removed, asked of a follower.
+        // 1. A worker is removed through a follower.
         let all: Vec<&Waxseal> = group.nodes.iter().collect();
         let double = runtime.block_on(Double::of(&worker, &all, false))?;
         let id = node_id(&worker.engine)?;

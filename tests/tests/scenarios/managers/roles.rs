@@ -1,4 +1,4 @@
-//! Nodes become managers and workers again.
+//! Tests promoting and demoting nodes.
 
 use std::{fs, thread::sleep, time::Duration};
 
@@ -11,11 +11,12 @@ use super::{FAILOVER, SOON};
 
 const ROUNDS: usize = 2;
 const LONG_ROUNDS: usize = 30;
-/// For a change of role: a node with as many certificates as it may have gets the next one once
-/// the older ones do not count any more, after a minute, when it asks again.
+/// Timeout for a role change. A node that has the maximum number of certificates must wait a minute
+/// for the older ones to be superseded, and then retry.
 const CHANGE: Duration = Duration::from_secs(150);
 
-/// Waits for a node's place in the table, `""` for a worker, and its own word for it.
+/// Waits until the node list shows this reachability (`""` for a worker) and the node itself
+/// agrees.
 fn becomes(asked: &Waxseal, node: &Waxseal, reachability: &str) -> Result<()> {
     let id = node_id(&node.engine)?;
     eventually(format!("{id} becomes {reachability:?}"), CHANGE, || {
@@ -46,7 +47,8 @@ fn a_worker_is_promoted_and_demoted() -> Result<()> {
                     manager of the swarm";
         first.docker.refused(&["node", "demote", &own], last)?;
         for round in 0..2 {
-            // 1. Up: it answers, and is sealed as the others are.
+            // 1. After promotion, the node serves requests, and its key is encrypted like the
+            //    others.
             let said = first.docker.ok(&["node", "promote", &id])?;
             ensure!(
                 said.contains("promoted to a manager in the swarm"),
@@ -69,7 +71,7 @@ fn a_worker_is_promoted_and_demoted() -> Result<()> {
                     "{said}"
                 );
             }
-            // 2. Down: a worker without a log.
+            // 2. After demotion, the node is a worker without a Raft log.
             let said = first.docker.ok(&["node", "demote", &id])?;
             ensure!(said.contains("demoted in the swarm"), "{said}");
             becomes(&first, &node, "")?;
@@ -101,19 +103,20 @@ fn has_log(node: &Waxseal) -> Result<bool> {
 fn the_leader_is_demoted_and_a_dead_manager_removed() -> Result<()> {
     scenario("demote-leader", |scene| {
         let mut group = Managers::start(scene, 3, &[])?;
-        // 1. The leader hands over and goes.
+        // 1. The leader hands over leadership and is demoted.
         let leader = group.leader(0)?;
         let id = node_id(&group.nodes[leader].engine)?;
         let asked = (leader + 1) % 3;
         group.nodes[asked].docker.ok(&["node", "demote", &id])?;
         becomes(&group.nodes[asked], &group.nodes[leader], "")?;
-        // The node's record may change between the CLI's two calls, as its certificate does now.
+        // The node's record may change between the CLI's two calls, because its certificate is
+        // being renewed.
         eventually("it is promoted again", SOON, || {
             group.nodes[asked].docker.ok(&["node", "promote", &id])
         })?;
         becomes(&group.nodes[asked], &group.nodes[leader], "reachable")?;
         group.settled()?;
-        // 2. One dies: another may not go, the dead one may.
+        // 2. While one manager is dead, a live one can't be demoted, but the dead one can.
         let dead = group.followers()?[0];
         let dead_id = node_id(&group.nodes[dead].engine)?;
         group.nodes[dead].kill()?;
@@ -146,7 +149,7 @@ fn the_leader_is_demoted_and_a_dead_manager_removed() -> Result<()> {
                 .map(drop)
         })?;
         next_write(&asked.engine, "two", FAILOVER)?;
-        // 3. What was removed is nobody, and does not disturb.
+        // 3. The removed manager is no longer a member, and doesn't disrupt the others.
         group.nodes[dead].up()?;
         sleep(Duration::from_secs(3));
         let asked = &group.nodes[alive[0]];
@@ -175,11 +178,12 @@ fn roles_change_in_a_loop_under_load_with_kills() -> Result<()> {
             for verb in ["promote", "demote"] {
                 let dies = group.leader(0)?;
                 let asked = (dies + 1) % 3;
-                // It may find the record newer than it read it: a status, another's write.
+                // Retry, because a status update or another write may change the record after the
+                // CLI reads it.
                 eventually(verb, SOON, || {
                     group.nodes[asked].docker.ok(&["node", verb, &id]).map(drop)
                 })?;
-                // In the middle of it.
+                // Kill a manager in the middle of the role change.
                 sleep(Duration::from_millis(50 * (round as u64 % 5)));
                 group.nodes[dies].kill()?;
                 let place = if verb == "promote" { "reachable" } else { "" };

@@ -1,4 +1,4 @@
-//! A manager that starts with a wrong clock, or without some of its files.
+//! Tests a manager that starts with a wrong clock or with missing files.
 
 use std::fs;
 
@@ -10,10 +10,11 @@ use waxseal_tests::{
 
 use super::{FAILOVER, SOON};
 
-/// Beyond half of a certificate's life, and within it.
+/// More than half of a certificate's lifetime, but less than all of it.
 const AHEAD: time::Duration = time::Duration::days(80);
 
-/// What `waxseal status` says; it must not advise to remove the only copy.
+/// Returns the output of `waxseal status`, and checks that it doesn't advise removing the only copy
+/// of the state.
 fn status(node: &Waxseal) -> Result<String> {
     let said = node.cli.run(&["status"])?.out();
     ensure!(
@@ -23,7 +24,7 @@ fn status(node: &Waxseal) -> Result<String> {
     Ok(said)
 }
 
-/// The node has a session, by a certificate that counts now.
+/// Checks that the node has a session with a currently valid certificate.
 fn is_ready(asked: &Waxseal, id: &str) -> Result<()> {
     let all = standings(&asked.engine)?;
     let node = all.iter().find(|node| node.id == id).context("unknown")?;
@@ -43,7 +44,7 @@ fn the_only_manager_outlives_a_clock_that_was_ahead() -> Result<()> {
         let ids = [node_id(&manager.engine)?, node_id(&worker.engine)?];
         next_write(&manager.engine, "before", SOON)?;
         for round in 0..2 {
-            // 1. Both boot with a clock that is ahead, and renew.
+            // 1. Both nodes boot with a clock that is ahead, and renew their certificates.
             let file = manager
                 .data_root()
                 .join("swarm/certificates/swarm-node.crt");
@@ -59,7 +60,7 @@ fn the_only_manager_outlives_a_clock_that_was_ahead() -> Result<()> {
                 ensure!(fs::read(&file)? != former, "not yet");
                 Ok(())
             })?;
-            // 2. The clock is set while they run, then they start once more.
+            // 2. The clock is corrected while they are running, and then they restart.
             clock.set_right()?;
             for id in &ids {
                 eventually("the former certificate serves", SOON, || {
@@ -96,7 +97,7 @@ fn managers_whose_certificates_all_expired_elect_a_leader() -> Result<()> {
     })
 }
 
-/// As `systemctl restart waxseal && docker secret ls` does.
+/// Simulates `systemctl restart waxseal && docker secret ls`.
 #[test]
 fn the_first_request_after_a_restart_finds_the_manager() -> Result<()> {
     local_scenario("first-request", |scene| {
@@ -124,7 +125,8 @@ fn a_missing_log_is_damage_and_such_a_manager_does_not_vote() -> Result<()> {
     local_scenario("missing-log", |scene| {
         let mut group = Managers::start(scene, 3, &[])?;
         let (precious, lost) = (0, 2);
-        // 1. Acknowledged by two, one of which loses its log; the other is down.
+        // 1. Two managers acknowledge a write. Then one of them loses its log, and the other goes
+        //    down.
         group.nodes[1].kill()?;
         next_write(&group.nodes[precious].engine, "precious", FAILOVER)?;
         group.nodes[lost].stop()?;
@@ -143,7 +145,7 @@ fn a_missing_log_is_damage_and_such_a_manager_does_not_vote() -> Result<()> {
         }
         let refused = group.nodes[1].cli.fails(&["secret", "ls"])?;
         ensure!(refused.contains("leader"), "{refused}");
-        // 2. With its log it has all that it had.
+        // 2. With its log restored, the manager has all of its data again.
         group.nodes[lost].stop()?;
         fs::remove_dir(&log)?;
         fs::rename(&away, &log)?;
@@ -160,7 +162,7 @@ fn a_missing_log_is_damage_and_such_a_manager_does_not_vote() -> Result<()> {
     })
 }
 
-/// The id in a node's own certificate.
+/// Returns the node ID from a node's own certificate.
 fn node_id_of_stopped(node: &Waxseal) -> Result<String> {
     let pem = fs::read(node.data_root().join("swarm/certificates/swarm-node.crt"))?;
     let chain = waxseal_ca::chain_from_pem(&pem)?;
@@ -198,7 +200,7 @@ fn files_beside_the_log_of_the_only_manager_are_made_again() -> Result<()> {
             eventually("it has a session", SOON, || is_ready(&node, &id)).context(name)?;
             status(&node)?;
         }
-        // Without its log nothing is made, and nothing removed by advice.
+        // Without the log, nothing is recreated, and the advice doesn't lead to data loss.
         node.stop()?;
         let log = swarm.join("raft");
         let away = node.data_root().join("away");
@@ -240,7 +242,7 @@ fn who_leaves_with_the_only_copy_in_error_keeps_it_aside() -> Result<()> {
         let mut words = said.split_whitespace();
         let aside = words.find(|word| word.contains("swarm.left-"));
         let aside = std::path::PathBuf::from(aside.context(said.clone())?);
-        // Mended and put back, it is the same cluster.
+        // Once the state is repaired and moved back, it is the same cluster.
         node.stop()?;
         fs::remove_dir(&swarm)?;
         fs::rename(&aside, &swarm)?;
@@ -270,7 +272,7 @@ fn the_only_manager_moves_while_it_runs_and_its_worker_is_told_where() -> Result
             ensure!(addr == moved, "{addr}");
             Ok(())
         })?;
-        // Who is no manager of this cluster is not believed.
+        // A peer that isn't a manager of this cluster is rejected.
         let strange = worker.remote();
         let refused = worker.cli.run(&["manager", "peer", &strange])?;
         ensure!(refused.code != 0, "{}", refused.out());

@@ -1,4 +1,4 @@
-//! Tasks outlive whatever their managers go through.
+//! Tests that tasks survive manager failures.
 
 use std::{collections::BTreeSet, thread::sleep, time::Duration};
 
@@ -7,12 +7,12 @@ use waxseal_tests::{Managers, Waxseal, eventually, next_write, scenario};
 
 use super::SOON;
 
-/// So long nothing is killed without cause: past the time that nodes are given to find a leader.
+/// How long to verify that no task is killed. It exceeds the time that nodes get to find a leader.
 const WATCH: Duration = Duration::from_secs(6);
-/// Until services are as they should be, on a busy machine.
+/// Timeout for services to converge on a busy machine.
 const CONVERGE: Duration = Duration::from_secs(60);
 
-/// Ids of the running tasks of a service.
+/// Returns the IDs of a service's running tasks.
 fn running(manager: &Waxseal, service: &str) -> Result<BTreeSet<String>> {
     let list = [
         "service",
@@ -31,7 +31,7 @@ fn running(manager: &Waxseal, service: &str) -> Result<BTreeSet<String>> {
         .collect())
 }
 
-/// Ids of the running tasks of a service from before an update, and of those that it made.
+/// Returns the IDs of a service's running tasks, split into those from before and after an update.
 fn by_mark(manager: &Waxseal, service: &str) -> Result<(BTreeSet<String>, BTreeSet<String>)> {
     let (mut old, mut new) = (BTreeSet::new(), BTreeSet::new());
     for id in running(manager, service)? {
@@ -57,7 +57,7 @@ fn tasks_run_on_through_deaths_locks_and_new_leaders() -> Result<()> {
             node.docker
                 .ok(&["node", "update", "--availability", "drain", &id])?;
         }
-        // 1. A Docker Engine and a worker of ours, joined through different managers.
+        // 1. A Docker Engine and a Waxseal worker join through different managers.
         let token = group.nodes[0].worker_token()?;
         let engine = scene.dockerd("engine")?;
         engine.join(&token, &group.nodes[1].remote())?;
@@ -80,7 +80,7 @@ fn tasks_run_on_through_deaths_locks_and_new_leaders() -> Result<()> {
                 "db_pass",
                 "--replicas",
                 "2",
-                // Time enough to find it halfway and kill somebody.
+                // This leaves enough time to catch the update halfway and kill a manager.
                 "--update-delay",
                 "5s",
                 "--update-monitor",
@@ -96,7 +96,8 @@ fn tasks_run_on_through_deaths_locks_and_new_leaders() -> Result<()> {
             ensure!(list == "2/2\n2/2", "{list}");
             Ok(())
         })?;
-        // 2. The leader dies halfway through updates, is locked, another one leads on.
+        // 2. The leader is killed halfway through the updates and stays locked. A new leader
+        //    continues them.
         for name in ["web", "native"] {
             docker.ok(&["service", "update", "-d", "--env-add", "MARK=1", name])?;
         }
@@ -118,7 +119,7 @@ fn tasks_run_on_through_deaths_locks_and_new_leaders() -> Result<()> {
             ensure!(status["State"] == "completed", "{status}");
             let (old, new) = by_mark(node, name)?;
             ensure!(old.is_empty() && new.len() == 2, "{old:?}, {new:?}");
-            // What was replaced before is not replaced again.
+            // Tasks that were already replaced aren't replaced again.
             let all = node.docker.ok(&["service", "ps", "-q", name])?;
             ensure!(all.lines().count() == 4, "{all}");
             Ok(new)
@@ -128,7 +129,7 @@ fn tasks_run_on_through_deaths_locks_and_new_leaders() -> Result<()> {
             ensure!(containers.len() == 2, "{containers:?}");
             Ok(((updated("web")?, updated("native")?), containers))
         })?;
-        // 3. It is back; then all die.
+        // 3. The manager comes back, and then all managers are killed.
         group.nodes[leader].up()?;
         group.nodes[leader].unlock(&key)?;
         group.settled()?;
@@ -141,7 +142,7 @@ fn tasks_run_on_through_deaths_locks_and_new_leaders() -> Result<()> {
         }
         group.settled()?;
         sleep(WATCH);
-        // 4. Nothing was started anew, and what comes later still reaches both.
+        // 4. No task was restarted, and later changes still reach both workers.
         for node in &group.nodes {
             let now = (running(node, "web")?, running(node, "native")?);
             ensure!(now == both, "{now:?}, {both:?}");
@@ -155,7 +156,7 @@ fn tasks_run_on_through_deaths_locks_and_new_leaders() -> Result<()> {
         })?;
         for name in ["web", "native"] {
             let logs = docker.ok(&["service", "logs", "--raw", name])?;
-            // Two that were replaced, and three.
+            // Expect two lines from the replaced tasks and three from the current ones.
             ensure!(
                 logs.lines().filter(|line| *line == "shared").count() == 5,
                 "{logs}"

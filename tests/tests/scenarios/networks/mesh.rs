@@ -1,7 +1,7 @@
-//! Virtual IPs, the routing mesh and encrypted networks of unmodified Docker Engines.
+//! Tests virtual IPs, the routing mesh, and encrypted networks with stock Docker Engines.
 //!
-//! These need IP_VS and ESP, so `tests/run --guest` lets them run under Debian's kernel, by
-//! `tests/guest/run`.
+//! These tests need IP_VS and ESP, so `tests/run --guest` uses `tests/guest/run` to run them under
+//! Debian's kernel.
 
 use std::{
     collections::BTreeSet,
@@ -15,15 +15,15 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use waxseal_tests::{Cli, Container, EngineSwarm, Running, Switch, eventually, run, scenario};
 
-/// Until engines have told each other of a change; the guest's processor is emulated.
+/// Timeout for engines to gossip about a change. The guest's CPU is emulated.
 const SOON: Duration = Duration::from_secs(60);
-/// One request.
+/// Timeout for one request.
 const REQUEST: Duration = Duration::from_secs(20);
-/// Answers with its container's id and the client's address.
+/// A server that responds with its container ID and the client's address.
 const ANSWER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/guest/answer.py");
-/// The ports at which it does, in the mesh.
+/// The ports that this server publishes in the routing mesh.
 const PORTS: &str = "-p 8080:80 -p 8053:53/udp -p 5000:5000/sctp";
-/// Says what an SCTP server says first.
+/// A script that prints the first message from an SCTP server.
 const ASK_OVER_SCTP: &str = "
 import socket, sys
 server = socket.socket(socket.AF_INET, socket.SOCK_STREAM, socket.IPPROTO_SCTP)
@@ -31,10 +31,10 @@ server.settimeout(5)
 server.connect((sys.argv[1], int(sys.argv[2])))
 print(server.recv(100).decode())
 ";
-/// Rotations of the keys under load.
+/// Number of key rotations under load.
 const ROTATIONS: u32 = 5;
 
-/// Creates a service that answers, with more words for `docker service create`.
+/// Creates a service that runs the test server, with extra arguments for `docker service create`.
 fn create(swarm: &EngineSwarm, name: &str, words: &[&str]) -> Result<()> {
     let start = [
         "service",
@@ -60,12 +60,12 @@ fn create(swarm: &EngineSwarm, name: &str, words: &[&str]) -> Result<()> {
     Ok(())
 }
 
-/// A host that asks an engine on another one.
+/// Returns a host, other than the engine's own, from which to send requests to the engine.
 fn client_of(swarm: &EngineSwarm, engine: usize) -> u8 {
     u8::from(swarm.host(engine) == 0)
 }
 
-/// What a program says on the client's host.
+/// Runs a program on the client's host and returns its output.
 fn ask_by(swarm: &EngineSwarm, engine: usize, program: &[&str]) -> Result<String> {
     let mut words = swarm.switch.space(client_of(swarm, engine)).enter();
     words.extend(program.iter().map(|word| (*word).to_owned()));
@@ -94,7 +94,8 @@ fn ask(swarm: &EngineSwarm, engine: usize, port: u16) -> Result<String> {
     swarm.fetch_from(client, &format!("http://{address}:{port}/"))
 }
 
-/// The containers that answer, and the addresses that they see, in so many requests.
+/// Sends this many requests, and returns the containers that responded and the client addresses
+/// that they saw.
 fn answers(
     requests: usize,
     mut ask: impl FnMut() -> Result<String>,
@@ -113,7 +114,7 @@ fn ids(containers: &[Container]) -> BTreeSet<String> {
     containers.iter().map(|one| one.id.clone()).collect()
 }
 
-/// The published ports of every engine lead to these containers, and to no others.
+/// Checks that the published ports on every engine reach exactly these containers.
 fn mesh_leads_to(swarm: &EngineSwarm, containers: &[Container]) -> Result<()> {
     let expected = ids(containers);
     eventually("the mesh leads to the tasks", SOON, || {
@@ -134,7 +135,7 @@ fn mesh_leads_to(swarm: &EngineSwarm, containers: &[Container]) -> Result<()> {
     })
 }
 
-/// In each of the containers of `web` its name is one address, which leads to all of them by turns.
+/// Checks that, in each container, `web` resolves to one address that balances across all of them.
 fn virtual_ip_leads_to(containers: &[Container]) -> Result<()> {
     eventually("the virtual IP leads to the tasks", SOON, || {
         for container in containers {
@@ -156,15 +157,15 @@ fn the_mesh_and_virtual_ips_lead_to_the_tasks_wherever_they_are() -> Result<()> 
         docker.ok(&["network", "create", "-d", "overlay", "front"])?;
         let words = format!("--replicas 2 --replicas-max-per-node 1 --network front {PORTS}");
         create(&swarm, "web", &words.split(' ').collect::<Vec<_>>())?;
-        // 1. By turns, from outside and from a task.
+        // 1. Requests are balanced across the tasks, both from outside and from a task.
         let two = swarm.containers("web", 2)?;
         mesh_leads_to(&swarm, &two)?;
         virtual_ip_leads_to(&two)?;
-        // 2. Every engine answers for the one task that is left.
+        // 2. Every engine forwards to the one remaining task.
         docker.ok(&["service", "scale", "--detach", "web=1"])?;
         let one = swarm.containers("web", 1)?;
         mesh_leads_to(&swarm, &one)?;
-        // 3. The mesh hides the client's address, a port of the host keeps it.
+        // 3. The mesh hides the client's address, but a host-mode port preserves it.
         let (_, clients) = answers(4, || ask(&swarm, 0, 8080))?;
         ensure!(
             clients.iter().all(|client| client.starts_with("10.0.0.")),
@@ -189,7 +190,7 @@ fn the_mesh_and_virtual_ips_lead_to_the_tasks_wherever_they_are() -> Result<()> 
             Ok(now)
         })?;
         mesh_leads_to(&swarm, &moved)?;
-        // 5. Nobody answers for a service that is gone.
+        // 5. The port is closed once the service is removed.
         docker.ok(&["service", "rm", "web"])?;
         eventually("the port is closed", SOON, || {
             for engine in 0..2 {
@@ -203,7 +204,7 @@ fn the_mesh_and_virtual_ips_lead_to_the_tasks_wherever_they_are() -> Result<()> 
     })
 }
 
-/// Writes down what passes between hosts.
+/// Starts capturing the traffic between hosts.
 fn watch(switch: &Switch, log: &Path) -> Result<Running> {
     let mut words = switch.segment().enter();
     let filter = "tcpdump -l -n -Z root -i h1 esp or udp port 4789";
@@ -217,7 +218,7 @@ fn watch(switch: &Switch, log: &Path) -> Result<Running> {
     Ok(watcher)
 }
 
-/// Stops watching after the log shows enough encrypted packets, and returns the log.
+/// Stops the capture once the log shows enough encrypted packets, and returns the log.
 fn captured(watcher: Running, log: &Path) -> Result<String> {
     // tcpdump writes packets with some delay.
     sleep(Duration::from_secs(1));
@@ -295,7 +296,7 @@ fn engines_behind_daemons_have_all_of_it_over_restarts_and_rotations() -> Result
         works(&swarm)?;
         swarm.managers.nodes[0].restart()?;
         works(&swarm)?;
-        // A new key sends from the next change on.
+        // A new key isn't used for sending until the next rotation.
         for _ in 0..2 {
             swarm.rotate_keys()?;
         }

@@ -1,7 +1,7 @@
-//! Overlay networks between unmodified Docker Engines.
+//! Tests overlay networks between stock Docker Engines.
 //!
-//! The kernel of the machine may lack IP_VS, so virtual IPs and the routing mesh are in
-//! `networks_mesh`, which has a kernel of its own.
+//! This machine's kernel may lack IP_VS, so virtual IPs and the routing mesh are tested in
+//! `networks_mesh`, which runs under its own kernel.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -11,11 +11,11 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use waxseal_tests::{Container, EngineSwarm, eventually, holds_for, leader, scenario};
 
-/// Until engines have told each other of a task; a restarted one is back in the gossip by then.
+/// Timeout for engines to gossip about a task, including an engine that has just restarted.
 const SOON: Duration = Duration::from_secs(90);
 
-/// Creates a service with a task on each engine that says the id of its container, on port
-/// 80 and on a port of its host; returns the containers.
+/// Creates a service with one task per engine, and returns the containers. Each task serves its
+/// container ID on port 80 and on a host port.
 fn create(swarm: &EngineSwarm, name: &str, port: &str) -> Result<Vec<Container>> {
     let engines = swarm.engines.len();
     let replicas = engines.to_string();
@@ -23,7 +23,7 @@ fn create(swarm: &EngineSwarm, name: &str, port: &str) -> Result<Vec<Container>>
     create_with(swarm, name, port, &mode, engines)
 }
 
-/// The same with other words for its tasks, of which there are so many.
+/// Like `create`, with the flags in `mode`, which result in `tasks` tasks.
 pub(crate) fn create_with(
     swarm: &EngineSwarm,
     name: &str,
@@ -54,7 +54,8 @@ pub(crate) fn create_with(
     swarm.containers(name, tasks)
 }
 
-/// Each container finds all by each name, and gets an answer from each.
+/// Checks that each container can resolve all containers by every name, and gets a response from
+/// each.
 pub(crate) fn meet(containers: &[Container], name: &str) -> Result<()> {
     let all: BTreeSet<&str> = containers.iter().map(|one| one.id.as_str()).collect();
     eventually(format!("all of {name} reach all"), SOON, || {
@@ -79,7 +80,7 @@ pub(crate) fn meet(containers: &[Container], name: &str) -> Result<()> {
     })
 }
 
-/// A port of each host leads to the task there.
+/// Checks that the published port on each host reaches the task on that host.
 fn answer_on_their_hosts(swarm: &EngineSwarm, containers: &[Container], port: &str) -> Result<()> {
     let by_engine: BTreeMap<usize, &Container> =
         containers.iter().map(|one| (one.engine, one)).collect();
@@ -112,7 +113,7 @@ fn services_reach_each_other_whatever_happens_to_managers_and_engines() -> Resul
         let ports = ["service", "ps", "--format", "{{.Ports}}", "first"];
         let ports = swarm.docker().ok(&ports)?;
         ensure!(ports == "*:8081->80/tcp\n*:8081->80/tcp", "{ports}");
-        // A container of a user's own finds the tasks.
+        // A standalone container can resolve the tasks.
         let run = [
             "run",
             "--rm",
@@ -127,7 +128,7 @@ fn services_reach_each_other_whatever_happens_to_managers_and_engines() -> Resul
             .docker
             .ok(&[&run[..], &["tasks.first"]].concat())?;
         ensure!(said.matches("Address: ").count() == 2, "{said}");
-        // 1. Another leader.
+        // 1. Change the leader.
         let former = swarm.managers.leader(0)?;
         let others = swarm.managers.followers()?;
         swarm.managers.nodes[former].kill()?;
@@ -137,11 +138,11 @@ fn services_reach_each_other_whatever_happens_to_managers_and_engines() -> Resul
         meet(&first, "first")?;
         let second = create(&swarm, "second", "8082")?;
         meet(&second, "second")?;
-        // 2. Another root.
+        // 2. Rotate the root.
         swarm.docker().ok(&["swarm", "ca", "--rotate", "--quiet"])?;
         let third = create(&swarm, "third", "8083")?;
         meet(&third, "third")?;
-        // 3. An engine that was away.
+        // 3. Restart an engine.
         swarm.engines[1].stop()?;
         swarm.engines[1].up()?;
         for name in ["first", "second", "third"] {
@@ -164,7 +165,7 @@ fn four_engines_that_join_at_once_all_reach_each_other() -> Result<()> {
     })
 }
 
-/// The gossip port of managers: through it engines get to know each other.
+/// The managers' gossip port, through which engines discover each other.
 const GOSSIP_PORT: u16 = 7946;
 
 #[test]
@@ -184,7 +185,7 @@ fn engines_find_each_other_only_through_a_manager() -> Result<()> {
             }
             Ok(())
         })?;
-        // They ask again every minute.
+        // Engines retry every minute.
         swarm.switch.heal()?;
         meet(&tasks, "web")
     })

@@ -1,11 +1,12 @@
-//! Stacks with networks of their own, as most people write them.
+//! Tests typical stacks that define their own networks.
 
 use std::{fs, path::Path, time::Duration};
 
 use anyhow::{Context, Result, ensure};
 use waxseal_tests::{Cli, EngineSwarm, eventually, scenario};
 
-/// Until a stack runs; tasks on a network of the same name as before wait for the old ones to stop.
+/// Timeout for a stack to start. Tasks on a network that reuses a name wait for the old tasks to
+/// stop.
 const SOON: Duration = Duration::from_secs(120);
 
 const STACK: &str = r#"
@@ -82,7 +83,7 @@ fn a_stack_with_networks_is_removed_and_deployed_again_at_once() -> Result<()> {
             ensure!(address.starts_with("10.44.0."), "{address}");
             Ok(())
         })?;
-        // Its networks go with it, though containers may still stop.
+        // The stack's networks are removed with it, even if containers are still stopping.
         docker.ok(&["stack", "rm", "shop"])?;
         let left = docker.ok(&["network", "ls", "-q", "--filter", "type=custom"])?;
         ensure!(left.lines().count() <= 1, "{left}");

@@ -1,4 +1,4 @@
-//! The stock CLI: secrets and configs, their limits and refusals.
+//! Tests secrets and configs with the Docker CLI, including limits and errors.
 
 use anyhow::{Result, ensure};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
@@ -7,7 +7,7 @@ use waxseal_tests::{Waxseal, scenario};
 
 use crate::texts;
 
-/// What holds for both kinds, with what differs.
+/// The details that differ between secrets and configs in these shared tests.
 struct Kind {
     word: &'static str,
     largest: usize,
@@ -32,7 +32,7 @@ fn secrets_from_create_to_rm() -> Result<()> {
         let node = scene.waxseal("node")?;
         node.init(&[])?;
         walk(&node, &SECRET)?;
-        // A secret's content is in no answer.
+        // A secret's data never appears in a response.
         node.docker
             .ok_with_input(&["secret", "create", "mute", "-"], b"marker content")?;
         let shown = node.docker.ok(&["secret", "inspect", "mute"])?;
@@ -95,7 +95,7 @@ fn walk(node: &Waxseal, kind: &Kind) -> Result<()> {
     ensure!(id.len() == 25, "{id}");
     names(node, kind)?;
     sizes(node, kind)?;
-    // Found by name, by id and by the beginning of the id; listed with filters.
+    // Look up the object by name, ID, and ID prefix, and list it with filters.
     for name in ["db_pass", &id, &id[..10]] {
         let found = docker.ok(&[
             word,
@@ -179,7 +179,7 @@ fn sizes(node: &Waxseal, kind: &Kind) -> Result<()> {
     Ok(())
 }
 
-/// Labels may change, the content may not.
+/// Checks that the labels can change, but the data can't.
 fn labels_only(node: &Waxseal, kind: &Kind, id: &str) -> Result<()> {
     let path = format!("/{}s/{id}", kind.word);
     let object = node.engine.get(&path)?;
@@ -248,11 +248,11 @@ fn in_use(node: &Waxseal, kind: &Kind) -> Result<()> {
     Ok(())
 }
 
-/// Every id begins with nothing: a prefix that several have is refused.
+/// Checks that an ID prefix that matches several objects is rejected.
 fn ambiguous(node: &Waxseal, kind: &Kind) -> Result<()> {
     let word = kind.word;
     let mut first_letters = std::collections::BTreeMap::new();
-    // 36 letters can begin an id, so the 37th repeats one.
+    // An ID can start with one of 36 characters, so 37 objects guarantee a repeat.
     for number in 0..37 {
         let name = format!("many{number}");
         let id = node

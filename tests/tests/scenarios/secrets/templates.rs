@@ -1,15 +1,16 @@
-//! Templates: the same bytes from a stock cluster, from an engine of ours and natively.
+//! Tests that templates expand to the same bytes in a stock swarm, on an engine in a Waxseal
+//! cluster, and in a native task.
 
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use waxseal_tests::{Cli, Dockerd, NetworkNamespace, eventually, scenario};
 
-/// Until tasks have moved.
+/// Timeout for tasks to change state.
 const SOON: Duration = Duration::from_secs(40);
 
 const SECRET: &[u8] = "p@ss w&rd/ä {{.Task.ID}}".as_bytes();
-/// What a secret and a config are, expanded on the node.
+/// The template for both the secret and the config, which is expanded on the node.
 const PAYLOAD: &str = r#"
 url = postgres://{{ .Service.Name }}:{{ secret "pw" | urlquery }}@{{ env "HOST" }}/{{ config "plain" }}
 {{- /* no line for this */ -}}
@@ -27,7 +28,7 @@ const SHOW: &str = "cat /run/secrets/made; cat /made; echo \"$WHO\"; echo \"$LAB
 #[ignore = "needs root and Docker Engine; run tests/run"]
 fn templates_expand_alike_wherever_a_task_runs() -> Result<()> {
     scenario("templates", |scene| {
-        // A stock manager makes bridges and tunnels: it gets a network of its own.
+        // A stock manager creates bridges and tunnels, so give it its own network namespace.
         let namespace = NetworkNamespace::new(scene)?;
         let stock = Dockerd::start(scene, "stock", Some(&namespace))?;
         let address = format!("{}:2377", stock.address);
@@ -77,7 +78,7 @@ fn prepare(docker: &Cli) -> Result<()> {
     Ok(())
 }
 
-/// What the task of a service shows, with ids replaced by what they are of.
+/// Returns the output of a service's task, with IDs replaced by placeholders.
 fn shown(docker: &Cli, image: &str) -> Result<String> {
     let create = [
         "service",
@@ -142,7 +143,7 @@ fn shown(docker: &Cli, image: &str) -> Result<String> {
     Ok(replaced)
 }
 
-/// What cannot be expanded is refused, or fails the task with what is wrong.
+/// Checks that an invalid template is either rejected or fails the task with a clear error.
 fn faults(docker: &Cli) -> Result<()> {
     let words = [
         "secret",

@@ -1,4 +1,4 @@
-//! What a service asks of its containers, and what an engine was told of it.
+//! Tests that a service's container options reach the engine.
 
 use std::time::Duration;
 
@@ -8,11 +8,11 @@ use waxseal_tests::eventually;
 
 use crate::engines::worker::Pair;
 
-/// Until the engine has made the container.
+/// Timeout for the engine to create the container.
 const SOON: Duration = Duration::from_secs(40);
 
-/// The flags of `docker service create` that are about the container, and limits if the
-/// engine knows how to enforce them.
+/// The `docker service create` flags that affect the container. Limits are added if the engine can
+/// enforce them.
 const FLAGS: &str = "--network=none --cap-add=NET_ADMIN --cap-drop=CHOWN --container-label=cl=1 \
     --dns=9.9.9.9 --dns-option=ndots:3 --dns-search=ex.org --env=E1=v1 --env=SLOT={{.Task.Slot}} \
     --group=5 --health-cmd=true --health-interval=2s --health-retries=4 \
@@ -24,7 +24,7 @@ const FLAGS: &str = "--network=none --cap-add=NET_ADMIN --cap-drop=CHOWN --conta
     --read-only --restart-condition=none --stop-grace-period=1s --stop-signal=SIGINT \
     --sysctl=fs.mqueue.msg_max=20 --tty --ulimit=nofile=100:200 --user=1000:1000 --workdir=/tmp";
 
-/// All of it stands in the container as a Docker Engine's own swarm makes it of the same flags.
+/// Checks that the container is configured as a stock swarm would configure it from the same flags.
 pub(crate) fn carried_to_the_container(pair: &Pair) -> Result<()> {
     let docker = &pair.manager.docker;
     let info = pair.engine.engine.get("/info")?;
@@ -97,7 +97,7 @@ fn expected() -> (Value, Value) {
     (config, host)
 }
 
-/// Whether all that is expected is there; objects may have more, lists may not.
+/// Checks that `actual` contains `expected`. Objects may have extra fields, but lists must match.
 fn contains(actual: &Value, expected: &Value, at: &str) -> Result<()> {
     match (actual, expected) {
         (Value::Object(actual), Value::Object(expected)) => {

@@ -1,4 +1,4 @@
-//! Jobs, by the stock CLI: on a Docker Engine and natively.
+//! Tests jobs with the Docker CLI, both on a Docker Engine and as native tasks.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use waxseal_tests::{Waxseal, eventually, holds_for, scenario};
 
 use crate::engines::worker::Pair;
 
-/// Until tasks have moved.
+/// Timeout for tasks to change state.
 const SOON: Duration = Duration::from_secs(40);
 
 #[test]
@@ -38,7 +38,8 @@ fn jobs_complete_and_run_anew() -> Result<()> {
     })
 }
 
-/// The CLI refuses the flags by itself, so clients that do not are refused here.
+/// Checks that the API rejects these settings. The CLI rejects the flags itself, but other clients
+/// don't.
 fn refusals(manager: &Waxseal) -> Result<()> {
     for (field, what) in [
         ("UpdateConfig", "an update"),
@@ -61,7 +62,7 @@ fn refusals(manager: &Waxseal) -> Result<()> {
     Ok(())
 }
 
-/// Three completions, two at a time; not detached, the CLI waits for them.
+/// Runs a job with three completions, two at a time. Without `--detach`, the CLI waits for them.
 fn replicated(manager: &Waxseal, name: &str, image: &str) -> Result<()> {
     let docker = &manager.docker;
     let said = docker.ok(&[
@@ -105,7 +106,7 @@ fn replicated(manager: &Waxseal, name: &str, image: &str) -> Result<()> {
         ensure!(text.lines().eq(["s3cret"; 3]), "{text}");
         Ok(())
     })?;
-    // As stock has it: the first iteration is no number, slots are counted from 0.
+    // As in Docker, the first iteration has no index, and slots are numbered from 0.
     let object = service(manager, name)?;
     ensure!(
         object["JobStatus"]["JobIteration"] == Value::Object(serde_json::Map::new()),
@@ -150,7 +151,7 @@ fn global(pair: &Pair) -> Result<()> {
     )
 }
 
-/// What fails as often as it may is not tried again.
+/// Checks that a task isn't retried once it has used up its attempts.
 fn gives_up(manager: &Waxseal) -> Result<()> {
     let docker = &manager.docker;
     docker.ok(&[

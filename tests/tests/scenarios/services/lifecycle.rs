@@ -1,4 +1,4 @@
-//! The stock CLI: services of native tasks, from create to rm.
+//! Tests native services with the Docker CLI, from `create` to `rm`.
 
 use std::time::Duration;
 
@@ -6,9 +6,9 @@ use anyhow::{Result, ensure};
 use serde_json::json;
 use waxseal_tests::{Waxseal, eventually, mounts_below, scenario};
 
-/// What tasks print and then wait for; they are killed at once when stopped.
+/// A task script that prints its secret and then waits. It is killed immediately when stopped.
 const SHOW: &str = "cat /run/secrets/db_pass; exec sleep 1000";
-/// Until tasks have moved.
+/// Timeout for tasks to change state.
 const SOON: Duration = Duration::from_secs(20);
 
 #[test]
@@ -16,14 +16,14 @@ const SOON: Duration = Duration::from_secs(20);
 fn services_from_create_to_rm() -> Result<()> {
     scenario("service", |scene| {
         let mut node = scene.waxseal("node")?;
-        // Most scenarios use the first CLI on the PATH, this one the distribution's.
+        // Most scenarios use the first CLI on the PATH, but this one uses the distribution's.
         node.docker = node.docker.by(&scene.machine().docker()?.last_cli);
         node.init(&[])?;
         let docker = &node.docker;
         docker.ok_with_input(&["secret", "create", "db_pass", "-"], b"s3cret\n")?;
         docker.ok_with_input(&["config", "create", "settings", "-"], b"level=3\n")?;
         refusals(&node)?;
-        // Not detached: the CLI ends when all replicas run.
+        // Without `--detach`, the CLI returns once all replicas are running.
         let said = docker.ok(&[
             "service",
             "create",
@@ -67,7 +67,7 @@ fn services_from_create_to_rm() -> Result<()> {
         let said = docker.fails(&["service", "inspect", "web"])?;
         ensure!(said.contains("no such service: web"), "{said}");
         let said = docker.fails(&["service", "rm", "web"])?;
-        // The daemon's words, and those that the CLI of 20.10 has for them.
+        // Accept either the daemon's message or the 20.10 CLI's replacement for it.
         let words = ["service web not found", "No such service: web"];
         ensure!(words.iter().any(|words| said.contains(words)), "{said}");
         nothing_runs(&node)?;
@@ -112,7 +112,7 @@ fn refusals(node: &Waxseal) -> Result<()> {
     let said = create(&[&options[..], &["host", "true"]].concat())?;
     ensure!(said.contains("LogDriver.Options (--log-opt)"), "{said}");
     references(node)?;
-    // What is not built is refused, not ignored.
+    // Unsupported options are rejected, not ignored.
     let said = docker.fails(&[
         "service",
         "create",
@@ -140,7 +140,7 @@ fn refusals(node: &Waxseal) -> Result<()> {
     Ok(())
 }
 
-/// References that the CLI would not send.
+/// Checks references that the CLI wouldn't send.
 fn references(node: &Waxseal) -> Result<()> {
     let other = node
         .docker
@@ -288,7 +288,7 @@ fn replicas(node: &Waxseal, service: &str, count: &str) -> Result<()> {
     })
 }
 
-/// A task that fails says with which code, and is tried again as its policy says.
+/// Checks that a failed task reports its exit code and is restarted according to its policy.
 fn exits(node: &Waxseal) -> Result<()> {
     let docker = &node.docker;
     docker.ok(&[
@@ -335,7 +335,7 @@ fn exits(node: &Waxseal) -> Result<()> {
     );
     ensure!(docker.ok(&["service", "logs", "--raw", "fails"]).is_ok());
     docker.ok(&["service", "rm", "fails"])?;
-    // A program that is not there is no reason for anything to hang.
+    // A missing program doesn't cause anything to hang.
     docker.ok(&[
         "service",
         "create",
@@ -365,7 +365,7 @@ fn exits(node: &Waxseal) -> Result<()> {
     Ok(())
 }
 
-/// Place, owner and mode of files, and of the mount they are on.
+/// Checks the path, owner, and mode of a task's files and of their mount.
 fn files(node: &Waxseal) -> Result<()> {
     let docker = &node.docker;
     let script = "stat -c '%n %a %u %g' /run/secrets/named /etc/wx-here/conf /settings; \
@@ -463,7 +463,7 @@ fn global(node: &Waxseal) -> Result<()> {
     Ok(())
 }
 
-/// No task, no socket of a shim, no mount.
+/// Waits until no task, shim socket, or mount is left.
 fn nothing_runs(node: &Waxseal) -> Result<()> {
     eventually("all tasks are gone", SOON, || {
         let tasks = node.engine.get("/tasks")?;

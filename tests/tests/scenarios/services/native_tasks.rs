@@ -1,4 +1,4 @@
-//! Native tasks: they outlive their daemon, die with their shim, and leave nothing.
+//! Tests that native tasks outlive their daemon, exit with their shim, and leave nothing behind.
 
 use std::{
     fs,
@@ -14,7 +14,7 @@ use waxseal_tests::{Scene, Waxseal, eventually, holds_for, processes_below, run,
 
 const SOON: Duration = Duration::from_secs(30);
 const SECRET: &[u8] = b"s3cret of a native task\n";
-/// Counts in the log, so that a gap shows.
+/// Prints a counter to the log, so that any gap is visible.
 const COUNT: &str =
     "cat /run/secrets/db_pass; n=0; while :; do n=$((n+1)); echo $n; sleep 0.2; done";
 
@@ -45,7 +45,7 @@ fn tasks(node: &Waxseal) -> Result<Vec<Task>> {
         .collect())
 }
 
-/// A node with one task that counts.
+/// Creates a node with one task that prints a counter.
 fn counting(scene: &Scene, init: &[&str], policy: &[&str]) -> Result<(Waxseal, Task)> {
     let node = scene.waxseal("node")?;
     node.init(init)?;
@@ -79,12 +79,12 @@ fn counting(scene: &Scene, init: &[&str], policy: &[&str]) -> Result<(Waxseal, T
     Ok((node, task))
 }
 
-/// The task's files as the task sees them, read by root.
+/// Returns the path at which root can read the secret as the task sees it.
 fn file_of(pid: u32) -> PathBuf {
     PathBuf::from(format!("/proc/{pid}/root/run/secrets/db_pass"))
 }
 
-/// The shim of the only task.
+/// Returns the PID of the only task's shim.
 fn shim(node: &Waxseal) -> Result<u32> {
     let tasks = node.exec_root().join("tasks");
     let found = processes_below(&tasks)?;
@@ -94,7 +94,8 @@ fn shim(node: &Waxseal) -> Result<u32> {
         .map(|(pid, _)| pid)
         .collect();
     ensure!(!found.is_empty(), "no shim");
-    // Its child in the task's namespaces has the same words until the program runs.
+    // The shim's child in the task's namespaces has the same command line until it runs the
+    // program.
     Ok(found[0])
 }
 
@@ -113,7 +114,7 @@ fn is_alive(pid: u32) -> bool {
         .is_some_and(|rest| !rest.is_empty() && !rest.starts_with(['Z', 'X']))
 }
 
-/// What the task has counted, without a gap.
+/// Returns the task's last count, and checks that the log has no gaps.
 fn counted(node: &Waxseal) -> Result<u64> {
     let text = node.docker.ok(&["service", "logs", "--raw", "count"])?;
     let mut lines = text.lines().filter(|line| line.parse::<u64>().is_ok());
@@ -133,7 +134,7 @@ fn a_task_outlives_its_daemon() -> Result<()> {
     scenario("adopt", |scene| {
         let (mut node, task) = counting(scene, &["--autolock"], &[])?;
         let key = node.unlock_key()?;
-        // 1. Killed and locked: the task runs, with its secret.
+        // 1. While the daemon is killed or locked, the task keeps running with its secret.
         node.kill()?;
         ensure!(is_alive(task.pid) && fs::read(file_of(task.pid))? == SECRET);
         node.up()?;
@@ -146,7 +147,7 @@ fn a_task_outlives_its_daemon() -> Result<()> {
                 Ok(())
             },
         )?;
-        // 2. Unlocked: the same task is running, its log has no gap.
+        // 2. After the unlock, the same task is running and its log has no gaps.
         node.unlock(&key)?;
         let same = |node: &Waxseal| {
             let now = tasks(node)?;
@@ -163,23 +164,23 @@ fn a_task_outlives_its_daemon() -> Result<()> {
         holds_for("no other task is made", Duration::from_secs(5), || {
             same(&node)
         })?;
-        // 3. A stop in order keeps it as well.
+        // 3. The task also survives a clean stop of the daemon.
         node.stop()?;
         ensure!(is_alive(task.pid), "a stop of the daemon ended the task");
         node.up()?;
         node.reaches("locked")?;
         node.unlock(&key)?;
         eventually("the task is adopted again", SOON, || same(&node))?;
-        // 4. Leaving stops it, and nothing of it stays.
+        // 4. Leaving the swarm stops the task and removes all traces of it.
         node.docker.ok(&["swarm", "leave", "--force"])?;
-        eventually("the task has ended", SOON, || {
+        eventually("the task has exited", SOON, || {
             ensure!(!is_alive(task.pid));
             nothing_left(&node)
         })
     })
 }
 
-/// No socket, log, process or mount of a task.
+/// Checks that no task socket, log, process, or mount is left.
 fn nothing_left(node: &Waxseal) -> Result<()> {
     for dir in [node.exec_root(), node.data_root().to_owned()] {
         let dir = dir.join("tasks");
@@ -194,9 +195,9 @@ fn nothing_left(node: &Waxseal) -> Result<()> {
     no_mount_anywhere()
 }
 
-/// The mount of a task's secrets is in no process's mount table.
+/// Checks that a task's secrets mount hasn't leaked into the host's mount table.
 fn no_mount_anywhere() -> Result<()> {
-    // Other scenarios' tasks have theirs: only those of dead ones count, which nobody has.
+    // Check only the host, because the tasks of other scenarios have their own secrets mounts.
     let host = fs::read_to_string("/proc/self/mountinfo")?;
     ensure!(
         !host.contains(" /run/secrets "),
@@ -224,7 +225,7 @@ fn a_task_that_ends_while_the_daemon_is_away_leaves_nothing() -> Result<()> {
         })?;
         node.up()?;
         node.reaches("active")?;
-        // The end is told, with its code, and then cleared.
+        // The exit is reported with its code, and then the task is cleaned up.
         eventually("the task has failed", SOON, || {
             let object = node.engine.get(&format!("/tasks/{}", task.id))?;
             ensure!(
@@ -246,7 +247,7 @@ fn a_task_that_ends_while_the_daemon_is_away_leaves_nothing() -> Result<()> {
     })
 }
 
-/// No process has this mount namespace, so nobody has the mounts in it.
+/// Checks that no process is in this mount namespace, so that its mounts are unreachable.
 fn nobody_in(namespace: &Path) -> Result<()> {
     for entry in fs::read_dir("/proc")? {
         let path = entry?.path();
@@ -267,7 +268,7 @@ fn a_killed_shim_takes_its_task_along() -> Result<()> {
             ensure!(!is_alive(task.pid), "it runs");
             nobody_in(&namespace)
         })?;
-        // The manager learns it and has another one started.
+        // The manager notices and starts a replacement.
         eventually("another task runs", SOON, || {
             let now = tasks(&node)?;
             let running = now
@@ -286,7 +287,7 @@ fn a_killed_shim_takes_its_task_along() -> Result<()> {
     })
 }
 
-/// User, environment, directory, host name and stop signal are as asked.
+/// The user, environment, working directory, hostname, and stop signal match the spec.
 #[test]
 #[ignore = "needs root and Docker Engine; run tests/run"]
 fn a_task_is_what_was_asked_for() -> Result<()> {
@@ -332,9 +333,9 @@ fn a_task_is_what_was_asked_for() -> Result<()> {
             "{text}"
         );
         ensure!(lines[5] == "pid 1" && lines[6].ends_with("\t1"), "{text}");
-        // Stopped by the signal it asked for, it ends by itself.
+        // The task exits on its own when it gets the stop signal that it asked for.
         docker.ok(&["service", "scale", "-d", "asked=0"])?;
-        eventually("the task has ended", SOON, || {
+        eventually("the task has exited", SOON, || {
             let text = docker.ok(&["service", "ps", "asked", "--format", "{{.CurrentState}}"])?;
             ensure!(text.is_empty() || text.starts_with("Shutdown"), "{text}");
             ensure!(processes_below(&node.exec_root().join("tasks"))?.is_empty());
@@ -347,7 +348,7 @@ fn a_task_is_what_was_asked_for() -> Result<()> {
     })
 }
 
-/// The main job on one machine, as root and as nobody.
+/// Runs the single-machine demo as root and as `nobody`.
 #[test]
 #[ignore = "needs root and Docker Engine; run tests/run"]
 fn the_demo_runs_with_and_without_root() -> Result<()> {
@@ -403,7 +404,7 @@ fn a_demo_that_is_kept_can_be_used_and_removed() -> Result<()> {
         let limit = Duration::from_secs(60);
         let waxseal = &scene.machine().waxseal;
         let demo = |words: &[&str]| -> Result<String> {
-            // Below another process that has the same words, as sudo has.
+            // Run under a parent process whose command line has the same arguments, as with sudo.
             let mut command = Command::new("timeout");
             command
                 .arg("60")
@@ -427,7 +428,7 @@ fn a_demo_that_is_kept_can_be_used_and_removed() -> Result<()> {
         let mut list = Command::new("docker");
         let nodes = run(list.args(["-H", &host, "node", "ls", "-q"]), limit)?;
         ensure!(nodes.out().lines().count() == 2, "{}", nodes.out());
-        // Nothing else is taken for a demonstration.
+        // A directory that isn't a demo is not removed.
         let other = scene.dir().join("other");
         fs::create_dir(&other)?;
         ensure!(demo(&["--remove", &other.display().to_string()]).is_err() && other.exists());

@@ -1,4 +1,4 @@
-//! The stock CLI's stacks, as far as they need no overlay network.
+//! Tests stacks that don't need an overlay network, with the Docker CLI.
 
 use std::{fs, path::Path, process::Command, time::Duration};
 
@@ -50,7 +50,7 @@ fn a_stack_is_deployed_again_and_removed() -> Result<()> {
                 Ok(())
             },
         )?;
-        // The same again changes nothing: the secret's content is sent again and taken.
+        // Deploying again changes nothing. The secret's data is resent and accepted.
         let before = docker.ok(&["service", "ps", "app_web", "-q"])?;
         docker.ok(&deploy)?;
         ensure!(
@@ -59,7 +59,7 @@ fn a_stack_is_deployed_again_and_removed() -> Result<()> {
         );
         ensure!(docker.ok(&["stack", "ls", "--format", "{{.Name}} {{.Services}}"])? == "app 1");
         ensure!(docker.ok(&["stack", "ps", "app", "-q"])?.lines().count() == 2);
-        // What a task prints can be there before it is known to run.
+        // A task's output can appear before the task is reported as running.
         eventually("both tasks run", Duration::from_secs(20), || {
             let replicas = ["stack", "services", "app", "--format", "{{.Replicas}}"];
             ensure!(docker.ok(&replicas)? == "2/2");
@@ -99,7 +99,7 @@ fn the_examples_run_as_they_are() -> Result<()> {
             count += 1;
             let file = path.display().to_string();
             node.docker.ok(&["stack", "deploy", "-c", &file, "demo"])?;
-            // Containers wait for a Docker Engine, and say so.
+            // Container tasks wait for a Docker Engine, and their status shows that.
             let is_native = fs::read_to_string(&path)?.contains("image: host");
             eventually(&file, Duration::from_secs(20), || {
                 let replicas = ["stack", "services", "demo", "--format", "{{.Replicas}}"];
@@ -125,7 +125,7 @@ fn the_examples_run_as_they_are() -> Result<()> {
     })
 }
 
-/// On the engines' own bridges, with ports of the hosts.
+/// Returns a Compose file that uses the engines' own bridges and host-mode ports.
 fn compose(version: &str, extra: &str) -> String {
     format!(
         r#"
@@ -193,7 +193,7 @@ fn a_stack_on_two_engines_is_reached_rotated_rolled_back_and_removed() -> Result
                 "app",
             ])
         };
-        // What the host-mode port of each engine serves, seen from the manager's host.
+        // Checks what each engine's host-mode port serves, as seen from the manager's host.
         let served = |path: &str, expected: &str| {
             eventually(
                 format!("{path} is {expected}"),
@@ -220,7 +220,7 @@ fn a_stack_on_two_engines_is_reached_rotated_rolled_back_and_removed() -> Result
                 },
             )
         };
-        // 1. Deployed with what the file names, and what it does not.
+        // 1. Deploy with objects that the file defines, and with an external one.
         docker.ok_with_input(&["config", "create", "given", "-"], b"from outside")?;
         write("motd", "first")?;
         write("page", "a page")?;
@@ -245,7 +245,7 @@ fn a_stack_on_two_engines_is_reached_rotated_rolled_back_and_removed() -> Result
             );
             Ok(())
         })?;
-        // 2. Another secret, and a service less.
+        // 2. Change the secret and drop a service.
         write("motd", "second")?;
         fs::write(&file, compose("2", ""))?;
         deploy()?;
@@ -256,10 +256,10 @@ fn a_stack_on_two_engines_is_reached_rotated_rolled_back_and_removed() -> Result
             used.contains("is in use by the following service: app_web"),
             "{used}"
         );
-        // 3. Back to the first one.
+        // 3. Roll back to the first secret.
         docker.ok(&["service", "rollback", "--detach", "app_web"])?;
         served("/run/secrets/motd", "first")?;
-        // 4. Gone, but for what is not the stack's.
+        // 4. Removing the stack removes everything except external objects.
         docker.ok(&["stack", "rm", "app"])?;
         eventually("nothing of it is left", Duration::from_secs(60), || {
             ensure!(docker.ok(&["secret", "ls", "-q"])?.is_empty());

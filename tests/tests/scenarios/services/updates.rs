@@ -1,4 +1,4 @@
-//! Rolling updates: secrets are rotated by them, and they outlive what happens to nodes.
+//! Tests that rolling updates rotate secrets and survive node failures.
 
 use std::{collections::BTreeSet, fs, time::Duration};
 
@@ -8,12 +8,13 @@ use waxseal_tests::{Dockerd, Scene, Waxseal, eventually, scenario};
 
 use crate::engines::worker::Pair;
 
-/// Until a service has converged, on a busy machine.
+/// Timeout for a service to converge on a busy machine.
 const CONVERGE: Duration = Duration::from_secs(90);
-/// Ends at once when stopped, fails at once if its secret says so.
+/// A task script that exits immediately when stopped, and fails immediately if its secret contains
+/// `bad`.
 const READ: &str = "cat /run/secrets/key; grep -q bad /run/secrets/key && exit 3; \
                     trap 'exit 0' TERM; sleep 1000 & wait";
-/// Replicas of the services here.
+/// Number of replicas in each test service.
 const REPLICAS: usize = 3;
 
 #[test]
@@ -32,7 +33,7 @@ fn secrets_are_rotated_task_by_task_and_back() -> Result<()> {
         for name in ["onengine", "native"] {
             rotates(&pair.manager, name)?;
         }
-        // The refusal names all that would be left without it.
+        // The error names every service that uses the secret.
         docker.refused(
             &["secret", "rm", "v2"],
             "rpc error: code = InvalidArgument desc = secret 'v2' is in use by the following \
@@ -42,13 +43,13 @@ fn secrets_are_rotated_task_by_task_and_back() -> Result<()> {
             docker.ok(&["service", "rm", name])?;
         }
         docker.ok(&["secret", "rm", "v1", "v2", "v3"])?;
-        // Tasks outlive a daemon that is stopped; leaving ends them.
+        // Tasks outlive a stopped daemon, so leave the swarm to stop them.
         docker.ok(&["swarm", "leave", "--force"])?;
         Ok(())
     })
 }
 
-/// From v1 to v2; to v3, which no task lives with, and back.
+/// Rotates from v1 to v2, and then to v3, which makes tasks fail and is rolled back.
 fn rotates(manager: &Waxseal, name: &str) -> Result<()> {
     let docker = &manager.docker;
     let replace = |old: &str, new: &str| {
@@ -76,7 +77,7 @@ fn rotates(manager: &Waxseal, name: &str) -> Result<()> {
         ensure!(new == REPLICAS, "{text}");
         Ok(())
     })?;
-    // What a rollback would bring back is in use.
+    // A secret that a rollback would restore is still in use.
     let said = docker.fails(&["secret", "rm", "v1"])?;
     ensure!(
         said.contains("is in use by the following service"),
@@ -134,7 +135,7 @@ fn an_update_of_native_tasks_outlives_what_happens_to_nodes() -> Result<()> {
     })
 }
 
-/// A worker of either kind, and its node id.
+/// A worker of either kind, and its node ID.
 enum Worker {
     Engine(Dockerd, String),
     Native(Waxseal, String),
@@ -168,7 +169,7 @@ impl Worker {
         }
     }
 
-    /// What runs there, as tasks' statuses name it.
+    /// Returns the IDs of what is running on this worker, as they appear in task statuses.
     fn running(&self) -> Result<BTreeSet<String>> {
         let node = match self {
             Worker::Engine(engine, _) => return Ok(engine.containers()?.into_iter().collect()),
@@ -185,7 +186,7 @@ impl Worker {
     }
 }
 
-/// A drained manager, two workers, and a service on them that is updated slowly.
+/// A drained manager, two workers, and a service that is updated slowly.
 struct Fleet {
     manager: Waxseal,
     workers: Vec<Worker>,
@@ -240,7 +241,7 @@ impl Fleet {
         Ok(())
     }
 
-    /// Starts an update and lets `trouble` come when it is halfway.
+    /// Starts an update, and calls `trouble` when it is halfway done.
     fn during_an_update(
         &mut self,
         mark: &str,
@@ -259,7 +260,7 @@ impl Fleet {
         trouble(self)
     }
 
-    /// One worker is drained during an update, the other one killed during the next.
+    /// Drains one worker during an update, and kills the other during the next update.
     fn survives_a_drain_and_a_kill(&mut self) -> Result<()> {
         self.during_an_update("drained", |fleet| fleet.available(0, "drain"))?;
         self.settled("drained", &[1])?;
@@ -270,8 +271,8 @@ impl Fleet {
         self.settled("killed", &[0, 1])
     }
 
-    /// Waits until the update has completed on the workers that are left, and nothing
-    /// else runs there.
+    /// Waits until the update has completed on the remaining workers and nothing else is running on
+    /// them.
     fn settled(&self, mark: &str, left: &[usize]) -> Result<()> {
         let env = format!("MARK={mark}");
         let ids: BTreeSet<&str> = left.iter().map(|index| self.workers[*index].id()).collect();
@@ -354,7 +355,7 @@ fn create(manager: &Waxseal, name: &str, image: &str, on_failure: &str) -> Resul
     Ok(())
 }
 
-/// The tasks of a service that run and are to.
+/// Returns a service's tasks whose desired and actual states are both running.
 fn running(manager: &Waxseal, name: &str) -> Result<Vec<Value>> {
     let path = format!("/tasks?filters=%7B%22service%22%3A%5B%22{name}%22%5D%7D");
     let tasks = manager.engine.get(&path)?;
@@ -369,7 +370,7 @@ fn has_env(task: &Value, wanted: &str) -> bool {
     env.is_some_and(|env| env.iter().any(|entry| entry == wanted))
 }
 
-/// The names of the secrets that tasks have.
+/// Returns the names of the secrets that these tasks use.
 fn secrets(tasks: &[Value]) -> BTreeSet<&str> {
     let secrets = tasks
         .iter()

@@ -1,4 +1,4 @@
-//! Backups, and clusters restored from them.
+//! Tests backups and the clusters restored from them.
 
 use std::{collections::BTreeSet, fs, process::Command, thread, time::Duration};
 
@@ -11,7 +11,7 @@ use waxseal_tests::{
 const SOON: Duration = Duration::from_secs(60);
 const PASSPHRASE: &str = "correct horse battery staple";
 
-/// A file with this content; its path.
+/// Writes a file with this content and returns its path.
 fn file(scene: &Scene, name: &str, content: &str) -> Result<String> {
     let path = scene.dir().join(name);
     fs::write(&path, content)?;
@@ -30,7 +30,7 @@ fn state(manager: &Waxseal, id: &str) -> Result<String> {
         .to_owned())
 }
 
-/// The process of the only native task of a daemon.
+/// Returns the PID of a daemon's only native task.
 fn task_pid(daemon: &Waxseal) -> Result<String> {
     let tasks = fs::read_dir(daemon.exec_root().join("tasks"))?;
     let mut pids = Vec::new();
@@ -43,7 +43,7 @@ fn task_pid(daemon: &Waxseal) -> Result<String> {
     Ok(pids.remove(0))
 }
 
-/// Restores a backup under the passphrase on a new daemon.
+/// Restores a passphrase-protected backup on a new daemon.
 fn restore(scene: &Scene, name: &str, backup: &str, words: &[&str]) -> Result<(Waxseal, String)> {
     let daemon = Waxseal::start(scene, name, &DaemonOptions::default())?;
     let (pass, remote) = (path(scene, "pass"), daemon.remote());
@@ -97,7 +97,7 @@ fn all_managers_are_lost_and_nobody_comes_back_unseen() -> Result<()> {
         ];
         first.docker.ok(&service)?;
         let before = task_pid(&kept)?;
-        // 1. A follower makes the backup. Later a node and a secret are removed.
+        // 1. A follower creates the backup. Afterward, a node and a secret are removed.
         let follower = &managers.nodes[managers.followers()?[0]];
         let (pass, backup) = (path(scene, "pass"), path(scene, "one.backup"));
         let create = ["backup", "create", "--passphrase-file", &pass, &backup];
@@ -115,7 +115,7 @@ fn all_managers_are_lost_and_nobody_comes_back_unseen() -> Result<()> {
         for manager in &mut managers.nodes {
             manager.kill()?;
         }
-        // 2. At another address. Whoever held a certificate or token has no access.
+        // 2. Restore at a different address. Old certificates and tokens grant no access.
         let (new, said) = restore(scene, "new", &backup, &[])?;
         ensure!(
             said.contains("2 workers wait") && said.contains("SWMKEY-1-"),
@@ -149,7 +149,8 @@ fn all_managers_are_lost_and_nobody_comes_back_unseen() -> Result<()> {
             ids.iter().all(|id| listed.contains(id.as_str())),
             "{listed}"
         );
-        // 3. The operator takes out who was removed, and lets the other one in with its task.
+        // 3. The operator removes that node again, and approves the other one, which keeps its
+        //    task.
         new.docker.ok(&["secret", "rm", "old"])?;
         new.docker.ok(&["node", "rm", "--force", &ids[1]])?;
         new.cli.ok(&["node", "approve", "--restored"])?;
@@ -168,7 +169,7 @@ fn all_managers_are_lost_and_nobody_comes_back_unseen() -> Result<()> {
             ensure!(ca["rotating"] == false, "{ca}");
             Ok(())
         })?;
-        // 4. What is left of the former cluster does not mix in.
+        // 4. The remains of the previous cluster don't interfere.
         managers.nodes[0].up()?;
         late.join(&new.worker_token()?, &new.remote())?;
         holds_for("there is one manager", Duration::from_secs(5), || {
@@ -196,7 +197,7 @@ fn a_backup_proves_itself_and_is_refused_where_it_must_not_run() -> Result<()> {
         let manager = Waxseal::start(scene, "manager", &DaemonOptions::default())?;
         let folder = path(scene, "backups");
         fs::create_dir(&folder)?;
-        // 1. Refusals.
+        // 1. Invalid requests are rejected.
         let create = |words: &[&str]| manager.cli.fails(&[&["backup", "create"], words].concat());
         let sealed = ["--passphrase-file", pass.as_str()];
         ensure!(create(&[&sealed[..], &["x"]].concat())?.contains("no cluster"));
@@ -218,7 +219,7 @@ fn a_backup_proves_itself_and_is_refused_where_it_must_not_run() -> Result<()> {
         for setting in ["--autolock=true", "--autolock=false"] {
             manager.docker.ok(&["swarm", "update", setting])?;
         }
-        // 2. A folder of backups, as a timer makes it, also for a key that is elsewhere.
+        // 2. Fill a folder with backups as a timer would, also encrypting them to an external key.
         let key = path(scene, "key.txt");
         run(Command::new("age-keygen").args(["-o", &key]), SOON)?;
         let public = run(Command::new("age-keygen").args(["-y", &key]), SOON)?.out();
@@ -229,7 +230,7 @@ fn a_backup_proves_itself_and_is_refused_where_it_must_not_run() -> Result<()> {
             let told: Value = serde_json::from_str(&told)?;
             Ok(told["file"].as_str().context("no name")?.to_owned())
         };
-        // Several managers can share a folder, and begin at the same time.
+        // Several managers can share a folder and start at the same time.
         let made = thread::scope(|scope| {
             let making: Vec<_> = (0..4).map(|_| scope.spawn(make)).collect();
             let made = making.into_iter().map(|one| one.join());
@@ -239,7 +240,8 @@ fn a_backup_proves_itself_and_is_refused_where_it_must_not_run() -> Result<()> {
         ensure!(made.len() == 4, "a name was given twice: {made:?}");
         let backup = made.last().context("no backup")?.clone();
         ensure!(fs::read_dir(&folder)?.count() == 2, "not two");
-        // 3. It opens without a daemon, by others' tools too; whatever is wrong with a file is named.
+        // 3. A backup opens without a daemon, even with third-party tools, and any damage is
+        //    reported.
         let verify = ["backup", "verify", "--identity", key.as_str()];
         let said = manager.cli.ok(&[&verify[..], &[&backup]].concat())?;
         ensure!(
@@ -266,7 +268,8 @@ fn a_backup_proves_itself_and_is_refused_where_it_must_not_run() -> Result<()> {
             let said = manager.cli.fails(&[&verify[..], &[&path]].concat())?;
             ensure!(said.contains(text), "{name}: {said}");
         }
-        // 4. Not into a cluster, nor with a clock of before; a refused one leaves the host as it was.
+        // 4. A restore is rejected in a cluster or if the clock is behind, and leaves the host
+        //    unchanged.
         let restore = [
             "backup",
             "restore",
@@ -305,7 +308,7 @@ fn a_backup_of_version_1_is_restored() -> Result<()> {
         ensure!(said.contains("only manager"), "{said}");
         let status = new.cli.ok(&["status"])?;
         ensure!(status.contains("from a backup made"), "{status}");
-        // Its secret is the one that a task gets.
+        // A task receives the secret from the backup.
         let print = [
             "service",
             "create",

@@ -1,4 +1,4 @@
-//! A disk that is slow, fails, is full, or stops in the middle of a write.
+//! Tests a disk that is slow, fails, fills up, or stops in the middle of a write.
 
 use std::{
     fs,
@@ -16,13 +16,13 @@ use waxseal_tests::{
 };
 
 const SOON: Duration = Duration::from_secs(20);
-/// A sync of a slow disk.
+/// Duration of a sync on a slow disk.
 const STALL: Duration = Duration::from_secs(1);
-/// A sync that does not end unless it is told.
+/// Duration of a sync that blocks until the fault is cleared.
 const FOREVER: Duration = Duration::from_secs(3600);
-/// What does not wait for the disk is answered by then, on a busy machine too.
+/// Time limit for requests that don't wait for the disk, even on a busy machine.
 const AT_ONCE: Duration = Duration::from_millis(700);
-/// Creations at once.
+/// Number of concurrent clients.
 const CLIENTS: usize = 8;
 
 fn with_faults(scene: &Scene, name: &str) -> Result<(Waxseal, Fault)> {
@@ -35,7 +35,7 @@ fn with_faults(scene: &Scene, name: &str) -> Result<(Waxseal, Fault)> {
     Ok((node, fault))
 }
 
-/// The status of an attempt to create a secret, and how long it took.
+/// Tries to create a secret, and returns the status, the message, and the elapsed time.
 fn create(engine: &Engine, name: &str) -> Result<(u16, String, Duration)> {
     let begin = Instant::now();
     let body = json!({"Name": name, "Data": "eA=="});
@@ -58,7 +58,7 @@ fn a_slow_disk_delays_writes_and_nothing_else() -> Result<()> {
         let worker = scene.waxseal("worker")?;
         worker.join(&node.worker_token()?, &node.remote())?;
         made(&node.engine, "before")?;
-        // 1. A second per sync: those that wait share one, and reads do not wait.
+        // 1. Each sync takes a second. Waiting writes share one sync, and reads don't wait.
         fault.delay("raft/log-", Op::Sync, STALL)?;
         let begin = Instant::now();
         let times = thread::scope(|scope| {
@@ -93,7 +93,7 @@ fn a_slow_disk_delays_writes_and_nothing_else() -> Result<()> {
             "{CLIENTS} creations took {:?}: they did not share syncs",
             begin.elapsed()
         );
-        // 2. A sync that does not end: nothing is acknowledged, nobody is lost.
+        // 2. While a sync hangs, no write is acknowledged and no node is lost.
         fault.clear()?;
         fault.delay("raft/log-", Op::Sync, FOREVER)?;
         thread::scope(|scope| {
@@ -136,13 +136,13 @@ fn a_broken_disk_stops_the_manager_and_loses_nothing() -> Result<()> {
             Rule::new(Effect::Broken, Op::Sync, "raft/log-"),
             Rule::new(Effect::Broken, Op::Write, "raft/log-"),
             Rule::new(Effect::Full, Op::Write, "raft/log-"),
-            // A part of a record reaches the disk.
+            // Only part of a record reaches the disk.
             Rule::new(Effect::Cut(100), Op::Write, "raft/log-"),
         ]
         .into_iter()
         .enumerate()
         {
-            // Alone: what meets the fault is not acknowledged.
+            // With a single client, the write that hits the fault isn't acknowledged.
             fault.set(&rule)?;
             let (status, said, _) = create(&node.engine, &format!("alone{number}"))?;
             ensure!(status >= 500, "{rule}: {status} {said}");
@@ -165,7 +165,7 @@ fn a_broken_disk_stops_the_manager_and_loses_nothing() -> Result<()> {
     })
 }
 
-/// Names of what was acknowledged until the disk failed.
+/// Injects a fault under load, and returns the names that were acknowledged before the disk failed.
 fn under_load(node: &Waxseal, fault: &Fault, rule: &Rule, number: usize) -> Result<Vec<String>> {
     let load = SecretLoad::start(&node.engine, &format!("f{number}"), CLIENTS);
     eventually("the load runs", SOON, || {
@@ -174,7 +174,7 @@ fn under_load(node: &Waxseal, fault: &Fault, rule: &Rule, number: usize) -> Resu
     })?;
     fault.set(rule)?;
     node.reaches("error")?;
-    // The clients end with the first refusal.
+    // The clients stop at their first error.
     let all = load.finish();
     ensure!(
         fault.hits()? == 1,
@@ -184,8 +184,8 @@ fn under_load(node: &Waxseal, fault: &Fault, rule: &Rule, number: usize) -> Resu
     Ok(all.into_iter().map(|made| made.name).collect())
 }
 
-/// Says what is broken and what helps, and goes on refusing on a disk that is whole again: what
-/// a failed sync left there only a start finds out.
+/// Checks that the manager reports the fault and the fix, and keeps rejecting writes after the disk
+/// recovers. Only a restart can determine what a failed sync left on disk.
 fn stopped(node: &Waxseal, fault: &Fault) -> Result<()> {
     node.reaches("error")?;
     let error = node.engine.get("/info")?["Swarm"]["Error"].to_string();
@@ -227,7 +227,7 @@ fn short_writes_are_no_faults() -> Result<()> {
 fn a_key_file_is_replaced_whole_or_not_at_all() -> Result<()> {
     local_scenario("keyfile", |scene| {
         let (mut node, fault) = with_faults(scene, "node")?;
-        // 1. An init that cannot write is none.
+        // 1. An init that can't write its files has no effect.
         for (part, op) in [
             ("swarm-node.key", Op::Write),
             ("node.pb", Op::Sync),
@@ -246,8 +246,8 @@ fn a_key_file_is_replaced_whole_or_not_at_all() -> Result<()> {
         }
         node.init(&[])?;
         made(&node.engine, "before")?;
-        // 2. Autolock is asked for while the key file cannot be written: it stays as it is, and
-        //    follows once it can.
+        // 2. Autolock is turned on while the key file can't be written. The file stays unchanged,
+        //    and is updated once it can be written.
         let file = key_file(&node);
         let open = fs::read(&file)?;
         fault.full("swarm-node.key", Op::Sync)?;
@@ -266,7 +266,8 @@ fn a_key_file_is_replaced_whole_or_not_at_all() -> Result<()> {
         })?;
         node.restart()?;
         node.reaches("locked")?;
-        // 3. A log that cannot be read is named; the node stays locked until it can.
+        // 3. An unreadable log is named in the error, and the node stays locked until it is
+        //    readable.
         fault.broken("raft/log-", Op::Read)?;
         let body = json!({"UnlockKey": key});
         let answer = node
@@ -298,7 +299,7 @@ fn a_snapshot_waits_for_room_and_names_a_broken_disk() -> Result<()> {
         let (mut node, fault) = with_faults(scene, "node")?;
         node.init(&["--autolock"])?;
         made(&node.engine, "before")?;
-        // A rotation of the unlock key ends with a snapshot, so that no file needs the former key.
+        // An unlock key rotation finishes with a snapshot, so that no file needs the previous key.
         let rotate = ["swarm", "unlock-key", "--rotate", "-q"];
         let snapshots = |node: &Waxseal| -> Result<Vec<String>> {
             let names = fs::read_dir(node.data_root().join("swarm/raft"))?;
@@ -315,7 +316,7 @@ fn a_snapshot_waits_for_room_and_names_a_broken_disk() -> Result<()> {
             Ok(())
         })?;
         let first = snapshots(&node)?;
-        // 1. Without room it waits, and nothing else does.
+        // 1. Without disk space, the rotation waits, but nothing else does.
         fault.full("raft/snapshot-", Op::Allocate)?;
         node.cli.ok(&rotate)?;
         eventually("it is tried", SOON, || {
@@ -328,8 +329,8 @@ fn a_snapshot_waits_for_room_and_names_a_broken_disk() -> Result<()> {
         fault.clear()?;
         forgotten(&file, &held)?;
         ensure!(snapshots(&node)?.len() == 1, "{:?}", snapshots(&node)?);
-        // 2. A disk that fails meanwhile stops the manager, whose next start goes on with it.
-        // The delay gives the client time to fetch the new key.
+        // 2. A disk failure during the rotation stops the manager, and the next start resumes the
+        //    rotation. The delay gives the client time to fetch the new key.
         fault.delay("raft/snapshot-", Op::Allocate, Duration::from_secs(5))?;
         fault.broken("raft/snapshot-", Op::Sync)?;
         let key = node.cli.ok(&rotate)?;
@@ -342,7 +343,7 @@ fn a_snapshot_waits_for_room_and_names_a_broken_disk() -> Result<()> {
         let former = snapshots(&node)?;
         node.restart()?;
         node.reaches("locked")?;
-        // 3. A vote that cannot be written is no start; another try is.
+        // 3. Startup fails if the vote can't be written, but a retry succeeds.
         fault.broken("raft/vote", Op::Sync)?;
         let body = json!({"UnlockKey": key});
         let answer = node
@@ -372,7 +373,7 @@ fn key_file(node: &Waxseal) -> PathBuf {
     node.data_root().join("swarm/certificates/swarm-node.key")
 }
 
-/// A rotation ends with the key file written anew, without former keys of the log.
+/// Waits until the rotation finishes by rewriting the key file without the log's previous keys.
 fn forgotten(file: &Path, held: &[u8]) -> Result<()> {
     eventually("former keys are forgotten", SOON, || {
         ensure!(fs::read(file)? != held, "the key file is as it was");
@@ -386,7 +387,7 @@ fn rotations_that_overtake_each_other_lose_no_key() -> Result<()> {
         let (mut node, fault) = with_faults(scene, "node")?;
         node.init(&["--autolock"])?;
         made(&node.engine, "before")?;
-        // 1. The next rotation begins while the snapshot of this one is on its way to the disk.
+        // 1. The next rotation starts while this one's snapshot is still being synced.
         let rotate = ["swarm", "unlock-key", "--rotate", "-q"];
         fault.delay("raft/snapshot-", Op::Sync, FOREVER)?;
         node.cli.ok(&rotate)?;
@@ -395,7 +396,7 @@ fn rotations_that_overtake_each_other_lose_no_key() -> Result<()> {
             Ok(())
         })?;
         let key = node.cli.ok(&rotate)?;
-        // 2. Once no file needs a former key, the key file is written without it.
+        // 2. Once no file needs a previous key, the key file is rewritten without it.
         let file = key_file(&node);
         let held = fs::read(&file)?;
         fault.clear()?;
@@ -418,19 +419,19 @@ fn a_forced_cluster_that_is_cut_short_can_be_left() -> Result<()> {
         let (mut node, fault) = with_faults(scene, "node")?;
         node.init(&[])?;
         made(&node.engine, "before")?;
-        // 1. Its disk fails on the way: it is no member of what was before any more, and
-        //    not of what is to come.
+        // 1. The disk fails partway through, so the node is a member of neither the old cluster nor
+        //    the new one.
         fault.broken("raft/", Op::Sync)?;
         let force = ["swarm", "init", "--force-new-cluster"];
         let said = node.cli.fails(&force)?;
-        // Or a write of its own came first, and it had stopped by then.
+        // The manager may already have stopped because one of its own writes failed first.
         let is_told = ["could not be started", "does not run"];
         ensure!(is_told.iter().any(|text| said.contains(text)), "{said}");
-        // 2. What it was to become is given up.
+        // 2. Leaving abandons the unfinished cluster.
         node.cli.ok(&["swarm", "leave", "--force"])?;
         node.reaches("inactive")?;
         fault.clear()?;
-        // 3. Nothing of it is left.
+        // 3. Nothing is left of that cluster.
         node.init(&[])?;
         ensure!(node.secret_names()?.is_empty());
         made(&node.engine, "after")?;
@@ -446,7 +447,7 @@ fn a_forced_cluster_that_is_cut_short_can_be_left() -> Result<()> {
 #[ignore = "slow; run tests/run"]
 fn the_product_knows_no_faults() -> Result<()> {
     local_scenario("nofault", |scene| {
-        // It opens no such socket,
+        // The real binary doesn't open a fault socket.
         let socket = scene.dir().join("faults");
         let options = DaemonOptions {
             environment: vec![(SOCKET_VARIABLE, socket.display().to_string())],
@@ -456,7 +457,7 @@ fn the_product_knows_no_faults() -> Result<()> {
         node.init(&[])?;
         ensure!(!socket.exists(), "{} was made", socket.display());
         node.cli.ok(&["swarm", "leave", "--force"])?;
-        // and does not even hold the name of the variable, which the other build does.
+        // Unlike the fault injection build, it doesn't even contain the variable's name.
         let machine = scene.machine();
         let fault = machine.waxseal_fault()?;
         for (program, holds) in [(&machine.waxseal, false), (&fault, true)] {

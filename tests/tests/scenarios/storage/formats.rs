@@ -1,8 +1,9 @@
-//! Formats of earlier versions are read, those of later ones are refused by name.
+//! Tests that formats from earlier versions are read, and that later ones are rejected with a clear
+//! error.
 //!
-//! Golden files of what is sealed lie beside the crates that seal it; here are those of the
-//! cluster's commands and state, and a whole state directory. None of them ever changes; a new
-//! version adds its own.
+//! Golden files for encrypted formats live with the crates that encrypt them. This module covers
+//! the cluster's commands and state, and a complete state directory. Golden files never change.
+//! Each new version adds its own.
 
 use std::{
     collections::BTreeMap, fs, path::Path, process::Command as Process, sync::Arc, time::Duration,
@@ -111,7 +112,7 @@ fn bootstrap() -> Command {
     by(Who::Component("golden".to_owned()), Op::Bootstrap(op))
 }
 
-/// The state after all three commands.
+/// Returns the state after all three commands.
 fn state() -> Result<State> {
     let mut state = State::new(Arc::new(PlainVault));
     for command in [bootstrap(), create_secret(), create_config()] {
@@ -125,7 +126,7 @@ fn commands_of_version_1_are_read() -> Result<()> {
     let command = create_secret();
     let bytes = golden("command-v1.bin", || command.encode_to_vec())?;
     ensure!(decode_command(&bytes)? == command);
-    // Field 1, a varint: the format.
+    // The format version is field 1, a varint.
     let newer = golden_with_version(&bytes, 1, 1)?;
     let error = decode_command(&newer)
         .err()
@@ -174,7 +175,7 @@ fn snapshots_of_version_1_are_read() -> Result<()> {
         Arc::new(PlainVault),
     )?;
     ensure!(restored.secrets().count() == 1 && restored.configs().count() == 1);
-    // Nothing is lost on the way, and nothing added.
+    // A round trip doesn't lose or add anything.
     ensure!(
         restored.snapshot().encode_to_vec() == bytes,
         "read and written it is another"
@@ -197,13 +198,13 @@ fn snapshots_of_version_1_are_read() -> Result<()> {
     Ok(())
 }
 
-/// Address of the golden state directories.
+/// The address used in the golden state directories.
 const GOLDEN_ADDRESS: &str = "127.77.77.77:2377";
 
-/// The state directory of an autolocked manager, as a tar file.
+/// Creates the state directory of an autolocked manager, and returns it as a tar file.
 fn make_state(scene: &Scene) -> Result<(Vec<u8>, String)> {
     let mut node = scene.waxseal("maker")?;
-    // The certificate must outlive every binary that reads the file: 17 years.
+    // The certificate must outlive every binary that reads the file, so make it last 17 years.
     node.docker.ok(&[
         "swarm",
         "init",
@@ -255,8 +256,8 @@ fn make_state(scene: &Scene) -> Result<(Vec<u8>, String)> {
     Ok((tar.stdout, key))
 }
 
-/// A daemon with the golden state, not started. The address is the same each time, so it has a
-/// network of its own.
+/// Sets up a daemon with the golden state, without starting it. It gets its own network namespace
+/// because its address is always the same.
 fn unpacked(scene: &Scene, network: &NetworkNamespace, bytes: &[u8]) -> Result<Waxseal> {
     let options = DaemonOptions {
         wrapper: network.enter(),
@@ -282,7 +283,7 @@ fn a_state_directory_of_version_1_is_opened() -> Result<()> {
     is_opened("state-v1")
 }
 
-/// `node.pb` is at format 2 there.
+/// In this directory, `node.pb` uses format 2.
 #[test]
 #[ignore = "needs root and Docker Engine; run tests/run"]
 fn a_state_directory_of_version_2_is_opened() -> Result<()> {
@@ -327,11 +328,11 @@ fn is_opened(name: &str) -> Result<()> {
     })
 }
 
-/// A version that no format of these will soon have.
+/// A version number that none of these formats will reach soon.
 const MUCH_NEWER: u8 = 99;
 
-/// Raises the version in the preamble of a sealed thing: magic (8), version (2), zero (2),
-/// CRC-32 of these.
+/// Raises the version in the preamble of sealed data. The preamble is the magic (8 bytes), the
+/// version (2), zeros (2), and a CRC-32 of those fields.
 fn raise(preamble: &mut [u8]) -> Result<()> {
     let version = preamble.get_mut(9).context("no preamble")?;
     ensure!(*version == 1, "version {version}");
@@ -341,7 +342,7 @@ fn raise(preamble: &mut [u8]) -> Result<()> {
     Ok(())
 }
 
-/// The only block of a PEM file, raised.
+/// Raises the version in the only block of a PEM file.
 fn raise_pem(bytes: &[u8]) -> Result<Vec<u8>> {
     let text = str::from_utf8(bytes)?;
     let mut lines: Vec<&str> = text.lines().collect();
@@ -357,11 +358,11 @@ fn raise_pem(bytes: &[u8]) -> Result<Vec<u8>> {
     Ok(format!("{first}\n{}\n{last}\n", encoded.join("\n")).into_bytes())
 }
 
-/// A file of the state directory as a newer version would have it.
+/// Returns a file from the state directory as a newer version would write it.
 fn newer_file(name: &str, bytes: &[u8]) -> Result<Vec<u8>> {
     let mut newer = bytes.to_vec();
     match name {
-        // Field 1, a varint.
+        // The format version is field 1, a varint.
         "node.pb" => {
             golden_with_version(bytes, 1, 1)?;
             newer[1] = MUCH_NEWER;
@@ -411,7 +412,7 @@ fn a_state_directory_of_a_newer_version_is_refused_and_kept() -> Result<()> {
             ensure!(fs::read(&path)? == newer, "{name} was changed");
             fs::write(&path, &good)?;
         }
-        // Nothing else was touched either.
+        // Nothing else was modified either.
         node.up()?;
         node.reaches("locked")?;
         node.unlock(&key)?;

@@ -1,4 +1,4 @@
-//! SIGKILL at random moments while secrets are created.
+//! Sends SIGKILL at random moments while secrets are being created.
 
 use std::{
     collections::BTreeMap,
@@ -14,26 +14,26 @@ use waxseal_tests::{
     Acknowledged, DaemonOptions, Engine, Scene, SecretLoad, Waxseal, eventually, long_run, scenario,
 };
 
-/// Kills, and kills of a long run.
+/// Number of kills in a normal run and in a long run.
 const ROUNDS: usize = 200;
 const LONG_ROUNDS: usize = 2_000;
-/// Clusters that are killed side by side.
+/// Number of clusters that are tested in parallel.
 const LANES: usize = 2;
-/// Kills of one cluster; another follows, so that lists stay short.
+/// Number of kills per cluster. A new cluster is then created, which keeps the lists short.
 const ROUNDS_OF_A_CLUSTER: usize = 25;
-/// Clients at once, per cluster.
+/// Number of concurrent clients per cluster.
 const CLIENTS: usize = 4;
-/// The load runs for up to this time before the kill.
+/// Maximum time that the load runs before a kill.
 const LONGEST_LOAD: Duration = Duration::from_millis(128);
-/// Secrets whose content a task reads at the end.
+/// Number of secrets that a task reads at the end.
 const SAMPLE: usize = 40;
 const SOON: Duration = Duration::from_secs(30);
 
-/// What happened in all rounds.
+/// Totals over all rounds.
 #[derive(Default)]
 struct Counts {
     acknowledged: usize,
-    /// There, though the kill cut the answer off.
+    /// Secrets that exist even though the kill cut off the response.
     unanswered: usize,
 }
 
@@ -80,7 +80,7 @@ fn every_acknowledged_secret_outlives_a_kill() -> Result<()> {
     played.with_context(|| format!("again with WAXSEAL_SEED={seed}"))
 }
 
-/// Kills one cluster after the other.
+/// Runs the kill rounds on one cluster after another.
 fn play(scene: &Scene, lane: usize, rounds: usize, random: &mut Random) -> Result<Counts> {
     let options = DaemonOptions {
         quiet: true,
@@ -99,7 +99,7 @@ fn play(scene: &Scene, lane: usize, rounds: usize, random: &mut Random) -> Resul
             one_round(&mut node, &key, round, &mut all, random)
                 .with_context(|| format!("round {round} of {}", node.dir().display()))?;
         }
-        // Once more, after all of it: what an early round made outlives the later ones.
+        // Check once more at the end that secrets from early rounds survived the later ones.
         contents(&node.engine, &all.named)?;
         read_by_task(&node, all.acknowledged.values().rev().take(SAMPLE))?;
         counts.acknowledged += all.acknowledged.len();
@@ -110,12 +110,12 @@ fn play(scene: &Scene, lane: usize, rounds: usize, random: &mut Random) -> Resul
     Ok(counts)
 }
 
-/// What a cluster is to hold.
+/// The secrets that a cluster must contain.
 #[derive(Default)]
 struct Kept {
-    /// By id.
+    /// Acknowledged secrets by ID.
     acknowledged: BTreeMap<String, Acknowledged>,
-    /// Ids and names of all that a list has shown.
+    /// IDs and names of all secrets that have appeared in a list.
     named: BTreeMap<String, String>,
 }
 
@@ -161,7 +161,7 @@ fn one_round(
     Ok(())
 }
 
-/// Names of all secrets by id; each is whole as far as a list tells.
+/// Returns the names of all secrets by ID, and checks the fields that a list exposes.
 fn listed(engine: &Engine) -> Result<BTreeMap<String, String>> {
     let list = engine.get("/secrets")?;
     let mut found = BTreeMap::new();
@@ -179,9 +179,9 @@ fn listed(engine: &Engine) -> Result<BTreeMap<String, String>> {
     Ok(found)
 }
 
-/// Every one of them has the content that its name says. No answer tells a content, but an
-/// update does compare: one that changes it is refused as such, and one that does not is
-/// refused as late, its version being one that no secret ever has.
+/// Checks that each secret has the content that its name implies. No response reveals the content,
+/// but an update compares it. An update with different content is rejected for changing the data,
+/// while one with the same content is rejected only for its version, which no secret ever has.
 fn contents(engine: &Engine, secrets: &BTreeMap<String, String>) -> Result<()> {
     let secrets: Vec<_> = secrets.iter().collect();
     let share = secrets.len().div_ceil(CLIENTS).max(1);
@@ -212,7 +212,7 @@ fn compare(engine: &Engine, secrets: &[(&String, &String)]) -> Result<()> {
             "{name} ({id}) is not whole: {said}"
         );
     }
-    // The comparison would tell.
+    // Confirm that the comparison detects different content.
     if let Some((id, name)) = secrets.first() {
         let half = &SecretLoad::content(name)[1..];
         let said = said(id, name, half)?;
@@ -224,7 +224,7 @@ fn compare(engine: &Engine, secrets: &[(&String, &String)]) -> Result<()> {
     Ok(())
 }
 
-/// `WAXSEAL_SEED`, or one of its own.
+/// Returns `WAXSEAL_SEED`, or a random seed.
 fn seed() -> Result<u64> {
     if let Ok(seed) = env::var("WAXSEAL_SEED") {
         return seed.parse().context("WAXSEAL_SEED is a number");
@@ -253,7 +253,7 @@ impl Random {
     }
 }
 
-/// A task reads some of them.
+/// Checks that a task can read a sample of the secrets.
 fn read_by_task<'a>(node: &Waxseal, sample: impl Iterator<Item = &'a Acknowledged>) -> Result<()> {
     let sample: Vec<&Acknowledged> = sample.collect();
     ensure!(!sample.is_empty(), "nothing was acknowledged");

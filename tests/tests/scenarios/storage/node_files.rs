@@ -1,4 +1,4 @@
-//! Files of a node that come or go while its daemon runs.
+//! Tests node files that appear or disappear while the daemon is running.
 
 use std::{fs, time::Duration};
 
@@ -16,7 +16,7 @@ fn a_swarm_that_comes_after_the_start_is_not_replaced() -> Result<()> {
         node.cli.ok_with_input(&create, b"x")?;
         let token = node.worker_token()?;
         node.stop()?;
-        // A disk that is mounted late, or a backup that is copied in.
+        // Simulate a disk that is mounted late, or a backup that is copied in.
         let (swarm, away) = (node.data_root().join("swarm"), scene.dir().join("away"));
         fs::rename(&swarm, &away)?;
         fs::remove_file(node.data_root().join("swarm.member"))?;

@@ -1,4 +1,4 @@
-//! The stock CLI: autolock, restart, unlock, key rotation.
+//! Tests autolock, restarts, unlocking, and key rotation with the Docker CLI.
 
 use std::fs;
 
@@ -7,7 +7,7 @@ use waxseal_tests::{Waxseal, scenario};
 
 use crate::texts;
 
-/// A key of the right form that opens nothing.
+/// A well-formed key that doesn't unlock anything.
 const STRANGE_KEY: &str = "SWMKEY-1-7c37Cc8654o6p38HnroywCi19pllOnGtbdZEgtKxZu8";
 
 #[test]
@@ -50,7 +50,7 @@ fn a_restarted_manager_stays_locked_until_it_is_unlocked() -> Result<()> {
             format!(r#"{{"UnlockKey":"{key}"}}"#).into_bytes(),
         )?;
         ensure!(answer.expect(409)?.message()? == "swarm is not locked");
-        // A kill is a restart like any other.
+        // A kill behaves like any other restart.
         node.kill()?;
         node.up()?;
         node.reaches("locked")?;
@@ -64,7 +64,7 @@ fn a_restarted_manager_stays_locked_until_it_is_unlocked() -> Result<()> {
     })
 }
 
-/// Names and ids of all that was made, as the CLI lists them.
+/// Returns the names and IDs of all created objects, as the CLI lists them.
 fn everything(node: &Waxseal) -> Result<Vec<String>> {
     let docker = &node.docker;
     Ok(vec![
@@ -84,7 +84,7 @@ fn everything(node: &Waxseal) -> Result<Vec<String>> {
     ])
 }
 
-/// Every call of a locked manager.
+/// Checks how a locked manager responds to each call.
 fn locked(node: &Waxseal) -> Result<()> {
     let docker = &node.docker;
     let info = &node.engine.get("/info")?["Swarm"];
@@ -202,7 +202,7 @@ fn the_unlock_key_rotates_and_autolock_goes_off_and_on() -> Result<()> {
             "{said}"
         );
         docker.ok_with_input(&["secret", "create", "keepme", "-"], b"content")?;
-        // 1. Off: a restart needs nobody.
+        // 1. With autolock off, a restart is unattended.
         node.restart()?;
         node.reaches("active")?;
         let open = key_file(&node)?;
@@ -210,7 +210,7 @@ fn the_unlock_key_rotates_and_autolock_goes_off_and_on() -> Result<()> {
             open.contains("BEGIN PRIVATE KEY"),
             "openssl could not read this: {open}"
         );
-        // 2. On: the key file is sealed at once and another key is in it.
+        // 2. Turning autolock on immediately encrypts the key file and replaces the key in it.
         let said = docker.ok(&["swarm", "update", "--autolock=true"])?;
         let first = node.unlock_key()?;
         ensure!(said.contains(&first), "{said}");
@@ -220,7 +220,7 @@ fn the_unlock_key_rotates_and_autolock_goes_off_and_on() -> Result<()> {
             node.unlock_key()? == first,
             "turning it on again changed the key"
         );
-        // 3. Rotated: only the new key opens.
+        // 3. After a rotation, only the new key unlocks the manager.
         let said = docker.ok(&["swarm", "unlock-key", "--rotate"])?;
         let second = node.unlock_key()?;
         ensure!(
@@ -230,7 +230,7 @@ fn the_unlock_key_rotates_and_autolock_goes_off_and_on() -> Result<()> {
         ensure!(said.contains(&second) && first != second, "{said}");
         rotated_soon(&mut node, &first, &second)?;
         ensure!(docker.ok(&["secret", "ls", "--format", "{{.Name}}"])? == "keepme");
-        // 4. Off again: no key is needed, none is shown.
+        // 4. With autolock off again, no key is needed or shown.
         docker.ok(&["swarm", "update", "--autolock=false"])?;
         ensure!(
             docker
@@ -240,7 +240,7 @@ fn the_unlock_key_rotates_and_autolock_goes_off_and_on() -> Result<()> {
         node.restart()?;
         node.reaches("active")?;
         ensure!(docker.ok(&["secret", "ls", "--format", "{{.Name}}"])? == "keepme");
-        // 5. On once more: a third key, and leaving by force needs none.
+        // 5. Turning it on again generates a third key. A forced leave doesn't need the key.
         docker.ok(&["swarm", "update", "--autolock=true"])?;
         let third = node.unlock_key()?;
         ensure!(third != first && third != second, "an old key came back");
@@ -261,7 +261,7 @@ fn key_file(node: &Waxseal) -> Result<String> {
     )?)
 }
 
-/// The answer came after the file was sealed.
+/// Checks that the key file was already encrypted when the command returned.
 fn sealed_soon(node: &Waxseal) -> Result<()> {
     let text = key_file(node)?;
     ensure!(

@@ -1,5 +1,5 @@
-//! Several managers and their keys: joined sealed, autolock off and on, a rotation while one is
-//! away, demotion and promotion, and the way back when the others are lost.
+//! Tests the keys of several managers: joining with autolock, turning autolock off and on, rotating
+//! while one is offline, demotion and promotion, and recovery when the others are lost.
 
 use std::{fs, time::Duration};
 
@@ -44,7 +44,7 @@ fn what_is_left_of_a_cluster_goes_on_alone() -> Result<()> {
         one.reaches("locked")?;
         let force = ["swarm", "init", "--force-new-cluster"];
         one.docker.refused(&force, texts::LOCKED)?;
-        // Half of the managers are no quorum; the key opens this one all the same.
+        // Half of the managers aren't a quorum, but the key still unlocks this manager.
         one.unlock(&key)?;
         let said = one.docker.fails(&["node", "ls"])?;
         ensure!(said.contains(NO_LEADER), "{said}");
@@ -71,7 +71,7 @@ fn what_is_left_of_a_cluster_goes_on_alone() -> Result<()> {
             );
             Ok(())
         })?;
-        // Who comes back belongs to what was before.
+        // A manager that comes back still belongs to the old cluster.
         two.up()?;
         two.reaches("locked")?;
         two.unlock(&key)?;
@@ -90,7 +90,7 @@ fn what_is_left_of_a_cluster_goes_on_alone() -> Result<()> {
     })
 }
 
-/// Founds a locked cluster on the first node, of which the others become managers.
+/// Creates an autolocked cluster on the first node, and joins the other nodes as managers.
 fn joins_are_sealed(nodes: &[Waxseal]) -> Result<()> {
     let (first, rest) = nodes.split_first().context("no node")?;
     first.init(&["--autolock"])?;
@@ -152,7 +152,7 @@ fn one_is_away_during_a_rotation(nodes: &mut [Waxseal; 3]) -> Result<()> {
         .docker
         .refused_with_input(&["swarm", "unlock"], wrong.as_bytes(), texts::WRONG_KEY)?;
     three.unlock(&old)?;
-    // It catches up: from then on it takes the new key and no other.
+    // After the manager catches up, it accepts only the new key.
     eventually("the third follows", SOON, || {
         ensure!(three.unlock_key()? == new);
         Ok(())

@@ -17,28 +17,29 @@ use crate::{
     output::{self, Format, now},
 };
 
-/// Interval between attempts to get a name.
+/// Delay before trying again when the generated file name is already taken.
 const SAME_NAME_DELAY: Duration = Duration::from_millis(200);
 
-/// Write the whole state of the cluster to a sealed file
+/// Back up the cluster's state to an encrypted file
 ///
-/// Any manager can do this, and changes go on meanwhile. The file holds every key and secret: keep
-/// what opens it elsewhere.
+/// You can run this on any manager, and the cluster keeps accepting changes in the meantime. The
+/// file contains every key and secret, so store its decryption key or passphrase separately.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "For example: waxseal backup create --recipient age1… --keep 14 /srv/backups
+    after_help = "Example: waxseal backup create --recipient age1… --keep 14 /srv/backups
 
-In a folder the file is named by the time. Check it with `waxseal backup verify`."
+If you specify a directory, the file gets a timestamped name. To check a backup, run
+`waxseal backup verify`."
 )]
 pub(crate) struct Args {
     #[command(flatten)]
     seal: SealFlags,
-    /// Keep this many automatically named backups in the folder, and remove older ones
+    /// Keep this many automatically named backups in the directory, and remove older ones
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     keep: Option<u32>,
     #[arg(long, value_enum, default_value_t)]
     format: Format,
-    /// New file, an existing folder, or - for standard output
+    /// File to create, an existing directory, or - for standard output
     #[arg(value_name = "FILE")]
     file: PathBuf,
 }
@@ -47,17 +48,18 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
     let is_stdout = args.file == Path::new("-");
     let is_folder = args.file.is_dir();
     if args.keep.is_some() && !is_folder {
-        return Err(Failure::usage("--keep needs a folder that exists")
-            .hint("name the folder instead of a file: waxseal backup create --keep 14 FOLDER"));
+        return Err(Failure::usage("--keep requires an existing directory")
+            .hint("specify a directory instead of a file: waxseal backup create --keep 14 DIR"));
     }
     if is_stdout && io::stdout().is_terminal() {
-        return Err(Failure::usage("a backup is not written to a terminal")
-            .hint("name a file, or send it on: waxseal backup create - | ssh HOST 'cat >FILE'"));
+        return Err(Failure::usage("cannot write a backup to a terminal").hint(
+            "specify a file, or pipe the output: waxseal backup create - | ssh HOST 'cat >FILE'",
+        ));
     }
     let body = args.seal.body()?;
     let failed = |error: io::Error| {
         let file = args.file.display();
-        Failure::refused(format!("{file} cannot be written: {error}"))
+        Failure::refused(format!("cannot write {file}: {error}"))
     };
     let new = match (is_stdout, is_folder) {
         (true, _) => None,
@@ -66,8 +68,10 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
             let new = NewFile::begin(&args.file).map_err(failed)?;
             let taken = || {
                 let file = args.file.display();
-                Failure::usage(format!("{file} is there already, or is being written"))
-                    .hint("name a new file, or a folder, in which each backup gets its own name")
+                Failure::usage(format!(
+                    "{file} already exists or is being written by another process"
+                ))
+                .hint("specify a new file, or a directory so that each backup gets a unique name")
             };
             Some((args.file.clone(), new.ok_or_else(taken)?))
         }
@@ -101,19 +105,21 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
             for old in &removed {
                 output::line(format!("removed {}", old.display()))?;
             }
-            output::line(format!("{} has {bytes} bytes", path.display()))
+            output::line(format!("wrote {} ({bytes} bytes)", path.display()))
         }
     }
 }
 
-/// Begins a file named by the time. Managers that share a folder take turns, so the newest name is the newest file.
+/// Creates a file with a timestamped name. Managers that share a directory wait for a free name, so
+/// the latest name always belongs to the latest file.
 async fn begin_in(
     dir: &Path,
     failed: impl Fn(io::Error) -> Failure,
 ) -> Result<(PathBuf, NewFile), Failure> {
     loop {
         let name = folder::name(now());
-        let name = name.ok_or_else(|| Failure::refused("this host's clock has an invalid time"))?;
+        let name =
+            name.ok_or_else(|| Failure::refused("this host's clock is set to an invalid time"))?;
         let path = dir.join(name);
         if let Some(new) = NewFile::begin(&path).map_err(&failed)? {
             return Ok((path, new));
@@ -122,12 +128,12 @@ async fn begin_in(
     }
 }
 
-/// Applies `--keep`, and returns the removed files.
+/// Applies `--keep` and returns the removed files.
 fn remove_old(dir: &Path, written: &Path, keep: u32) -> Result<Vec<PathBuf>, Failure> {
     let keep = usize::try_from(keep).unwrap_or(usize::MAX);
     let pruned = folder::prune(dir, written, keep, now()).map_err(|error| {
         Failure::refused(format!(
-            "the backup is written, but older ones in {} could not be removed: {error}",
+            "the backup was written, but older backups in {} could not be removed: {error}",
             dir.display()
         ))
     })?;
@@ -140,7 +146,7 @@ fn remove_old(dir: &Path, written: &Path, keep: u32) -> Result<Vec<PathBuf>, Fai
     Ok(pruned.removed)
 }
 
-/// Tells the cluster that the backup is stored. The backup is valid even if this fails.
+/// Records in the cluster that the backup was stored. The backup is valid even if this fails.
 async fn record(client: &Client) {
     if let Err(error) = client.post_empty("/waxseal/v1/backup/stored").await {
         output::note(format!(
@@ -150,7 +156,7 @@ async fn record(client: &Client) {
     }
 }
 
-/// Waits until standard output is on disk, if it was redirected to a file.
+/// Syncs standard output to disk if it was redirected to a file.
 fn sync_stdout() -> io::Result<()> {
     let file = File::from(io::stdout().as_fd().try_clone_to_owned()?);
     if file.metadata()?.is_file() {

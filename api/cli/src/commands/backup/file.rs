@@ -1,4 +1,4 @@
-//! Reading a backup: its header, its key, and the sealed content behind it.
+//! Reads a backup's header, file key, and encrypted content.
 
 use std::{
     fs::File,
@@ -11,11 +11,11 @@ use waxseal_autolock::backup::{FileKey, Header, HeaderError, MAX_HEADER_BYTES};
 use super::openers::OpenFlags;
 use crate::failure::Failure;
 
-/// A backup whose header opened.
+/// A backup whose file key has been decrypted.
 pub(super) struct Opened {
     pub(super) header: Header,
     pub(super) key: FileKey,
-    /// The sealed content.
+    /// The content, still encrypted.
     pub(super) content: Box<dyn Read + Send>,
 }
 

@@ -1,4 +1,4 @@
-//! A folder of backups that are named by their time, and the cleanup for `--keep`.
+//! Timestamped backup names, and pruning for `--keep`.
 
 use std::{
     fs, io,
@@ -14,10 +14,9 @@ use super::new_file::{UNFINISHED, remove, remove_abandoned};
 
 const NAME: &[BorrowedFormatItem<'_>] =
     format_description!("waxseal-[year][month][day]T[hour][minute][second]Z.backup");
-/// How far the clocks of managers that share a folder may differ.
+/// Maximum clock skew between managers that share a backup directory.
 const CLOCK_TOLERANCE: Duration = Duration::minutes(5);
 
-/// The result of a cleanup.
 #[derive(Debug, Default)]
 pub(super) struct Pruned {
     pub(super) removed: Vec<PathBuf>,
@@ -25,22 +24,22 @@ pub(super) struct Pruned {
     pub(super) postdated: Vec<PathBuf>,
 }
 
-/// The name for a backup that is created at `time`, which must be in UTC.
+/// Returns the file name for a backup created at `time`, which must be in UTC.
 pub(super) fn name(time: OffsetDateTime) -> Option<String> {
     time.format(NAME).ok()
 }
 
-/// The time in a name, if [`name`] generates exactly that name.
+/// Parses the time from a file name. Accepts only names that [`name`] would generate.
 fn time_in(text: &str) -> Option<OffsetDateTime> {
     let time = PrimitiveDateTime::parse(text, NAME).ok()?.assume_utc();
     (time.year() >= 0 && name(time)? == text).then_some(time)
 }
 
-/// Removes the oldest generated backups until `keep` remain, along with abandoned unfinished files.
+/// Removes abandoned unfinished files, and the oldest generated backups until `keep` remain.
 ///
-/// The backup that was just `written` always remains. So does the newest one, or else two managers
-/// could remove each other's backups. Files that are dated in the future are neither removed nor
-/// counted: one of the clocks was wrong, so their real age is unknown.
+/// The backup that was just `written` is always kept. So is the newest backup, or two managers
+/// could remove each other's backups. Files dated in the future are neither removed nor counted,
+/// because one of the clocks was wrong and their real age is unknown.
 pub(super) fn prune(
     folder: &Path,
     written: &Path,

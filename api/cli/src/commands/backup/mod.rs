@@ -12,7 +12,7 @@ use waxseal_client::Client;
 
 use crate::failure::Failure;
 
-/// Back up a cluster, check a backup, restore a cluster from one
+/// Create, verify, and restore cluster backups
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum Verb {
     Create(create::Args),

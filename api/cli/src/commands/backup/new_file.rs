@@ -1,4 +1,4 @@
-//! A file that has its name only once it is whole.
+//! A file that gets its final name only after it is completely written.
 
 use std::{
     fs::{self, File, OpenOptions, TryLockError},
@@ -7,10 +7,10 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// What follows the name of a file while it is written.
+/// Suffix of a file that is still being written.
 pub(super) const UNFINISHED: &str = ".unfinished";
 
-/// A new file. Dropped before it is finished, it is removed.
+/// A file being written. It is removed if dropped before it is finished.
 #[derive(Debug)]
 pub(super) struct NewFile {
     pub(super) file: File,
@@ -19,10 +19,10 @@ pub(super) struct NewFile {
 }
 
 impl NewFile {
-    /// Starts a file. Returns `None` if the name is taken, or if another process is writing it.
+    /// Creates the file. Returns `None` if the name is taken or another process is writing to it.
     ///
-    /// An abandoned unfinished file is removed instead of reused, because it may have another owner,
-    /// wider permissions, hard links, or open readers.
+    /// An abandoned unfinished file is removed instead of reused, because it may have a different
+    /// owner, wider permissions, hard links, or open readers.
     pub(super) fn begin(path: &Path) -> io::Result<Option<NewFile>> {
         let mut unfinished = path.as_os_str().to_owned();
         unfinished.push(UNFINISHED);
@@ -63,7 +63,7 @@ impl NewFile {
         }
     }
 
-    /// Gives the file its name once it is on the disk.
+    /// Syncs the file to disk and renames it to its final name.
     pub(super) fn finish(self) -> io::Result<()> {
         self.file.sync_all()?;
         fs::rename(&self.unfinished, &self.path)?;
@@ -72,7 +72,7 @@ impl NewFile {
             _ => Path::new("."),
         };
         match File::open(folder)?.sync_all() {
-            // Some network file systems cannot sync a folder.
+            // Some network file systems can't sync a directory.
             Err(error) if error.kind() == io::ErrorKind::InvalidInput => Ok(()),
             synced => synced,
         }
@@ -87,12 +87,12 @@ impl Drop for NewFile {
     }
 }
 
-/// Removes an unfinished file, unless a process may still be writing it. Returns true if the file is
-/// gone.
+/// Removes an unfinished file, unless a process may still be writing it. Returns true if the file
+/// is gone.
 pub(super) fn remove_abandoned(unfinished: &Path) -> io::Result<bool> {
     let in_the_way = |error: &dyn std::fmt::Display| {
         let path = unfinished.display();
-        io::Error::other(format!("{path} can't be replaced: {error}"))
+        io::Error::other(format!("cannot replace {path}: {error}"))
     };
     let mut options = OpenOptions::new();
     // NFS grants an exclusive lock only on a file that is open for writing.
@@ -108,14 +108,14 @@ pub(super) fn remove_abandoned(unfinished: &Path) -> io::Result<bool> {
     if file.try_lock().is_err() {
         return Ok(false);
     }
-    // Before this process got the lock, the name may have passed to a new file.
+    // A new file may have taken this name before we acquired the lock.
     if is_at(&file, unfinished)? {
         remove(unfinished).map_err(|error| in_the_way(&error))?;
     }
     Ok(true)
 }
 
-/// Removes a file, which another process may have done.
+/// Removes a file. Succeeds if another process has already removed it.
 pub(super) fn remove(path: &Path) -> io::Result<()> {
     match fs::remove_file(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
@@ -184,7 +184,7 @@ mod tests {
         assert_eq!(fs::read(&path).unwrap(), b"whole");
         assert!(NewFile::begin(&path).unwrap().is_none(), "written over");
         assert!(!unfinished.exists());
-        // A failed one leaves nothing.
+        // An unfinished file leaves nothing behind.
         drop(NewFile::begin(&dir.path().join("two")).unwrap().unwrap());
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
     }

@@ -1,4 +1,4 @@
-//! Who can open a backup: flags, and the files that they name.
+//! Flags and key files for encrypting and decrypting backups.
 
 use std::{io::IsTerminal, path::PathBuf};
 
@@ -14,27 +14,28 @@ use waxseal_autolock::{
 use crate::{failure::Failure, input::KeyFile};
 
 const KEYGEN_HINT: &str =
-    "`age-keygen -o key.txt` generates a key pair; keep key.txt off this host";
+    "generate a key pair with `age-keygen -o key.txt`, and don't store key.txt on this host";
 
-/// Who can open a new backup.
+/// Flags that select who can decrypt a new backup.
 #[derive(Debug, clap::Args)]
 pub(super) struct SealFlags {
-    /// Seal it for the holder of this public key of age, `age1…`; repeatable
+    /// Encrypt the backup to this age public key, `age1…` (repeatable)
     #[arg(long = "recipient", value_name = "KEY")]
     recipients: Vec<String>,
-    /// Seal it for the public keys in a file, one a line
+    /// Encrypt the backup to the public keys in this file, one per line
     #[arg(long, value_name = "FILE")]
     recipients_file: Option<PathBuf>,
-    /// Encrypt it with the passphrase in a file; lines that start with `# ` are comments
+    /// Encrypt the backup with the passphrase in this file; lines that start with `# ` are comments
     #[arg(long, value_name = "FILE")]
     passphrase_file: Option<PathBuf>,
-    /// Seal it for the cluster's present unlock key too; alone this is the default with autolock
+    /// Also encrypt the backup with the cluster's current unlock key. With autolock on, this is the
+    /// default if you specify no other key
     #[arg(long)]
     unlock_key: bool,
 }
 
 impl SealFlags {
-    /// The body of the request for a backup.
+    /// Builds the body of the backup request.
     pub(super) fn body(&self) -> Result<BackupRequest, Failure> {
         let mut recipients = Vec::new();
         for text in &self.recipients {
@@ -50,8 +51,9 @@ impl SealFlags {
             let passphrase = read_new_passphrase(&file.bytes, |warning| file.warn(warning))
                 .map_err(|error| file.error(error))?;
             let mut salt = [0; SALT_BYTES];
-            getrandom::fill(&mut salt)
-                .map_err(|_| Failure::refused("the system gave no random bytes"))?;
+            getrandom::fill(&mut salt).map_err(|_| {
+                Failure::refused("failed to get random bytes from the operating system")
+            })?;
             let cost = PassphraseCost::default();
             recipients.push(Recipient::of_passphrase(&passphrase, salt, cost));
         }
@@ -79,22 +81,22 @@ pub(super) fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// What opens an existing backup.
+/// Flags that provide the key to decrypt a backup.
 #[derive(Debug, clap::Args)]
 pub(super) struct OpenFlags {
-    /// File with the secret key of a recipient, `AGE-SECRET-KEY-1…`
+    /// File that contains a recipient's secret key, `AGE-SECRET-KEY-1…`
     #[arg(long, value_name = "FILE")]
     identity: Option<PathBuf>,
-    /// File with the passphrase
+    /// File that contains the passphrase
     #[arg(long, value_name = "FILE", conflicts_with = "identity")]
     passphrase_file: Option<PathBuf>,
-    /// File with the unlock key that the cluster had when the backup was made, or enough shares of it
+    /// File that contains the unlock key from the time of the backup, or enough of its shares
     #[arg(long, value_name = "FILE", conflicts_with_all = ["identity", "passphrase_file"])]
     unlock_key_file: Option<PathBuf>,
 }
 
 impl OpenFlags {
-    /// The keys to try. Without a flag, one is asked for on the terminal.
+    /// Returns the keys to try. Prompts on the terminal if no flag is set.
     pub(super) fn identities(&self, openers: &str) -> Result<Vec<Identity>, Failure> {
         if let Some(path) = &self.identity {
             let file = KeyFile::read(path, "secret key")?;
@@ -109,9 +111,9 @@ impl OpenFlags {
         }
         if !std::io::stdin().is_terminal() {
             return Err(
-                Failure::usage("nothing was given that opens the backup").hint(format!(
-                    "it opens with {openers}: name a file with --identity, --passphrase-file or \
-                 --unlock-key-file"
+                Failure::usage("a key or passphrase is required to decrypt the backup").hint(format!(
+                    "the backup can be decrypted with {openers}; specify a file with --identity, \
+                     --passphrase-file, or --unlock-key-file"
                 )),
             );
         }
@@ -124,7 +126,7 @@ impl OpenFlags {
     }
 }
 
-/// The unlock keys in a file, or else the keys that its shares combine to.
+/// Returns the unlock keys in a file. If there are none, combines the file's shares instead.
 fn unlock_keys(file: &KeyFile) -> Result<Vec<Identity>, Failure> {
     let keys = match SavedKeys::parse(&file.bytes) {
         Ok(keys) => keys.into_keys(),
@@ -146,7 +148,7 @@ fn combine_shares(file: &KeyFile) -> Result<Option<Vec<UnlockKey>>, Failure> {
             collected,
             threshold,
         }) if keys.is_empty() => Err(file.error(format!(
-            "it has only {collected} of the {threshold} required shares"
+            "found only {collected} of the {threshold} required shares"
         ))),
         progress => Ok(progress.map(|_| keys)),
     }

@@ -33,39 +33,43 @@ use crate::{
 };
 
 const PART_BYTES: usize = 64 * 1024;
-/// Parts that wait for the daemon.
+/// Maximum number of chunks queued for sending to the daemon.
 const WAITING_PARTS: usize = 4;
 
-/// Restore a cluster from a backup; this node becomes its only manager
+/// Restore a cluster from a backup, with this node as its only manager
 ///
-/// The former managers are out, and join tokens, unlock key and root certificate are new. Workers are
-/// on record and keep their tasks, but have no access before you let them back in: one of them may have
-/// been removed after the backup was made.
+/// The previous managers are removed, and the join tokens, unlock key, and root certificate are
+/// replaced. Workers stay in the node list and keep their tasks, but they can't connect until you
+/// approve them, because a worker may have been removed after the backup was created.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "For example: waxseal backup restore --identity key.txt waxseal-20260301T020000Z.backup"
+    after_help = "Example: waxseal backup restore --identity key.txt waxseal-20260301T020000Z.backup"
 )]
 pub(crate) struct Args {
     #[command(flatten)]
     open: OpenFlags,
     #[command(flatten)]
     addresses: AddressFlags,
-    /// Let all workers of the backup back in at once
+    /// Approve all workers in the backup immediately
     #[arg(long)]
     approve_nodes: bool,
-    /// Keep the root certificate instead of leading the nodes to a new one
+    /// Keep the root certificate instead of rotating it
     #[arg(long)]
     keep_root: bool,
-    /// The backup, or - for standard input
+    /// Backup file, or - for standard input
     #[arg(value_name = "FILE")]
     file: PathBuf,
 }
 
 pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
-    // Before any key is asked for.
+    // Check this before prompting for a key.
     if SwarmInfo::read(client).await?.state != "inactive" {
-        return Err(Failure::refused("this node is in a cluster already")
-            .hint("restore on a host whose daemon is in none, or let this one leave first"));
+        return Err(
+            Failure::refused("this node is already part of a cluster").hint(
+                "restore on a node that isn't part of a cluster, or make this node leave its \
+                 cluster first",
+            ),
+        );
     }
     let opened = file::open(&args.file, &args.open)?;
     let options = RestoreOptions {
@@ -81,14 +85,15 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
         .await?;
     tell(client, &answer).await?;
     output::line(
-        "\nTasks on the former managers stop when you run `swarm leave` there, and tasks that were started \
-         after\nthe backup stop when their node reconnects. If one has the only copy of a newer secret or \
-         config, copy\nthe file first, and save it with `waxseal secret update` or `waxseal config update`.",
+        "\nTasks on the previous managers stop when you run `swarm leave` there. Tasks that were \
+         started after\nthe backup stop when their node reconnects. If a task has the only copy \
+         of a newer secret or config,\ncopy the file first, and save it with `waxseal secret \
+         update` or `waxseal config update`.",
     )?;
     restored::report(client, answer.waiting == 0).await
 }
 
-/// The options in a line, then the sealed content as it is read.
+/// Builds the request body: one line of options, followed by the streamed encrypted content.
 fn body(options: &str, opened: Opened) -> LongBody {
     let (sender, parts) = mpsc::channel::<io::Result<Frame<Bytes>>>(WAITING_PARTS);
     let first = Bytes::copy_from_slice(options.as_bytes());
@@ -115,13 +120,14 @@ fn body(options: &str, opened: Opened) -> LongBody {
 async fn tell(client: &Client, restored: &Restored) -> Result<(), Failure> {
     let from = restored.backup_at.as_deref().unwrap_or("an unknown time");
     output::line(format!(
-        "this node ({}) is the only manager of the cluster as of {}",
+        "this node ({}) is now the only manager of the cluster, restored to its state at {}",
         shown(&restored.node_id),
         shown(from)
     ))?;
     output::line(
-        "\nwhat was created, changed or removed since then is not known: look through `waxseal secret \
-         ls` and `waxseal service ls`, and remove what should not be there",
+        "\nchanges made after the backup are lost, and objects removed since then are back: \
+         review `waxseal secret ls` and `waxseal service ls`, and remove anything that shouldn't \
+         be there",
     )?;
     if !restored.former_managers.is_empty() {
         let names: Vec<_> = restored
@@ -130,8 +136,8 @@ async fn tell(client: &Client, restored: &Restored) -> Result<(), Failure> {
             .map(|name| shown(name))
             .collect();
         output::line(format!(
-            "\nthe former managers are out: {}. Run `waxseal swarm leave --force` on each that is left, \
-             then join it again",
+            "\nthe previous managers were removed: {}. On each host that still exists, run \
+             `waxseal swarm leave --force`, then join the cluster again",
             names.join(", ")
         ))?;
     }
@@ -140,30 +146,31 @@ async fn tell(client: &Client, restored: &Restored) -> Result<(), Failure> {
         (1, 0) => output::line("\n1 worker can reconnect automatically")?,
         (workers, 0) => output::line(format!("\n{workers} workers can reconnect automatically"))?,
         (_, waiting) => output::line(format!(
-            "\n{waiting} {} for your approval, and running tasks continue. Remove any worker that \
-             shouldn't return with `waxseal node rm --force`, then approve the others:\n\n    waxseal \
-             node approve --restored",
+            "\n{waiting} {} for your approval, and tasks keep running. Remove any worker that \
+             shouldn't rejoin with `waxseal node rm --force`, then approve the others:\n\n    \
+             waxseal node approve --restored",
             if waiting == 1 {
-                "worker waits"
+                "worker is waiting"
             } else {
-                "workers wait"
+                "workers are waiting"
             }
         ))?,
     }
     if restored.workers > 0 {
         output::line(
-            "\nif the managers had other addresses, run this on each worker: waxseal manager peer ADDRESS",
+            "\nif the manager addresses have changed, run this on each worker: waxseal manager \
+             peer ADDRESS",
         )?;
     }
     match restored.root.as_str() {
         "replaced" => output::line(
-            "\nthe root certificate is new and unknown to all former nodes, as that of the backup cannot \
-             sign here: each node has to leave and join again",
+            "\nthe backup's root CA can't sign certificates here, so a new root was generated. \
+             Existing nodes don't trust it, so each node must leave the cluster and join again",
         )?,
         "rotating" => output::line(
-            "\nthe root certificate is being replaced; this ends once all nodes are back or removed: \
-             `waxseal ca status`. If the cluster used your own root, return to it with `waxseal ca \
-             rotate --cert CERT --key KEY`",
+            "\nthe root certificate is being rotated. The rotation finishes when all nodes have \
+             reconnected or been removed; run `waxseal ca status` to check. If the cluster used \
+             your own root, switch back to it with `waxseal ca rotate --cert CERT --key KEY`",
         )?,
         _ => {}
     }
@@ -171,7 +178,9 @@ async fn tell(client: &Client, restored: &Restored) -> Result<(), Failure> {
         output::line(format!("\n{}", shown(change)))?;
     }
     if restored.autolock {
-        output::line("\nthe unlock key is new; keep it, but not on this host's disk:\n")?;
+        output::line(
+            "\nthe cluster has a new unlock key; store it somewhere other than this host's disk:\n",
+        )?;
         output::line(format!("    {}", &*keys::read_unlock_key(client).await?))?;
     }
     Ok(())

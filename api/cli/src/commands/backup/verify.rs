@@ -1,4 +1,4 @@
-//! `waxseal backup verify`: needs neither daemon nor cluster.
+//! `waxseal backup verify`, which works without a daemon or a cluster.
 
 use std::{path::PathBuf, sync::Arc};
 
@@ -16,17 +16,17 @@ use crate::{
     output::{self, Format, Pairs, now, second, shown},
 };
 
-/// Check that a backup is whole and opens, and see what is in it
+/// Check that a backup is intact and can be decrypted, and summarize its contents
 ///
-/// It reads every record, checks that keys fit their certificates, and that nothing refers to what is
-/// not there. This needs no daemon.
+/// Reads every record, and checks that keys match their certificates and that all referenced
+/// objects exist. This command doesn't need a daemon.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     #[command(flatten)]
     open: OpenFlags,
     #[arg(long, value_enum, default_value_t)]
     format: Format,
-    /// The backup, or - for standard input
+    /// Backup file, or - for standard input
     #[arg(value_name = "FILE")]
     file: PathBuf,
 }
@@ -35,7 +35,7 @@ pub(super) fn run(args: &Args) -> Result<(), Failure> {
     let name = args.file.display();
     let refused = |error: &(dyn std::error::Error + 'static)| {
         Failure::refused(format!("{name}: {}", chain(error)))
-            .hint("take an older backup; this one does not restore")
+            .hint("this backup cannot be restored; use an older one")
     };
     let opened = file::open(&args.file, &args.open)?;
     let vault = PageVault::new().map_err(|error| Failure::refused(chain(&error)))?;
@@ -71,10 +71,11 @@ pub(super) fn run(args: &Args) -> Result<(), Failure> {
             })
             .collect();
         let root = match (found.has_root_key, found.root_expires_at) {
-            (true, Some(end)) => format!("valid until {}, with its key", end.date()),
-            (true, None) => "not valid now, with its key".to_owned(),
+            (true, Some(end)) => format!("valid until {}, key included", end.date()),
+            (true, None) => "not currently valid, key included".to_owned(),
             (false, _) => {
-                "without its key, as an external CA signs: after a restore all nodes join again"
+                "key not included because an external CA signs certificates; after a restore, all \
+                 nodes must join again"
                     .to_owned()
             }
         };
@@ -98,8 +99,9 @@ pub(super) fn run(args: &Args) -> Result<(), Failure> {
     }
     match args.format {
         Format::Json => Ok(()),
-        Format::Table => {
-            output::line("\nwhole; on a host in no cluster, `waxseal backup restore` restores it")
-        }
+        Format::Table => output::line(
+            "\nthe backup is intact; to restore it, run `waxseal backup restore` on a node \
+                 that isn't part of a cluster",
+        ),
     }
 }

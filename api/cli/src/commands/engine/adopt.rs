@@ -1,4 +1,4 @@
-//! `waxseal engine adopt`: an engine that is a node of its own moves to the node of its host.
+//! `waxseal engine adopt`: merges an engine that joined as a separate node into its host's node.
 
 use std::time::Duration;
 
@@ -8,18 +8,18 @@ use waxseal_client::{Client, segment};
 
 use crate::{failure::Failure, objects::Node, output};
 
-/// Time for an engine to move, which takes some seconds.
+/// Timeout for adopting an engine, which normally takes a few seconds.
 const ADOPT_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// The engine's node, as `waxseal node ls` shows it: id or host name
+    /// ID or hostname of the engine's node, as shown by `waxseal node ls`
     #[arg(value_name = "NODE")]
     node: String,
 }
 
-/// Has an engine move, and waits until it has.
+/// Starts the adoption and waits for it to finish.
 pub(super) async fn run(client: &Client, args: &Args) -> Result<(), Failure> {
     let node: Node = client.get_one("/nodes", &args.node).await?;
     let path = format!("/waxseal/v1/nodes/{}/adopt", segment(&node.id));
@@ -29,18 +29,18 @@ pub(super) async fn run(client: &Client, args: &Args) -> Result<(), Failure> {
         let nodes: Vec<Node> = client.get("/nodes").await?;
         if nodes.iter().all(|other| other.id != node.id) {
             let told = format!(
-                "the engine runs the containers of node {} now",
+                "the engine now runs the containers for node {}",
                 host.node_id
             );
             return output::line(told);
         }
         if Instant::now() > deadline {
             return Err(Failure::refused(format!(
-                "the engine has not moved within {} s; it still does once it can",
+                "the engine was not adopted within {} s; the adoption continues in the background",
                 ADOPT_TIMEOUT.as_secs()
             ))
             .hint(format!(
-                "see `waxseal status` and the daemon's log on the host of node {}; the daemon must run \
+                "check `waxseal status` and the daemon's log on node {}; that daemon must run \
                  with --engine",
                 host.node_id
             )));

@@ -1,4 +1,4 @@
-//! `waxseal engine attach` and `detach`: checks, the steps, and what the operator has to do after them.
+//! `waxseal engine attach` and `detach`: runs the checks and steps, and prints follow-up actions.
 
 use std::time::Duration;
 
@@ -20,15 +20,15 @@ use crate::{
     output::{self, shown},
 };
 
-/// Time for the engine's first answer through the daemon.
+/// Timeout for the engine's first response through the daemon.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// Time for the daemon's status. Going back must not depend on a daemon that hangs.
+/// Timeout for the daemon's status. Detaching must work even if the daemon is hung.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Only show what would be done
+    /// Print the steps without running them
     #[arg(long)]
     dry_run: bool,
 }
@@ -50,7 +50,7 @@ pub(super) async fn attach(client: &Client, args: &Args) -> Result<(), Failure> 
     };
     match attached.await {
         Ok(()) => {}
-        // What served the usual socket before this command is left as it is.
+        // The daemon wasn't restarted, so whatever served the standard socket still does.
         Err(failure) if !plan::restarts_daemon(&steps) => return Err(failure),
         Err(failure) => {
             output::report(&failure);
@@ -59,7 +59,7 @@ pub(super) async fn attach(client: &Client, args: &Args) -> Result<(), Failure> 
     }
     let is_still_to_come = args.dry_run && !host.is_in_front();
     let usual = SocketId::at(&host.usual()).filter(|_| !is_still_to_come);
-    let effect = "see the engine alone (without root: cannot connect)";
+    let effect = "see only the engine (or can't connect, if they don't run as root)";
     name_old_mounts(&host, usual, effect).await
 }
 
@@ -69,54 +69,58 @@ pub(super) async fn detach(client: &Client, args: &Args) -> Result<(), Failure> 
     let steps = plan::detach(&host, has_engine(&host, before.as_ref()));
     if steps.is_empty() && host.is_in_front() {
         return Err(Failure::refused(
-            "the engine was put behind the daemon by hand, not by `waxseal engine attach`",
+            "the engine was attached manually, not with `waxseal engine attach`",
         )
-        .hint("change the -H and --engine flags of both back, and restart them"));
+        .hint("revert the -H and --engine flags of the engine and the daemon, and restart both"));
     }
     warn_of_lock(&steps, before.as_ref());
     take(&steps, args)?;
-    name_old_mounts(&host, SocketId::at(&host.engine()), "cannot connect").await?;
-    // `client` may use the usual socket, which is the engine's now.
+    name_old_mounts(&host, SocketId::at(&host.engine()), "can't connect").await?;
+    // `client` may point to the standard socket, which now belongs to the engine.
     let after = status(&Client::new(Socket::at(DEFAULT_SOCKET))).await;
     let engine = after.and_then(|status| status.engine).unwrap_or_default();
     match !args.dry_run && engine.socket == ENGINE_SOCKET_BEHIND {
         true => Err(Failure::refused(format!(
-            "the engine has its socket back, but the daemon's settings still name {ENGINE_SOCKET_BEHIND}"
+            "the engine's socket was restored, but the daemon is still configured to use \
+             {ENGINE_SOCKET_BEHIND}"
         ))
         .hint(
-            "remove --engine from its unit and \"engine\" from /etc/waxseal/daemon.json, and restart it",
+            "remove --engine from the daemon's unit and \"engine\" from /etc/waxseal/daemon.json, \
+             and restart the daemon",
         )),
         false => Ok(()),
     }
 }
 
-/// Undoes an `attach` that has failed, and returns what became of it.
+/// Rolls back a failed `attach` and returns an error that describes the resulting state.
 fn go_back(had_engine: bool, args: &Args) -> Failure {
-    output::note("Going back:");
+    output::note("Rolling back:");
     if let Err(failure) = take(&plan::detach(&Host::read(), had_engine), args) {
         output::report(&failure);
     }
     match Host::read().is_in_front() {
-        true => Failure::refused("the engine has not got its socket back")
-            .hint("mend the cause and run `waxseal engine detach`"),
-        false => Failure::refused("the engine is not attached, and has its socket as before")
-            .hint("mend the cause and run the command again"),
+        true => Failure::refused("failed to restore the engine's socket")
+            .hint("fix the cause and run `waxseal engine detach`"),
+        false => {
+            Failure::refused("the engine was not attached, and it still serves its original socket")
+                .hint("fix the cause and run the command again")
+        }
     }
 }
 
 fn this_host(client: &Client) -> Result<Host, Failure> {
     if !client.is_local() {
-        return Err(
-            Failure::usage("this changes the units of the host on which it is entered")
-                .hint("enter it on the daemon's host, without -H tcp://"),
-        );
+        return Err(Failure::usage(
+            "this command changes systemd units, so it can't be run remotely",
+        )
+        .hint("run it on the daemon's host, without -H tcp://"));
     }
     let host = Host::read();
     host.check_units()?;
     Ok(host)
 }
 
-/// `None` if the daemon does not answer.
+/// Returns `None` if the daemon doesn't respond.
 async fn status(client: &Client) -> Option<NodeStatus> {
     let status = timeout(STATUS_TIMEOUT, client.get("/waxseal/v1/status"));
     status.await.ok()?.ok()
@@ -157,17 +161,17 @@ fn warn_of_lock(steps: &[Step], status: Option<&NodeStatus>) {
     };
     if may_lock {
         output::note(
-            "note: the daemon starts again; a manager with autolock then needs `waxseal unlock`, unless it \
-             unlocks itself",
+            "note: the daemon will restart; if this manager uses autolock without automatic \
+             unlocking, run `waxseal unlock` afterward",
         );
     }
 }
 
-/// Takes the steps, and says each. Neither a closed output nor a daemon that does not start stops them
-/// half-way.
+/// Prints and runs each step. Continues even if standard output is closed or the daemon fails to
+/// start.
 fn take(steps: &[Step], args: &Args) -> Result<(), Failure> {
     if steps.is_empty() {
-        let _ = output::line("Nothing to do: it is so already.");
+        let _ = output::line("Nothing to do: the host is already configured this way.");
     }
     let mut outcome = Ok(());
     for step in steps {
@@ -179,22 +183,23 @@ fn take(steps: &[Step], args: &Args) -> Result<(), Failure> {
             let failure = Failure::refused(format!("`{step}` failed: {error}"));
             if *step != plan::START_DAEMON {
                 return Err(failure.hint(
-                    "the engine and its containers run on; once the cause is mended, the same command \
-                     continues from here",
+                    "the engine and its containers are still running; fix the cause and run the \
+                     same command again to resume",
                 ));
             }
             outcome = Err(failure.hint(
-                "the engine has its socket; see `journalctl -u waxseal`, and start the daemon again",
+                "the engine is serving its own socket; check `journalctl -u waxseal` and start \
+                 the daemon again",
             ));
         }
     }
     outcome
 }
 
-/// Waits until the usual socket answers for daemon and engine.
+/// Waits until both the daemon and the engine respond on the standard socket.
 async fn wait_for_both(host: &Host) -> Result<(), Failure> {
     let usual = Client::new(Socket::at(host.usual()));
-    // The daemon names itself only beside the engine's components.
+    // The daemon lists itself as a component only when it forwards the engine's response.
     let has_both = |version: Value| {
         let mut components = version["Components"].as_array().into_iter().flatten();
         components.any(|component| component["Name"] == "Waxseal")
@@ -205,15 +210,15 @@ async fn wait_for_both(host: &Host) -> Result<(), Failure> {
         }
     };
     timeout(ANSWER_TIMEOUT, answered).await.map_err(|_| {
-        Failure::refused("the engine does not answer through the daemon").hint(
-            "remove any --engine from the daemon's unit and \"engine\" from \
-             /etc/waxseal/daemon.json, and see `journalctl -u waxseal`",
+        Failure::refused("the engine is not responding through the daemon").hint(
+            "remove any --engine flag from the daemon's unit and \"engine\" from \
+             /etc/waxseal/daemon.json, and check `journalctl -u waxseal`",
         )
     })
 }
 
-/// `usual` is the usual socket after the steps, if it exists yet, and `effect` what containers with
-/// another one do.
+/// Lists the containers that still mount an old socket. `usual` is the standard socket after the
+/// steps, if it exists yet, and `effect` describes the consequence for those containers.
 async fn name_old_mounts(
     host: &Host,
     usual: Option<SocketId>,
@@ -222,12 +227,13 @@ async fn name_old_mounts(
     match mounts::with_other_socket(&host.engine(), usual).await {
         Ok(names) if names.is_empty() => Ok(()),
         Ok(names) => output::line(format!(
-            "These containers have mounted the former socket, and {effect} until they are restarted: {}",
+            "These containers still have the old socket mounted, so they {effect} until you \
+             restart them: {}",
             shown(&names.join(", "))
         )),
         Err(_) => output::line(
-            "The engine does not list its containers. `waxseal engine status` names those that have to be \
-             restarted for their mount of the socket.",
+            "Could not list the engine's containers. Run `waxseal engine status` to see which \
+             containers mount the old socket and need a restart.",
         ),
     }
 }

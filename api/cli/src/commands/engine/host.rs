@@ -1,4 +1,4 @@
-//! What `waxseal engine` has to know of this host: its init system, its units and its sockets.
+//! Inspects this host's init system, units, and sockets for `waxseal engine`.
 
 use std::{
     fs::{self, Metadata},
@@ -17,36 +17,36 @@ use waxseal_daemon::{ENGINE_SOCKET_BEHIND, ENGINE_SOCKET_USUAL};
 use super::{step::systemctl, units};
 use crate::failure::Failure;
 
-/// The state of the host that the steps depend on, beside its files.
+/// The host state, other than files, that the steps depend on.
 #[derive(Clone, Debug)]
 pub(super) struct Host {
-    /// Its root directory.
+    /// Root directory of the file system.
     pub(super) root: PathBuf,
     /// True while `waxseal.socket` is active.
     pub(super) is_listening: bool,
-    /// The group that `docker.socket` admits.
+    /// The `SocketGroup` of `docker.socket`.
     pub(super) group: String,
 }
 
-/// What tells a socket from another one that had the same name.
+/// Device and inode, which distinguish a socket from an earlier one at the same path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct SocketId(u64, u64);
 
 impl SocketId {
-    /// `None` if the file is no socket.
+    /// Returns `None` if the file is not a socket.
     pub(super) fn of(file: &Metadata) -> Option<SocketId> {
         let is_socket = file.file_type().is_socket();
         is_socket.then(|| SocketId(file.dev(), file.ino()))
     }
 
-    /// `None` if there is no socket.
+    /// Returns `None` if there is no socket at `path`.
     pub(super) fn at(path: &Path) -> Option<SocketId> {
         SocketId::of(&fs::metadata(path).ok()?)
     }
 }
 
 impl Host {
-    /// This host, with or without systemd.
+    /// Reads this host's state. Also works without systemd.
     pub(super) fn read() -> Host {
         Host {
             root: PathBuf::from("/"),
@@ -55,17 +55,17 @@ impl Host {
         }
     }
 
-    /// The socket that programs use.
+    /// Returns the standard Docker socket, which clients connect to.
     pub(super) fn usual(&self) -> PathBuf {
         self.root.join(&ENGINE_SOCKET_USUAL[1..])
     }
 
-    /// The engine's socket while it is attached.
+    /// Returns the socket that the engine uses while it is attached.
     pub(super) fn behind(&self) -> PathBuf {
         self.root.join(&ENGINE_SOCKET_BEHIND[1..])
     }
 
-    /// Where the engine listens now.
+    /// Returns the socket that the engine currently listens on.
     pub(super) fn engine(&self) -> PathBuf {
         match self.is_behind() {
             true => self.behind(),
@@ -73,9 +73,9 @@ impl Host {
         }
     }
 
-    /// Returns true if the engine listens under its other name. The file alone may be left over.
+    /// Returns true if the engine is listening on its alternate path. The file alone may be stale.
     pub(super) fn is_behind(&self) -> bool {
-        // A listener refuses a datagram socket for its type, so this neither starts the engine nor waits.
+        // A listener rejects a datagram socket by type, so this doesn't block or start the engine.
         let probe = UnixDatagram::unbound().and_then(|probe| probe.connect(self.behind()));
         probe.is_err_and(|error| {
             !matches!(
@@ -89,14 +89,14 @@ impl Host {
         self.root.join("etc/systemd/system").join(name)
     }
 
-    /// Returns true if the usual socket is not the engine's, which has its other name.
+    /// Returns true if the engine uses its alternate path and no longer owns the standard socket.
     pub(super) fn is_in_front(&self) -> bool {
         let ids = SocketId::at(&self.usual()).zip(SocketId::at(&self.behind()));
         (self.is_listening || self.is_behind())
             && ids.is_some_and(|(usual, behind)| usual != behind)
     }
 
-    /// The first unit file with one of our names that `attach` has not made.
+    /// Returns the first unit file that has one of our names but wasn't created by `attach`.
     pub(super) fn foreign_unit(&self) -> Option<PathBuf> {
         let mut paths = units::ALL.into_iter().map(|name| self.unit(name));
         paths.find(|path| {
@@ -107,36 +107,38 @@ impl Host {
     /// Checks that this host's units can be changed.
     ///
     /// # Errors
-    /// What is missing, with the way to do the same by hand.
+    /// Describes the missing requirement and how to proceed.
     pub(super) fn check_units(&self) -> Result<(), Failure> {
         if !Path::new("/run/systemd/system").is_dir() {
             return Err(Failure::refused("this host does not run systemd").hint(by_hand()));
         }
         if !rustix::process::geteuid().is_root() {
             return Err(
-                Failure::refused("only root can change who serves the socket")
-                    .hint("run it with sudo"),
+                Failure::refused("attaching or detaching the engine requires root")
+                    .hint("run the command with sudo"),
             );
         }
         match self.foreign_unit() {
             Some(path) => Err(Failure::refused(format!(
-                "{} was not made by `waxseal engine attach`",
+                "{} was not created by `waxseal engine attach`",
                 path.display()
             ))
-            .hint("go on by hand, or undo what that file does and remove it")),
+            .hint("continue manually, or undo that file's changes and remove it")),
             None => Ok(()),
         }
     }
 
-    /// Checks that the engine runs, and will stay behind the daemon when it starts again.
+    /// Checks that the engine is running and will stay behind the daemon after a restart.
     ///
     /// # Errors
-    /// What is in the way, and what to do.
+    /// Describes the problem and how to fix it.
     pub(super) async fn check_engine(&self) -> Result<(), Failure> {
         for (name, package) in [("docker.socket", "Docker"), ("waxseal.service", "Waxseal")] {
             if property(name, "LoadState").is_none_or(|state| state != "loaded") {
-                return Err(Failure::refused(format!("this host has no unit {name}"))
-                    .hint(format!("install {package} from its package; {}", by_hand())));
+                return Err(Failure::refused(format!(
+                    "the systemd unit {name} was not found on this host"
+                ))
+                .hint(format!("install the {package} package; {}", by_hand())));
             }
         }
         let socket = match self.is_listening {
@@ -146,23 +148,24 @@ impl Host {
         let engine = Client::new(Socket::at(&socket));
         if engine.get::<serde_json::Value>("/version").await.is_err() {
             return Err(Failure::refused(format!(
-                "the Docker Engine does not answer on {}",
+                "the Docker Engine is not responding on {}",
                 socket.display()
             ))
             .hint("start it with `systemctl start docker.socket docker.service`"));
         }
-        // A client's peer is the process that began to listen.
+        // The peer credentials identify the process that called `listen`.
         let listener = UnixStream::connect(&socket).await;
         let listener = listener.and_then(|stream| stream.peer_cred());
         match listener.is_ok_and(|listener| listener.pid() == Some(1)) {
             true => Ok(()),
             false => Err(Failure::refused(format!(
-                "the Docker Engine makes {} by itself, and would take it back at its next start",
+                "the Docker Engine creates {} itself and would take it back at its next start",
                 socket.display()
             ))
             .hint(
-                "write fd:// for that socket in its -H flags (`systemctl cat docker`) or under \"hosts\" in \
-                 /etc/docker/daemon.json, and restart docker.socket, which restarts the engine",
+                "replace that socket with fd:// in the engine's -H flags (see `systemctl cat \
+                 docker`) or under \"hosts\" in /etc/docker/daemon.json, then restart \
+                 docker.socket, which also restarts the engine",
             )),
         }
     }
@@ -170,12 +173,13 @@ impl Host {
 
 fn by_hand() -> String {
     format!(
-        "without systemd, let the engine listen on unix://{ENGINE_SOCKET_BEHIND} and start the daemon with -H \
-         unix://{ENGINE_SOCKET_USUAL} --engine unix://{ENGINE_SOCKET_BEHIND}"
+        "without systemd, configure the engine to listen on unix://{ENGINE_SOCKET_BEHIND} and \
+         start the daemon with -H unix://{ENGINE_SOCKET_USUAL} --engine \
+         unix://{ENGINE_SOCKET_BEHIND}"
     )
 }
 
-/// `None` if it is empty, or systemd does not answer.
+/// Returns a unit property, or `None` if it is empty or systemd doesn't respond.
 fn property(unit: &str, name: &str) -> Option<String> {
     let value = systemctl(&["show", "--property", name, "--value", unit]).ok();
     value.filter(|value| !value.is_empty())

@@ -1,4 +1,4 @@
-//! `waxseal engine`: the Docker Engine of this host, and who serves its usual socket.
+//! `waxseal engine`: manages this host's Docker Engine and the standard Docker socket.
 
 mod adopt;
 mod attach;
@@ -16,24 +16,27 @@ use crate::failure::Failure;
 
 pub(crate) use self::status::engine_text;
 
-/// Put this host's Docker Engine behind the daemon, or back
+/// Attach this host's Docker Engine to the daemon, or detach it
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
-    /// Show this host's Docker Engine, who serves the usual socket, and containers that hold a former one
+    /// Show the engine's status, what serves the Docker socket, and which containers mount an old
+    /// socket
     Status(status::Args),
-    /// Serve /run/docker.sock with this daemon, in front of the engine
+    /// Serve /run/docker.sock from this daemon, in front of the engine
     ///
-    /// Every program that uses the socket then sees the engine and the cluster in one. Containers run
-    /// on, and the daemon is restarted. Needs root and systemd; can be repeated if it was interrupted.
+    /// Programs that use the socket can then reach both the engine and the cluster. The daemon
+    /// restarts, and containers keep running. Requires root and systemd. If the command is
+    /// interrupted, run it again.
     Attach(attach::Args),
-    /// Give /run/docker.sock back to the engine
+    /// Return /run/docker.sock to the engine
     ///
-    /// Containers run on, and the engine still runs those of this node. The daemon is restarted.
+    /// The daemon restarts, and containers keep running. The engine continues to run this node's
+    /// containers.
     Detach(attach::Args),
-    /// Move an engine that is a node of its own to the node of its host
+    /// Merge an engine that joined as a separate node into its host's Waxseal node
     ///
-    /// Its containers run on, and the cluster has one node fewer. The host's daemon must run with
-    /// --engine. Enter this on a manager.
+    /// The engine's node is removed, and its containers keep running. The daemon on that host must
+    /// run with --engine. Run this command on a manager.
     Adopt(adopt::Args),
 }
 

@@ -1,5 +1,5 @@
-//! Containers that have mounted the usual socket. They hold the socket that had this name when they
-//! started, even after it was replaced.
+//! Finds containers that mount an old Docker socket. A container keeps the socket that existed when
+//! it started, even after that socket is replaced.
 
 use std::{fs::File, io, path::Path};
 
@@ -10,7 +10,7 @@ use waxseal_client::{Client, Socket};
 use super::host::SocketId;
 use crate::failure::Failure;
 
-/// The usual socket, in both forms.
+/// Both paths of the standard socket.
 const SOURCES: [&str; 2] = ["/run/docker.sock", "/var/run/docker.sock"];
 
 #[derive(Debug, Default, Deserialize)]
@@ -40,11 +40,11 @@ struct State {
     pid: u32,
 }
 
-/// The names of the running containers that hold another socket than `usual`, or any if that is
-/// `None`. `engine` is the engine's socket.
+/// Returns the names of running containers that mount a Docker socket other than `usual`, or any
+/// Docker socket if `usual` is `None`. `engine` is the engine's socket.
 ///
 /// # Errors
-/// When the engine does not answer, or this user cannot look into containers.
+/// Fails if the engine doesn't respond or this user can't inspect container mounts.
 pub(super) async fn with_other_socket(
     engine: &Path,
     usual: Option<SocketId>,
@@ -56,7 +56,7 @@ pub(super) async fn with_other_socket(
         let Some(mount) = mounts.find(|mount| SOURCES.contains(&mount.source.as_str())) else {
             continue;
         };
-        // It may have been removed meanwhile.
+        // The container may have been removed in the meantime.
         let path = format!("/containers/{}/json", listed.id);
         let Ok(container) = engine.get::<Inspected>(&path).await else {
             continue;
@@ -67,9 +67,9 @@ pub(super) async fn with_other_socket(
                 names.push(container.name.trim_start_matches('/').to_owned());
             }
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
-                return Err(Failure::refused("only root can look into containers"));
+                return Err(Failure::refused("only root can inspect container mounts"));
             }
-            // It has ended meanwhile, or holds no other socket.
+            // The container has exited, or it doesn't mount an old socket.
             Ok(_) | Err(_) => {}
         }
     }
@@ -77,8 +77,8 @@ pub(super) async fn with_other_socket(
     Ok(names)
 }
 
-/// The socket at `path` for a process with this root directory. Most images link `/var/run` to `/run`,
-/// which must not lead to the host's.
+/// Identifies the socket at `path` inside `root`. Most images link `/var/run` to `/run`, and that
+/// link must not resolve to the host's `/run`.
 fn socket_in(root: &Path, path: &str) -> io::Result<Option<SocketId>> {
     let flags = OFlags::PATH | OFlags::CLOEXEC;
     let root = rustix::fs::open(root, flags, Mode::empty())?;

@@ -1,7 +1,7 @@
-//! The steps that put the Docker Engine behind this daemon, and back.
+//! Plans the steps for attaching and detaching the Docker Engine.
 //!
-//! After each step programs reach the engine through the usual socket, now and after a boot, and either
-//! command can continue from there.
+//! After every step, the engine is reachable through the standard socket, even after a reboot, and
+//! either command can resume from that point.
 
 use std::{fs, os::unix::fs::PermissionsExt};
 
@@ -11,19 +11,19 @@ use super::{
     units::{self, ENGINE_SERVICE, ENGINE_SOCKET, OWN_SERVICE, OWN_SOCKET},
 };
 
-/// The mode of the engine's socket behind the daemon: for root alone.
+/// Mode of the engine's socket while it is attached, which allows only root.
 const BEHIND_MODE: u32 = 0o600;
-/// The mode that Docker's packages give it.
+/// Mode of the socket in Docker's packages.
 const USUAL_MODE: u32 = 0o660;
 
 const RELOAD: Step = Step::Systemctl(&["daemon-reload"]);
-/// It starts `waxseal.socket` too, which takes the usual name.
+/// Also starts `waxseal.socket`, which takes over the standard path.
 const RESTART_DAEMON: Step = Step::Systemctl(&["restart", "waxseal.service"]);
-/// It stops the daemon too, and leaves the file of that name alone.
+/// Also stops the daemon, but leaves the socket file in place.
 const STOP_SOCKET: Step = Step::Systemctl(&["stop", "waxseal.socket"]);
 pub(super) const START_DAEMON: Step = Step::Systemctl(&["start", "waxseal.service"]);
 
-/// What is left of `attach`.
+/// Returns the remaining steps of `attach`.
 pub(super) fn attach(host: &Host) -> Vec<Step> {
     let mut steps: Vec<Step> = writes(host, &units::ALL).collect();
     let is_served = host.is_listening && host.is_in_front();
@@ -50,7 +50,8 @@ pub(super) fn attach(host: &Host) -> Vec<Step> {
     steps
 }
 
-/// What is left of `detach`. If the daemon `keeps_engine`, that still runs the containers of its node.
+/// Returns the remaining steps of `detach`. With `keeps_engine`, the engine continues to run this
+/// node's containers.
 pub(super) fn detach(host: &Host, keeps_engine: bool) -> Vec<Step> {
     if !is_begun(host) {
         return Vec::new();
@@ -82,7 +83,7 @@ pub(super) fn detach(host: &Host, keeps_engine: bool) -> Vec<Step> {
         path: host.behind(),
     }));
     steps.extend([RELOAD, START_DAEMON]);
-    // Last, as it shows that there is something left to do.
+    // Remove this file last, because its presence marks the detach as unfinished.
     steps.extend(remove(OWN_SOCKET));
     steps.push(RELOAD);
     steps
@@ -93,7 +94,7 @@ pub(super) fn is_halfway(host: &Host) -> bool {
     is_begun(host) && host.foreign_unit().is_none() && !attach(host).is_empty()
 }
 
-/// Returns true if these steps end the running daemon.
+/// Returns true if these steps stop the running daemon.
 pub(super) fn restarts_daemon(steps: &[Step]) -> bool {
     steps.contains(&RESTART_DAEMON) || steps.contains(&STOP_SOCKET)
 }
@@ -102,7 +103,7 @@ fn is_begun(host: &Host) -> bool {
     host.unit(OWN_SOCKET).exists() || host.unit(ENGINE_SOCKET).exists()
 }
 
-/// Writes those of `names` that are missing or differ.
+/// Returns a write step for each unit in `names` that is missing or has different content.
 fn writes(host: &Host, names: &[&str]) -> impl Iterator<Item = Step> {
     let all = units::ALL.into_iter().zip(units::contents(&host.group));
     all.filter(|(name, _)| names.contains(name))
@@ -119,13 +120,13 @@ mod tests {
 
     use super::*;
 
-    /// Real files and sockets, and what systemd does with them.
+    /// A simulated host with real files and sockets that mimics how systemd handles them.
     struct Machine {
         host: Host,
         engine: Option<SocketId>,
         own: Option<SocketId>,
         daemon_runs: bool,
-        /// Open, so that no number of a file is used twice.
+        /// Kept open so that no inode number is reused.
         listeners: Vec<UnixListener>,
         _root: TempDir,
     }
@@ -194,7 +195,8 @@ mod tests {
             }
         }
 
-        /// Returns true if a program of the group reaches the engine through the usual socket.
+        /// Returns true if a process in the socket's group can reach the engine through the usual
+        /// socket.
         fn reaches_engine(&self) -> bool {
             let usual = SocketId::at(&self.host.usual());
             let is_passed_on = self.host.is_listening
@@ -227,7 +229,7 @@ mod tests {
         fs::metadata(path).unwrap().permissions().mode() & 0o777
     }
 
-    /// Machines after each step of each command, with and without a boot after it.
+    /// Returns a machine interrupted after each step of each command, with and without a reboot.
     fn interrupted() -> impl Iterator<Item = Machine> {
         let cases = (0..12).flat_map(|done| {
             [(false, false), (false, true), (true, false), (true, true)]
@@ -295,7 +297,7 @@ mod tests {
             let steps = detach(&machine.host, true);
             let stop = steps.iter().position(|step| *step == STOP_SOCKET);
             machine.take(&steps[..=stop.unwrap()]);
-            // An upgrade of Docker restarts its socket.
+            // Upgrading Docker restarts its socket.
             machine.listeners.clear();
             machine.engine = machine.listen();
             if attaches {

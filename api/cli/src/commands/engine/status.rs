@@ -1,4 +1,4 @@
-//! `waxseal engine status`: the daemon's engine, and who serves the usual socket of this host.
+//! `waxseal engine status`: shows the daemon's engine and what serves the standard socket.
 
 use std::{path::Path, time::Duration};
 
@@ -17,10 +17,10 @@ use crate::{
     output::{self, Format, Pairs, typed},
 };
 
-/// Time for the engine's list of containers; the status is wanted most when it hangs.
+/// Timeout for listing containers. This command matters most when the engine is hung.
 const LIST_TIMEOUT: Duration = Duration::from_secs(5);
-const HALFWAY: &str = "the engine is attached half-way; finish with \
-                       `waxseal engine attach` or `waxseal engine detach`";
+const HALFWAY: &str = "the engine is only partially attached; run `waxseal engine attach` or `waxseal engine \
+     detach` to finish";
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -28,18 +28,18 @@ pub(crate) struct Args {
     format: Format,
 }
 
-/// Version and socket, or that it is away.
+/// Describes the engine's version, connection state, and socket.
 pub(crate) fn engine_text(engine: &HostEngine) -> String {
     let state = match (&engine.version, engine.connected) {
         (Some(version), true) => version.clone(),
         (Some(version), false) => format!("{version}, reconnecting"),
-        (None, _) => "runs no containers of this node".to_owned(),
+        (None, _) => "not running this node's containers".to_owned(),
     };
     format!("{state} ({})", engine.socket)
 }
 
 pub(super) async fn run(client: &Client, args: &Args) -> Result<(), Failure> {
-    // Nothing is known here of the sockets of another host.
+    // The sockets of a remote host can't be inspected.
     let host = client.is_local().then(Host::read);
     if host.as_ref().is_some_and(plan::is_halfway) {
         output::note(format!("warning: {HALFWAY}"));
@@ -50,8 +50,8 @@ pub(super) async fn run(client: &Client, args: &Args) -> Result<(), Failure> {
         return match args.format {
             Format::Json => output::json(&raw),
             Format::Table => output::line(
-                "This daemon leaves the Docker Engine of its host alone. Put the engine behind it with \
-                 `waxseal engine attach`, or start the daemon with --engine auto.",
+                "This daemon doesn't use the host's Docker Engine. To use it, run `waxseal engine \
+                 attach`, or start the daemon with --engine auto.",
             ),
         };
     };
@@ -80,12 +80,12 @@ pub(super) async fn run(client: &Client, args: &Args) -> Result<(), Failure> {
     }
 }
 
-/// The containers whose mount of the usual socket is outdated, or why they are not known.
+/// Returns the containers that mount an old socket, or the reason they can't be listed.
 async fn to_restart(host: &Host, engine: &Path) -> Result<Vec<String>, &'static str> {
     let listed = mounts::with_other_socket(engine, SocketId::at(&host.usual()));
     match timeout(LIST_TIMEOUT, listed).await {
         Ok(Ok(names)) => Ok(names),
-        _ if !rustix::process::geteuid().is_root() => Err("only root can look into containers"),
-        _ => Err("the engine does not answer"),
+        _ if !rustix::process::geteuid().is_root() => Err("only root can inspect container mounts"),
+        _ => Err("the engine is not responding"),
     }
 }

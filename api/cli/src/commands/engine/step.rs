@@ -1,4 +1,4 @@
-//! A single change to the host, which either happens whole or not at all.
+//! A single atomic change to the host.
 
 use std::{
     fmt,
@@ -9,21 +9,30 @@ use std::{
     process::Command,
 };
 
-/// systemd warns of unit files that not everybody can read.
+/// systemd warns about unit files that aren't world-readable.
 const UNIT_MODE: u32 = 0o644;
 
 /// One step of `attach` or `detach`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Step {
     /// Write a unit file or drop-in.
-    Write { path: PathBuf, content: String },
-    /// Remove a file, or a name of a socket.
-    Remove { path: PathBuf },
-    /// Give a listening socket a second name, in the place of whatever has that name.
-    Link { from: PathBuf, to: PathBuf },
-    /// Set who may connect to a socket.
-    Chmod { path: PathBuf, mode: u32 },
-    /// Run systemctl.
+    Write {
+        path: PathBuf,
+        content: String,
+    },
+    /// Remove a file or a link to a socket.
+    Remove {
+        path: PathBuf,
+    },
+    /// Hard-link a listening socket to a second path, replacing whatever is there.
+    Link {
+        from: PathBuf,
+        to: PathBuf,
+    },
+    Chmod {
+        path: PathBuf,
+        mode: u32,
+    },
     Systemctl(&'static [&'static str]),
 }
 
@@ -70,7 +79,7 @@ fn write(path: &Path, content: &str) -> io::Result<()> {
         .set_permissions(Permissions::from_mode(UNIT_MODE))?;
     file.as_file().sync_all()?;
     file.persist(path)?;
-    // A boot after a power failure must not find a later file without an earlier one.
+    // Sync now, so that the files are persisted in order even if the power fails.
     fs::File::open(dir)?.sync_all()
 }
 
@@ -79,7 +88,7 @@ fn remove(path: &Path) -> io::Result<()> {
     let dir = path.parent().ok_or(io::ErrorKind::InvalidInput)?;
     fs::File::open(dir)?.sync_all()?;
     if dir.extension().is_some_and(|extension| extension == "d") {
-        // It stays if other drop-ins are in it.
+        // This fails harmlessly if the directory contains other drop-ins.
         let _ = fs::remove_dir(dir);
     }
     Ok(())
@@ -87,7 +96,7 @@ fn remove(path: &Path) -> io::Result<()> {
 
 fn link(from: &Path, to: &Path) -> io::Result<()> {
     let temporary = to.with_extension("waxseal");
-    // An interrupted run may have left it.
+    // An interrupted run may have left this file behind.
     let _ = fs::remove_file(&temporary);
     fs::hard_link(from, &temporary)?;
     fs::rename(&temporary, to)

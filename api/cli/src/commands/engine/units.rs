@@ -1,27 +1,28 @@
 //! The unit files and drop-ins that `attach` writes.
 //!
-//! All but [`ENGINE_SOCKET`] leave the usual socket to the engine. That one is written last and
-//! removed first, so a host boots with a working socket at whichever step a command was interrupted.
+//! Only [`ENGINE_SOCKET`] takes the standard socket away from the engine. It is written last and
+//! removed first, so the host boots with a working socket no matter where a command is interrupted.
 
-/// The first line of each.
+/// First line of each generated file.
 pub(super) const HEADER: &str = "# Made by `waxseal engine attach`";
 
-/// Our socket unit. systemd holds the socket, so that containers which have mounted it stay connected
-/// over restarts of the daemon.
+/// Waxseal's socket unit. systemd holds the socket, so containers that mount it keep working across
+/// daemon restarts.
 pub(super) const OWN_SOCKET: &str = "waxseal.socket";
-/// Gives the daemon its engine; it stays after `detach`.
+/// Configures the daemon to use the engine. Kept after `detach`.
 pub(super) const OWN_SERVICE: &str = "waxseal.service.d/engine.conf";
-/// Starts the daemon first, as an engine waits for its manager; it stays after `detach`.
+/// Starts the daemon first, because an engine waits for its manager. Kept after `detach`.
 pub(super) const ENGINE_SERVICE: &str = "docker.service.d/waxseal.conf";
-/// From the next boot on, the engine's socket gets its other name as soon as it is there. systemd would
-/// close the present one if `ListenStream=` changed, and the engine would not start again. If our socket
-/// had the usual name it gets it back, so that the daemon outlives a restart of `docker.socket`.
+/// Starting with the next boot, moves the engine's socket to its alternate path as soon as it is
+/// created. Changing `ListenStream=` instead would make systemd close the current socket, and the
+/// engine wouldn't start again. If Waxseal's socket was at the standard path, it is moved back so
+/// that the daemon survives a restart of `docker.socket`.
 pub(super) const ENGINE_SOCKET: &str = "docker.socket.d/waxseal.conf";
 
-/// All names, in the order in which they are written.
+/// All unit names, in the order they are written.
 pub(super) const ALL: [&str; 4] = [OWN_SOCKET, OWN_SERVICE, ENGINE_SERVICE, ENGINE_SOCKET];
 
-/// The contents of [`ALL`]. `group` may use the usual socket.
+/// Returns the contents of the files in [`ALL`]. `group` gets access to the standard socket.
 pub(super) fn contents(group: &str) -> [String; 4] {
     let own_socket = format!(
         "[Unit]

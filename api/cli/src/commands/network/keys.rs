@@ -14,7 +14,7 @@ use crate::{
 
 const PROGRESS: &str = "/waxseal/v1/networks/keys";
 const ROTATE: &str = "/waxseal/v1/networks/keys/rotate";
-/// Interval between progress checks. Nodes confirm keys with a heartbeat, every 5 seconds by default.
+/// Polling interval. Nodes confirm keys with a heartbeat, which is every 5 seconds by default.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(Debug, clap::Args)]
@@ -46,15 +46,15 @@ pub(super) async fn rotate(client: &Client, args: RotateArgs) -> Result<(), Fail
             shown(&offline.join(", "))
         ));
         output::note(
-            "hint: they get the new keys when they reconnect; remove a lost node with `docker node \
-             rm --force`",
+            "hint: they get the new keys when they reconnect; remove a lost node with `docker \
+             node rm --force`",
         );
     }
     output::line("all network keys were replaced; no connected engine has the old keys")
 }
 
 /// Waits until all connected engines hold only new keys, and returns the offline nodes. Failed
-/// checks are repeated, because they are normal during an election or a daemon restart.
+/// checks are retried, because they are normal during an election or a daemon restart.
 async fn wait(
     mut check: impl AsyncFnMut() -> Result<NetworkKeyProgress, Failure>,
     limit: Duration,

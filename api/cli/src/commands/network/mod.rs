@@ -1,4 +1,4 @@
-//! `waxseal network`: the cluster's networks, and the keys that protect their traffic.
+//! `waxseal network`: cluster networks and the keys that protect their traffic.
 
 mod keys;
 
@@ -22,19 +22,20 @@ use crate::{
 const ROUTE: &str = "/networks";
 const MTU: &str = "/waxseal/v1/networks/mtu";
 
-/// Show the cluster's networks, or give their engines new keys
+/// Inspect cluster networks and rotate their encryption keys
 #[derive(Debug, Subcommand)]
 #[command(after_help = "\
-For example:
+Examples:
   waxseal network ls --filter driver=overlay
   waxseal network inspect front
 
-`docker network create --driver overlay NAME` makes a network, `docker network rm` removes it.")]
+To create or remove a network, use `docker network create --driver overlay NAME` or
+`docker network rm`.")]
 pub(crate) enum Verb {
     /// List networks
     #[command(visible_alias = "list")]
     Ls(ListArgs),
-    /// Show the subnets, free addresses, services and nodes of networks
+    /// Show a network's subnets, free addresses, services, and nodes
     Inspect(InspectArgs),
     /// Replace the keys that protect gossip and encrypted networks
     #[command(after_help = "\
@@ -44,13 +45,14 @@ interrupted. If a node was lost, remove it first with `docker node rm --force`.
 
 The managers also rotate once every 12 hours.")]
     RotateKeys(keys::RotateArgs),
-    /// Show or set the MTU between nodes, for new overlay networks
-    #[command(after_help = "\
-Where packets between nodes are smaller than 1500 bytes (VPNs, some clouds), large answers hang. \
-Networks that exist keep their MTU: create them again, the ingress network too \
-(docker network create --ingress).")]
+    /// Show or set the MTU between nodes, which applies to new overlay networks
+    #[command(
+        after_help = "If the MTU between nodes is below 1500 bytes, as on VPNs and some clouds, large \
+         responses hang unless you set it here. Existing networks keep their MTU, so recreate \
+         them, including the ingress network (docker network create --ingress)."
+    )]
     Mtu {
-        /// Bytes of a packet between nodes, for example 1400; 0 leaves it to the engines (1500)
+        /// MTU between nodes in bytes, such as 1400; 0 uses the engine's default (1500)
         mtu: Option<u32>,
     },
 }
@@ -59,22 +61,21 @@ Networks that exist keep their MTU: create them again, the ingress network too \
 pub(crate) struct ListArgs {
     #[command(flatten)]
     shown: ListFormat,
-    /// Only those that match: id, name (or a part of it), label, driver, scope, type, dangling
-    /// (repeatable)
+    /// Filter by id, name (or part of a name), label, driver, scope, type, or dangling (repeatable)
     #[arg(short, long = "filter", value_name = "KEY=VALUE")]
     filters: Vec<String>,
 }
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct InspectArgs {
-    /// Names, ids or starts of ids
+    /// Network names, IDs, or ID prefixes
     #[arg(required = true, value_name = "NETWORK")]
     names: Vec<String>,
     #[arg(long, value_enum, default_value_t)]
     format: Format,
 }
 
-/// A network as lists show it; `services` and `status` only by itself.
+/// A network. `services` and `status` are set only when a single network is requested.
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 struct Network {
@@ -150,7 +151,7 @@ impl Network {
         subnets.join(", ")
     }
 
-    /// One line per subnet. Only managers and recent engines report the free addresses.
+    /// Returns one line per subnet. Only managers and recent engines report free addresses.
     fn subnet_lines(&self) -> Vec<String> {
         let line = |IpamConfig { subnet }: &IpamConfig| match self.status.ipam.subnets.get(subnet) {
             Some(usage) => format!("{subnet}: {} free", counted(usage.free, "address")),
@@ -159,7 +160,7 @@ impl Network {
         self.ipam.config.iter().map(line).collect()
     }
 
-    /// What sets the network apart from a plain one.
+    /// Lists the network's special properties, such as ingress or encrypted.
     fn traits(&self) -> String {
         let is_encrypted = self.options.0.contains_key("encrypted");
         let traits = [
@@ -243,7 +244,7 @@ async fn show_or_set_mtu(client: &Client, mtu: Option<u32>) -> Result<(), Failur
         return Ok(());
     }
     match client.get::<NetworkMtu>(MTU).await?.mtu {
-        None | Some(0) => output::line("as the engines have it (1500)"),
+        None | Some(0) => output::line("engine default (1500)"),
         Some(mtu) => output::line(mtu.to_string()),
     }
 }

@@ -19,45 +19,45 @@ use crate::{
 };
 
 const ROUTE: &str = "/nodes";
-/// Smaller clock differences are shown as ok, as the difference of an engine is not known better.
+/// Smaller offsets are shown as `ok`, because an engine's offset can't be measured more precisely.
 const MAX_CLOCK_OFFSET_SECONDS: u64 = 10;
-/// Warning after a demotion or removal: the manager's disk and memory may have been copied.
+/// Warning shown after a demotion, because the manager's disk and memory may have been copied.
 const FORMER_MANAGER: &str = "
-a former manager has seen the cluster's state: root key, unlock key, join tokens, secrets. If you do
-not trust it any more, rotate them:
+a demoted manager had access to the root key, unlock key, join tokens, and secrets. If you no
+longer trust it, rotate them:
 
     waxseal swarm join-token --rotate manager
     waxseal swarm join-token --rotate worker
     waxseal swarm unlock-key --rotate";
 
-/// Manage the nodes of the cluster
+/// Manage cluster nodes
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
     /// List nodes
     #[command(visible_alias = "list")]
     Ls(ListArgs),
-    /// Show all details of nodes
+    /// Show detailed information about nodes
     Inspect(InspectArgs),
-    /// Change a node's availability, role or labels
+    /// Change a node's availability, role, or labels
     #[command(arg_required_else_help = true)]
     Update(UpdateArgs),
     /// Promote workers to managers
     Promote(RoleArgs),
-    /// Demote managers to workers; their copy of the cluster's state is deleted
+    /// Demote managers to workers and delete their copy of the cluster state
     Demote(RoleArgs),
     /// Remove nodes from the cluster and revoke their certificates
     #[command(visible_alias = "remove")]
     Rm(RemoveArgs),
     /// List the tasks on nodes
     Ps(PsArgs),
-    /// Renew the certificates of nodes now, and wait for the new ones
+    /// Renew node certificates now and wait for the new ones
     #[command(arg_required_else_help = true)]
     Renew(renew::Args),
-    /// List nodes that wait to rejoin, and nodes whose disk may have been copied
+    /// List nodes that are waiting to rejoin and nodes whose disk may have been cloned
     Returns(returns::ListArgs),
-    /// Approve a node that waits to rejoin (see `waxseal node returns`)
+    /// Approve a node that is waiting to rejoin (see `waxseal node returns`)
     Approve(returns::ApproveArgs),
-    /// Show or set how long after its certificate expired a node may rejoin by itself
+    /// Show or set how long a node can rejoin without approval after its certificate expires
     ReturnWindow(returns::WindowArgs),
 }
 
@@ -65,14 +65,14 @@ pub(crate) enum Verb {
 pub(crate) struct ListArgs {
     #[command(flatten)]
     shown: ListFormat,
-    /// Only matching nodes: id, name, role, membership, node.label, label
+    /// Filter by id, name, role, membership, node.label, or label
     #[arg(short, long = "filter", value_name = "KEY=VALUE")]
     filters: Vec<String>,
 }
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct InspectArgs {
-    /// Names, ids, starts of ids, or self for this node
+    /// Node names, IDs, or ID prefixes, or self for this node
     #[arg(default_value = "self", value_name = "NODE")]
     nodes: Vec<String>,
     #[arg(long, value_enum, default_value_t)]
@@ -80,9 +80,9 @@ pub(crate) struct InspectArgs {
 }
 
 #[derive(Debug, clap::Args)]
-#[command(after_help = "For example: waxseal node update --label-add disk=ssd node-3")]
+#[command(after_help = "Example: waxseal node update --label-add disk=ssd node-3")]
 pub(crate) struct UpdateArgs {
-    /// Whether the node runs tasks: pause gives it no new ones, drain also ends those it has
+    /// Whether the node runs tasks: pause assigns no new tasks, and drain also stops existing ones
     #[arg(long, value_parser = ["active", "pause", "drain"])]
     availability: Option<String>,
     /// Role of the node
@@ -94,38 +94,38 @@ pub(crate) struct UpdateArgs {
     /// Remove a label (repeatable)
     #[arg(long, value_name = "KEY")]
     label_rm: Vec<String>,
-    /// Name, id, start of an id, or self for this node
+    /// Node name, ID, or ID prefix, or self for this node
     #[arg(value_name = "NODE")]
     node: String,
 }
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct RoleArgs {
-    /// Names, ids, starts of ids, or self for this node
+    /// Node names, IDs, or ID prefixes, or self for this node
     #[arg(required = true, value_name = "NODE")]
     nodes: Vec<String>,
 }
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct RemoveArgs {
-    /// Also remove a node that is up
+    /// Remove a node even if it is online
     #[arg(short, long)]
     force: bool,
-    /// Names, ids, starts of ids, or self for this node
+    /// Node names, IDs, or ID prefixes, or self for this node
     #[arg(required = true, value_name = "NODE")]
     nodes: Vec<String>,
 }
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct PsArgs {
-    /// Names, ids, starts of ids, or self for this node
+    /// Node names, IDs, or ID prefixes, or self for this node
     #[arg(default_value = "self", value_name = "NODE")]
     nodes: Vec<String>,
     #[command(flatten)]
     shown: ListFormat,
 }
 
-/// Its state among the managers; empty for a worker.
+/// Returns the manager status, which is empty for a worker.
 fn manager_text(node: &Node) -> &str {
     match &node.manager_status {
         None => "",
@@ -134,7 +134,7 @@ fn manager_text(node: &Node) -> &str {
     }
 }
 
-/// The difference of its clock, `+` for ahead; `ok` if it is too small to matter.
+/// Formats the clock offset, with `+` if the node is ahead, or `ok` if it is negligible.
 fn clock_text(node: &Node) -> String {
     let Some(clock) = &node.clock else {
         return "unknown".to_owned();
@@ -217,18 +217,17 @@ async fn list(client: &Client, args: ListArgs) -> Result<(), Failure> {
     messages.iter().try_for_each(output::line)
 }
 
-/// Replaces `self` by this node's id.
+/// Resolves `self` to this node's ID.
 async fn resolved(client: &Client, node: &str) -> Result<String, Failure> {
     if node != "self" {
         return Ok(node.to_owned());
     }
     let local = SwarmInfo::read(client).await?;
     if local.node_id.is_empty() {
-        // The daemon's error explains why there is no id.
+        // The daemon's error explains why there is no ID.
         client.get::<Value>(ROUTE).await?;
-        return Err(
-            Failure::refused("this node has no id yet").hint("`waxseal status` shows its state")
-        );
+        return Err(Failure::refused("this node doesn't have an ID yet")
+            .hint("run `waxseal status` to see its state"));
     }
     Ok(local.node_id)
 }
@@ -276,7 +275,7 @@ fn print(node: &Node) -> Result<(), Failure> {
     pairs.print()
 }
 
-/// Reads a node, and its whole specification, which an update sends back.
+/// Reads a node and its complete spec, which an update must send back.
 async fn read_spec(client: &Client, node: &str) -> Result<(Node, Value), Failure> {
     let raw: Value = read(client, node).await?;
     let spec = raw.get("Spec").cloned().unwrap_or_else(|| json!({}));
@@ -303,7 +302,7 @@ async fn update(client: &Client, args: UpdateArgs) -> Result<(), Failure> {
         if labels.remove(key).is_none() {
             return Err(
                 Failure::usage(format!("the node has no label {key}")).hint(format!(
-                    "`waxseal node inspect {}` shows those it has",
+                    "run `waxseal node inspect {}` to list its labels",
                     args.node
                 )),
             );
@@ -314,18 +313,18 @@ async fn update(client: &Client, args: UpdateArgs) -> Result<(), Failure> {
     output::line(shown(&node.id))
 }
 
-/// Requests another role, which the node gets a moment later.
+/// Requests a role change, which takes effect shortly afterward.
 async fn change_roles(client: &Client, nodes: &[String], role: &str) -> Result<(), Failure> {
     let mut demoted = false;
     for wanted in nodes {
         let (node, mut spec) = read_spec(client, wanted).await?;
         if node.spec.role == role {
-            output::line(format!("{} is a {role} already", shown(wanted)))?;
+            output::line(format!("{} is already a {role}", shown(wanted)))?;
             continue;
         }
         spec["Role"] = role.into();
         replace_spec(client, &node, &spec).await?;
-        output::line(format!("{} becomes a {role}", shown(wanted)))?;
+        output::line(format!("{} is becoming a {role}", shown(wanted)))?;
         demoted |= role == "worker";
     }
     match demoted {

@@ -14,15 +14,14 @@ use crate::{
     output::{self, Format, shown},
 };
 
-/// Limit on simultaneous renewals, far below what a manager signs in a second.
+/// Maximum number of concurrent renewals, far fewer than a manager can sign per second.
 const MAX_CONCURRENT: usize = 64;
-/// Interval between checks of their progress.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Nodes to renew, and the timeout.
+/// Arguments of `waxseal node renew`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// All nodes of the cluster, a few at a time
+    /// Renew all nodes in the cluster, a few at a time
     #[arg(long, conflicts_with = "nodes")]
     all: bool,
     /// Do not wait for the new certificates
@@ -33,12 +32,11 @@ pub(crate) struct Args {
     timeout: Duration,
     #[arg(long, value_enum, default_value_t)]
     format: Format,
-    /// Names, ids, starts of ids, or self for this node
+    /// Node names, IDs, or ID prefixes, or self for this node
     #[arg(required_unless_present = "all", value_name = "NODE")]
     nodes: Vec<String>,
 }
 
-/// The result for a node.
 #[derive(Debug, PartialEq, Eq, Serialize)]
 struct Outcome {
     node_id: String,
@@ -75,8 +73,8 @@ impl Outcome {
         };
         match (&self.reason, &self.not_after) {
             (Some(reason), _) => format!("{name}: not renewed: {}", shown(reason)),
-            (None, Some(until)) => format!("{name}: renewed, until {}", shown(until)),
-            (None, None) => format!("{name}: asked to renew"),
+            (None, Some(until)) => format!("{name}: renewed, valid until {}", shown(until)),
+            (None, None) => format!("{name}: renewal requested"),
         }
     }
 }
@@ -106,7 +104,7 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
     let mut waiting = wanted.into_iter();
     let mut under_way: BTreeMap<String, (NodeCertificate, Instant)> = BTreeMap::new();
     loop {
-        // 1. Start as many renewals as may run at the same time.
+        // 1. Start renewals, up to the concurrency limit.
         while under_way.len() < MAX_CONCURRENT
             && let Some(node) = waiting.next()
         {
@@ -123,7 +121,7 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
             break;
         }
         sleep(POLL_INTERVAL).await;
-        // 2. Collect the nodes that have renewed, or will not renew for now.
+        // 2. Collect the nodes that have renewed or can't renew right now.
         let now = certificates(client).await?;
         let mut left = BTreeMap::new();
         for (id, (before, until)) in under_way {
@@ -148,14 +146,14 @@ async fn ask(client: &Client, node: &NodeCertificate) -> Result<(), Failure> {
     Ok(client.post_empty(&path).await?)
 }
 
-/// The result for a node; `None` while it is open.
+/// Returns the outcome for a node, or `None` while its renewal is pending.
 fn outcome_of(
     before: &NodeCertificate,
     now: Option<&NodeCertificate>,
     is_over: bool,
 ) -> Option<Outcome> {
     let Some(now) = now else {
-        let reason = "it was removed from the cluster".to_owned();
+        let reason = "the node was removed from the cluster".to_owned();
         return Some(Outcome::not(before, Some(reason)));
     };
     let is_issued = now.state == "issued" && now.serial != before.serial;
@@ -168,13 +166,15 @@ fn outcome_of(
     }
     let reason = match (&now.standing, now.ready) {
         (Some(standing), false) => standing.clone(),
-        (None, false) => "it is away; it renews when it is back".to_owned(),
+        (None, false) => "the node is offline and will renew when it reconnects".to_owned(),
         (_, true) if is_over && is_issued => {
-            "a certificate was issued, but the node does not use it and may be unable to keep it; \
-             `docker info` there says why"
+            "a certificate was issued, but the node isn't using it and may have failed to save \
+             it; run `docker info` on the node to see the cause"
                 .to_owned()
         }
-        (_, true) if is_over => "it has not answered yet; it keeps trying".to_owned(),
+        (_, true) if is_over => {
+            "the node hasn't responded yet; it will keep trying to renew".to_owned()
+        }
         (_, true) => return None,
     };
     Some(Outcome::not(now, Some(reason)))
@@ -191,7 +191,7 @@ fn summary(outcomes: &[Outcome], format: Format) -> Result<(), Failure> {
             "{missing} of {} nodes did not renew their certificates",
             outcomes.len()
         ))
-        .hint("see the reasons above; `waxseal node ls` shows which nodes are ready")),
+        .hint("see the reasons above, and run `waxseal node ls` to check which nodes are ready")),
     }
 }
 

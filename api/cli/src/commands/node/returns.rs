@@ -25,20 +25,20 @@ pub(crate) struct ListArgs {
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct ApproveArgs {
-    /// Approve only this key, by its SHA-256 or the first digits of it
+    /// Approve only the key with this SHA-256 digest or digest prefix
     #[arg(long, value_name = "SHA256")]
     key: Option<String>,
-    /// Name, id or start of an id
+    /// Node name, ID, or ID prefix
     #[arg(value_name = "NODE", required_unless_present = "restored")]
     node: Option<String>,
-    /// Let all nodes back in that wait since the cluster was restored from a backup
+    /// Approve all nodes that have been waiting since the cluster was restored from a backup
     #[arg(long, conflicts_with_all = ["node", "key"])]
     restored: bool,
 }
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct WindowArgs {
-    /// New span, such as 30d or 12h; with 0s each node waits for `waxseal node approve`
+    /// New window, such as 30d or 12h; with 0s, every rejoin requires `waxseal node approve`
     #[arg(value_name = "SPAN", value_parser = humantime::parse_duration)]
     span: Option<Duration>,
 }
@@ -55,12 +55,11 @@ fn clone_text(clone: &PossibleClone) -> String {
     let PossibleClone { serial, count, .. } = clone;
     match clone.replaced {
         Some(false) => format!(
-            "may have been copied: two hosts have its certificate (serial {serial}); run \
-                 `docker swarm leave --force` on the one that is not wanted"
+            "may have been cloned: two hosts have its certificate (serial {serial}); run `docker \
+             swarm leave --force` on the unwanted host"
         ),
         _ => format!(
-            "may have been copied: a certificate that was replaced (serial {serial}) was \
-                 presented{}",
+            "may have been cloned: a superseded certificate (serial {serial}) was presented{}",
             match count {
                 0 | 1 => String::new(),
                 count => format!(" {count} times"),
@@ -92,7 +91,7 @@ pub(super) async fn list(client: &Client, args: ListArgs) -> Result<(), Failure>
                 node.hostname.clone(),
                 String::new(),
                 String::new(),
-                "its record is from a backup: `waxseal node approve` lets it back in".to_owned(),
+                "restored from a backup; run `waxseal node approve` to let it rejoin".to_owned(),
             ]);
         }
         if let Some(clone) = &node.possible_clone {
@@ -111,7 +110,7 @@ pub(super) async fn list(client: &Client, args: ListArgs) -> Result<(), Failure>
 
 fn window_text(secs: u64) -> String {
     match secs {
-        0 => "Window: none, each return waits for `waxseal node approve`".to_owned(),
+        0 => "Window: none, every rejoin requires `waxseal node approve`".to_owned(),
         secs => format!(
             "Window: {}",
             humantime::format_duration(Duration::from_secs(secs))
@@ -143,12 +142,12 @@ async fn approve_nodes(client: &Client, args: ApproveArgs) -> Result<(), Failure
     let Approval { node_id, key, addr } = client.post(&path, &body).await?;
     if key.is_empty() {
         return output::line(format!(
-            "{} may return; it does within seconds",
+            "approved {}; it will rejoin within a few seconds",
             shown(&node_id)
         ));
     }
     output::line(format!(
-        "{} may return with key sha256:{} within a day; it last asked from {}",
+        "approved {} to rejoin with key sha256:{} within one day; its last request came from {}",
         shown(&node_id),
         shown(&key),
         shown(&addr)

@@ -1,24 +1,23 @@
 //! The differences between secrets and configs.
 
-/// Secret or config.
+/// The differences between secrets and configs.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Kind {
-    /// The word for one object.
+    /// "secret" or "config".
     pub(crate) noun: &'static str,
-    /// Its route.
     pub(crate) route: &'static str,
-    /// Limit for the payload, as in the Docker Engine.
+    /// Maximum payload size, the same as in Docker Engine.
     pub(crate) max_bytes: usize,
 }
 
-/// Secrets: payloads that only tasks can read whose service refers to them.
+/// Secrets, whose data is readable only by the tasks of services that reference them.
 pub(crate) const SECRET: Kind = Kind {
     noun: "secret",
     route: "/secrets",
     max_bytes: 511_999,
 };
 
-/// Configs: payloads that clients can read.
+/// Configs, whose data is readable by API clients.
 pub(crate) const CONFIG: Kind = Kind {
     noun: "config",
     route: "/configs",

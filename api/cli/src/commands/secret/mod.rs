@@ -26,25 +26,25 @@ pub(crate) use kind::{CONFIG, Kind, SECRET};
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
     /// Create a secret from standard input or a file, never from the command line
-    #[command(after_help = "For example: openssl rand -hex 16 | waxseal secret create db_password")]
+    #[command(after_help = "Example: openssl rand -hex 16 | waxseal secret create db_password")]
     Create(CreateArgs),
     /// List secrets
     #[command(visible_alias = "list")]
     Ls(ListArgs),
-    /// Show details of secrets, but never their data
+    /// Show secret details; the data is never shown
     Inspect(InspectArgs),
-    /// Remove secrets that no service refers to
+    /// Remove secrets that aren't used by any service
     #[command(visible_alias = "remove")]
     Rm(RemoveArgs),
-    /// Give secrets new data; running tasks get it without a restart
+    /// Update the data of secrets; running tasks receive it without a restart
     Update(UpdateArgs),
     /// List the versions of a secret
     History(ShowArgs),
-    /// Make an earlier version the present one again
+    /// Restore an earlier version of a config
     Rollback(RollbackArgs),
     /// Delete the data of old versions
     Prune(PruneArgs),
-    /// Show which task has which version
+    /// Show which version each task is using
     Ps(ShowArgs),
 }
 
@@ -53,7 +53,7 @@ pub(crate) fn config_help(command: clap::Command) -> clap::Command {
     match command.get_name() {
         "create" => command
             .about("Create a config from standard input or a file")
-            .after_help("For example: waxseal config create nginx.conf ./nginx.conf"),
+            .after_help("Example: waxseal config create nginx.conf ./nginx.conf"),
         "ls" => command.about("List configs"),
         "inspect" => command.about("Show configs with their data"),
         "rm" => command.about("Remove configs that no service refers to"),
@@ -65,12 +65,12 @@ pub(crate) fn config_help(command: clap::Command) -> clap::Command {
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct CreateArgs {
-    /// Name of up to 64 letters, digits, dots, dashes and underscores
+    /// Name, with up to 64 letters, digits, dots, dashes, and underscores
     name: String,
-    /// File with the data; - is standard input
+    /// File that contains the data, or - for standard input
     #[arg(default_value = "-")]
     file: String,
-    /// A label (repeatable)
+    /// Set a label (repeatable)
     #[arg(short, long = "label", value_name = "KEY=VALUE")]
     labels: Vec<String>,
     /// Treat the data as a template that is expanded for each task; the only driver is golang
@@ -82,17 +82,17 @@ pub(crate) struct CreateArgs {
 pub(crate) struct ListArgs {
     #[command(flatten)]
     shown: ListFormat,
-    /// Only those that match: id, name (or its start), label
+    /// Filter by id, name (or name prefix), or label
     #[arg(short, long = "filter", value_name = "KEY=VALUE")]
     filters: Vec<String>,
-    /// Only those that no service or task has used for this time, such as 90d
+    /// List only objects that no service or task has used for this long, such as 90d
     #[arg(long, value_name = "TIME", conflicts_with = "filters", value_parser = humantime::parse_duration)]
     unused_for: Option<std::time::Duration>,
 }
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct InspectArgs {
-    /// Names, ids or starts of ids
+    /// Names, IDs, or ID prefixes
     #[arg(required = true, value_name = "NAME")]
     names: Vec<String>,
     #[arg(long, value_enum, default_value_t)]
@@ -101,12 +101,12 @@ pub(crate) struct InspectArgs {
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct RemoveArgs {
-    /// Names, ids or starts of ids
+    /// Names, IDs, or ID prefixes
     #[arg(required = true, value_name = "NAME")]
     names: Vec<String>,
 }
 
-/// The body of a creation.
+/// Body of a create request.
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
 struct Spec<'a> {
@@ -148,7 +148,7 @@ async fn create(client: &Client, kind: Kind, args: CreateArgs) -> Result<(), Fai
     output::line(&created.id)
 }
 
-/// Creates an object from bytes.
+/// Creates a secret or config with the given data.
 pub(crate) async fn send(
     client: &Client,
     kind: Kind,
@@ -212,7 +212,7 @@ async fn list_unused(
         let last = object
             .last_used
             .as_deref()
-            .map_or_else(|| "not on record".to_owned(), ago);
+            .map_or_else(|| "not recorded".to_owned(), ago);
         let created = ago(&object.created_at);
         table.row([object.id, object.name, created, last, object.service]);
     }

@@ -1,5 +1,5 @@
-//! The commands of `waxseal secret` and `waxseal config` that manage versions: new data under the
-//! same name, which running tasks get without a restart.
+//! The `waxseal secret` and `waxseal config` subcommands that manage versions. A version is new
+//! data under the same name, which running tasks receive without a restart.
 
 pub(crate) mod restored;
 mod wait;
@@ -27,7 +27,7 @@ To change several objects together, pass NAME=FILE pairs. Either all of them cha
 A service's labels control how its tasks get the new data. By default, files change in place where \
 that is possible, and other tasks are replaced.")]
 pub(crate) struct UpdateArgs {
-    /// The name and a file with the new data (- is standard input, the default), or NAME=FILE pairs
+    /// A name and a file with the new data (default: - for standard input), or NAME=FILE pairs
     #[arg(required = true, value_name = "NAME [FILE] | NAME=FILE")]
     items: Vec<String>,
     #[command(flatten)]
@@ -48,7 +48,7 @@ pub(crate) struct RollbackArgs {
 
 #[derive(Debug, clap::Args)]
 struct WaitArgs {
-    /// Wait until every task has the version; exit with 1 if a task can't get it
+    /// Wait until every task has the version; exit with code 1 if a task can't receive it
     #[arg(long)]
     wait: bool,
     /// How long to wait
@@ -58,17 +58,17 @@ struct WaitArgs {
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct PruneArgs {
-    /// Names or ids
+    /// Names or IDs
     #[arg(required = true, value_name = "NAME")]
     names: Vec<String>,
-    /// Number of versions to keep, starting with the current one. Versions that tasks hold are also kept
+    /// Number of versions to keep, including the current one. Versions that tasks use are also kept
     #[arg(long, value_name = "COUNT")]
     keep: u32,
 }
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct ShowArgs {
-    /// Name or id
+    /// Name or ID
     name: String,
     #[arg(long, value_enum, default_value_t)]
     format: Format,
@@ -87,13 +87,13 @@ pub(crate) async fn update(client: &Client, kind: Kind, args: UpdateArgs) -> Res
     args.wait.after(client, kind, current).await
 }
 
-/// The names and files of the command line.
+/// Parses the arguments into pairs of name and file.
 fn pairs(items: &[String], kind: Kind) -> Result<Vec<(&str, &str)>, Failure> {
     let usage = |message: &str| {
         let noun = kind.noun;
         Failure::usage(message.to_owned()).hint(format!(
-            "write `waxseal {noun} update NAME FILE`, or `waxseal {noun} update NAME=FILE NAME=FILE`; - \
-             is standard input"
+            "use `waxseal {noun} update NAME FILE` or `waxseal {noun} update NAME=FILE \
+             NAME=FILE`, with - for standard input"
         ))
     };
     let pairs: Vec<_> = items
@@ -104,14 +104,14 @@ fn pairs(items: &[String], kind: Kind) -> Result<Vec<(&str, &str)>, Failure> {
         return match items {
             [name] => Ok(vec![(name, "-")]),
             [name, file] => Ok(vec![(name, file)]),
-            _ => Err(usage("there is more than one name and one file")),
+            _ => Err(usage("too many arguments: expected one name and one file")),
         };
     }
     if pairs.len() < items.len() {
-        return Err(usage("NAME=FILE and NAME FILE do not go together"));
+        return Err(usage("cannot mix the NAME=FILE and NAME FILE forms"));
     }
     if pairs.iter().filter(|(_, file)| *file == "-").count() > 1 {
-        return Err(usage("standard input can be the data of one only"));
+        return Err(usage("standard input can be used for only one name"));
     }
     Ok(pairs)
 }
@@ -137,7 +137,7 @@ pub(crate) async fn prune(client: &Client, kind: Kind, args: PruneArgs) -> Resul
         ..VersionUpdate::default()
     });
     for CurrentVersion { id, name, version } in send(client, kind, updates.collect()).await? {
-        // The versions are pruned already, so a failure here only costs the note.
+        // Pruning has already succeeded, so on failure just skip the note.
         let Ok(left) = read(client, kind, &id).await.and_then(typed::<Versions>) else {
             continue;
         };
@@ -148,8 +148,8 @@ pub(crate) async fn prune(client: &Client, kind: Kind, args: PruneArgs) -> Resul
         let held: Vec<String> = held.map(|kept| kept.version.to_string()).collect();
         if left.versions.len() > args.keep.max(1) as usize && !held.is_empty() {
             output::note(format!(
-                "{}: kept earlier versions that tasks still hold ({}); prune again after those tasks \
-                 have the current version",
+                "{}: kept earlier versions that tasks still hold ({}); prune again after those \
+                 tasks have the current version",
                 shown(&name),
                 held.join(", ")
             ));

@@ -21,11 +21,11 @@ use crate::{
 const CONTAINER: [&str; 2] = ["TaskTemplate", "ContainerSpec"];
 const PLACEMENT: [&str; 2] = ["TaskTemplate", "Placement"];
 
-/// Change a service; tasks are replaced if necessary
+/// Update a service, replacing its tasks if necessary
 #[derive(Debug, clap::Args)]
 #[command(
     arg_required_else_help = true,
-    after_help = "For example: waxseal service update --secret-rm db_pw --secret-add db_pw2 web"
+    after_help = "Example: waxseal service update --secret-rm db_pw --secret-add db_pw2 web"
 )]
 pub(crate) struct Args {
     /// Number of tasks
@@ -34,10 +34,10 @@ pub(crate) struct Args {
     /// Image to run
     #[arg(long)]
     image: Option<String>,
-    /// Command and its arguments in one text, which is split at blanks; "" for none
+    /// Command and arguments as one string, which is split on whitespace; use "" for none
     #[arg(long, value_name = "COMMAND")]
     args: Option<String>,
-    /// Set an environment variable; no place for a secret
+    /// Set an environment variable; don't use this for secrets
     #[arg(long, value_name = "NAME=VALUE")]
     env_add: Vec<String>,
     /// Remove an environment variable
@@ -58,36 +58,36 @@ pub(crate) struct Args {
     /// Add a constraint, as in `service create --constraint`
     #[arg(long, value_name = "CONSTRAINT")]
     constraint_add: Vec<String>,
-    /// Remove a constraint, as `service inspect` shows it
+    /// Remove a constraint, written exactly as `service inspect` shows it
     #[arg(long, value_name = "CONSTRAINT")]
     constraint_rm: Vec<String>,
-    /// Set a label of the service
+    /// Set a service label
     #[arg(long, value_name = "KEY=VALUE")]
     label_add: Vec<String>,
-    /// Remove a label of the service
+    /// Remove a service label
     #[arg(long, value_name = "KEY")]
     label_rm: Vec<String>,
     #[command(flatten)]
     registry: RegistryFlags,
-    /// Replace all tasks, even without a change
+    /// Replace all tasks even if nothing has changed
     #[arg(long)]
     force: bool,
-    /// Return to the settings before the last change
+    /// Roll back to the settings from before the last update
     #[arg(long, conflicts_with = "with_registry_auth")]
     rollback: bool,
     #[command(flatten)]
     task: TaskFlags,
     #[command(flatten)]
     wait: WaitArgs,
-    /// Name, id or start of an id
+    /// Service name, ID, or ID prefix
     #[arg(value_name = "SERVICE")]
     service: String,
 }
 
-/// Change the number of tasks of services
+/// Scale services to a number of tasks
 #[derive(Debug, clap::Args)]
 pub(crate) struct ScaleArgs {
-    /// Services with their new number of tasks, such as web=3
+    /// Services and their new task counts, such as web=3
     #[arg(required = true, value_name = "SERVICE=COUNT")]
     scales: Vec<String>,
     #[command(flatten)]
@@ -123,8 +123,7 @@ pub(super) async fn scale(client: &Client, args: ScaleArgs) -> Result<(), Failur
                 .rsplit_once('=')
                 .and_then(|(name, count)| Some((name, count.parse().ok()?)));
             pair.ok_or_else(|| {
-                Failure::usage(format!("{text}: this is not SERVICE=COUNT"))
-                    .hint("for example web=3")
+                Failure::usage(format!("{text}: expected SERVICE=COUNT")).hint("for example, web=3")
             })
         })
         .collect::<Result<_, _>>()?;
@@ -169,11 +168,12 @@ fn set_replicas(service: &Service, spec: &mut Value, count: u64) -> Result<(), F
     }
     if service.is_global() || service.completions().is_some() {
         return Err(Failure::refused(format!(
-            "{} has one task on every node",
+            "{} is a global service, which runs one task on every node",
             shown(service.name())
         ))
         .hint(
-            "only replicated services are scaled; --constraint-add narrows where a global one runs",
+            "only replicated services can be scaled; use --constraint-add to limit where a global \
+             service runs",
         ));
     }
     part(spec, &["Mode", "Replicated"])["Replicas"] = json!(count);
@@ -227,7 +227,7 @@ async fn edit(
     Ok(())
 }
 
-/// Removes and adds references.
+/// Removes and adds secret or config references.
 async fn references(
     client: &Client,
     spec: &mut Value,
@@ -253,7 +253,7 @@ async fn references(
                 "the service does not use the {} {name}",
                 kind.noun
             ))
-            .hint("`waxseal service inspect` lists what it uses"));
+            .hint("run `waxseal service inspect` to list its secrets and configs"));
         }
     }
     list.extend(added);

@@ -18,53 +18,54 @@ use crate::{
     output::{self, note, shown},
 };
 
-/// Create a service: a command that runs on the nodes themselves, or in an image's containers
+/// Create a service that runs containers, or runs a command directly on the nodes
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-For example:
+Examples:
   waxseal service create --name web --secret db_password -- /usr/bin/web --port 80
   waxseal service create --name proxy --image nginx:1.27 --replicas 3
 
-Image host, the default, runs the command as a process of the node, with a mount namespace and a
-/run/secrets of its own. Any other image needs nodes that run a Docker Engine.")]
+The default image, host, runs the command as a process on the node, with its own mount namespace
+and /run/secrets. Any other image requires nodes that run a Docker Engine.")]
 pub(crate) struct Args {
-    /// Name of the service
+    /// Service name
     #[arg(long)]
     name: Option<String>,
-    /// Image to run, or host for a command on the node itself
+    /// Image to run, or host to run the command directly on the node
     #[arg(long, default_value = HOST_IMAGE)]
     image: String,
-    /// replicated runs a number of tasks, global one on every node; jobs run each task once
+    /// Service mode: replicated runs a set number of tasks, global runs one task on every node, and
+    /// the job modes run each task once
     #[arg(
         long,
         value_parser = ["replicated", "global", "replicated-job", "global-job"],
         default_value = "replicated"
     )]
     mode: String,
-    /// Number of tasks; 1 by default
+    /// Number of tasks [default: 1]
     #[arg(long, value_name = "COUNT")]
     replicas: Option<u64>,
-    /// Number of tasks of a replicated job that run at the same time; all by default
+    /// Number of tasks that a replicated job runs at the same time [default: all]
     #[arg(long, value_name = "COUNT")]
     max_concurrent: Option<u64>,
-    /// An environment variable (repeatable); no place for a secret
+    /// Set an environment variable (repeatable); don't use this for secrets
     #[arg(short, long = "env", value_name = "NAME=VALUE")]
     env: Vec<String>,
-    /// A secret, as file /run/secrets/NAME (repeatable); or source=NAME,target=FILE with uid, gid
-    /// and mode=0400
+    /// Mount a secret at /run/secrets/NAME (repeatable). The long form is source=NAME,target=FILE,
+    /// with optional uid, gid, and mode (such as mode=0400)
     #[arg(long = "secret", value_name = "NAME")]
     secrets: Vec<String>,
-    /// A config, as file /NAME (repeatable); or as in --secret
+    /// Mount a config at /NAME (repeatable); accepts the same long form as --secret
     #[arg(long = "config", value_name = "NAME")]
     configs: Vec<String>,
-    /// Condition for nodes, such as node.role==worker or node.labels.disk!=ssd (repeatable); also
-    /// node.id and node.hostname
+    /// Placement constraint, such as node.role==worker or node.labels.disk!=ssd; node.id and
+    /// node.hostname are also supported (repeatable)
     #[arg(long = "constraint", value_name = "CONSTRAINT")]
     constraints: Vec<String>,
-    /// A label of the service (repeatable)
+    /// Set a service label (repeatable)
     #[arg(short, long = "label", value_name = "KEY=VALUE")]
     labels: Vec<String>,
-    /// Network, by name or id (repeatable); commands on the node itself have host or none
+    /// Network to attach to, by name or ID (repeatable); native tasks support only host and none
     #[arg(long = "network", value_name = "NETWORK")]
     networks: Vec<String>,
     #[command(flatten)]
@@ -74,8 +75,8 @@ pub(crate) struct Args {
     #[command(flatten)]
     wait: WaitArgs,
     /// Command and its arguments
-    // Flags before its first word belong to this verb, so that a misspelt one is not run as a
-    // command.
+    // Flags before the command's first word are parsed as ours, so that a misspelled flag isn't run
+    // as a command.
     #[arg(trailing_var_arg = true, value_name = "COMMAND")]
     command: Vec<String>,
 }
@@ -91,7 +92,7 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
     progress::wait(client, &created.id, &args.wait).await
 }
 
-/// Creates a service from a complete specification.
+/// Creates a service from a complete spec.
 pub(crate) async fn create(
     client: &Client,
     spec: &Value,
@@ -108,28 +109,28 @@ pub(crate) async fn create(
 
 async fn spec(client: &Client, args: &Args) -> Result<Value, Failure> {
     if args.image == HOST_IMAGE && args.command.is_empty() {
-        return Err(Failure::usage("there is no command to run")
-            .hint("write it after --, as in `waxseal service create --name web -- /usr/bin/web`"));
+        return Err(Failure::usage("no command was specified").hint(
+            "put the command after --, as in `waxseal service create --name web -- /usr/bin/web`",
+        ));
     }
     let first = args.command.first().filter(|word| word.starts_with('-'));
     if let Some(first) = first.filter(|_| args.image == HOST_IMAGE) {
-        return Err(
-            Failure::usage(format!("{first} is no command that a node can run"))
-                .hint("`waxseal service create --help` lists the flags, which go before --"),
-        );
+        return Err(Failure::usage(format!("{first} is not a valid command"))
+            .hint("flags go before --; run `waxseal service create --help` to list them"));
     }
     if args.mode.starts_with("global") && args.replicas.is_some() {
-        return Err(
-            Failure::usage(format!("--replicas does not go with --mode {}", args.mode))
-                .hint("a global service has one task on every node that its constraints allow"),
-        );
+        return Err(Failure::usage(format!(
+            "--replicas cannot be used with --mode {}",
+            args.mode
+        ))
+        .hint("a global service runs one task on every node that matches its constraints"));
     }
     if args.mode != "replicated-job" && args.max_concurrent.is_some() {
         return Err(Failure::usage(format!(
-            "--max-concurrent does not go with --mode {}",
+            "--max-concurrent cannot be used with --mode {}",
             args.mode
         ))
-        .hint("it is for --mode replicated-job"));
+        .hint("this flag requires --mode replicated-job"));
     }
     let replicas = args.replicas.unwrap_or(1);
     let mut spec = json!({
@@ -154,7 +155,7 @@ async fn spec(client: &Client, args: &Args) -> Result<Value, Failure> {
     if !args.constraints.is_empty() {
         part(&mut spec, &["TaskTemplate", "Placement"])["Constraints"] = json!(args.constraints);
     }
-    // References are looked up last, as the other checks do not need the cluster.
+    // Resolve references last, because the other checks don't need the cluster.
     let secrets = resolve(client, SECRET, &args.secrets).await?;
     let configs = resolve(client, CONFIG, &args.configs).await?;
     let mut networks = Vec::with_capacity(args.networks.len());

@@ -1,6 +1,6 @@
-//! Credentials of registries from the storage of `docker login`.
+//! Reads the registry credentials that `docker login` stores.
 //!
-//! They are plain texts here; the process's allocator wipes freed memory.
+//! They are held in ordinary strings, because the global allocator wipes freed memory.
 
 use std::{
     collections::BTreeMap,
@@ -27,21 +27,21 @@ use zeroize::Zeroizing;
 
 use crate::failure::Failure;
 
-/// Limit for the configuration file, enough for some thousand registries.
+/// Maximum size of the configuration file, enough for thousands of registries.
 const MAX_CONFIG_BYTES: u64 = 1 << 20;
-/// Limit for the response of a credential helper; a token has a few KiB.
+/// Maximum size of a credential helper's response. A token is a few KiB.
 const MAX_RESPONSE_BYTES: u64 = 64 << 10;
 /// Timeout for a credential helper, which may prompt the user.
 const HELPER_TIMEOUT: Duration = Duration::from_secs(60);
-/// The name under which `docker login` stores the credentials of the default registry.
+/// The key under which `docker login` stores Docker Hub credentials.
 const DOCKER_HUB: &str = "https://index.docker.io/v1/";
-/// A variable with the same JSON as the file, for jobs without a home directory; it takes
-/// precedence.
+/// Environment variable in the same format as the file, for jobs without a home directory. It takes
+/// precedence over the file.
 const VARIABLE: &str = "DOCKER_AUTH_CONFIG";
-/// The user that helpers return if the secret is a token.
+/// The username that helpers return when the secret is an identity token.
 const TOKEN_USER: &str = "<token>";
 
-/// The parts of `config.json` about registries.
+/// The registry fields of `config.json`.
 #[derive(Default, Deserialize)]
 #[serde(default, rename = "ConfigFile", rename_all = "camelCase")]
 struct Config {
@@ -53,7 +53,7 @@ struct Config {
 #[derive(Default, Deserialize)]
 #[serde(default, rename = "AuthConfig")]
 struct Entry {
-    /// `user:password` in base64; it takes precedence over the two below, which Kubernetes writes.
+    /// Base64 of `user:password`. Takes precedence over the next two fields, which Kubernetes sets.
     auth: String,
     username: String,
     password: String,
@@ -61,7 +61,7 @@ struct Entry {
     registrytoken: String,
 }
 
-/// The response of a credential helper.
+/// A credential helper's response.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Answer {
@@ -69,7 +69,7 @@ struct Answer {
     secret: String,
 }
 
-/// A user of a registry, as engines get it.
+/// Registry credentials in the format that engines expect.
 #[derive(Default, Serialize)]
 pub(crate) struct Credentials {
     username: String,
@@ -82,7 +82,7 @@ pub(crate) struct Credentials {
 }
 
 impl Config {
-    /// Credentials in the file itself. Old clients wrote URLs as keys.
+    /// Returns credentials stored in the file itself. Older clients used URLs as keys.
     fn stored(&self, registry: &str) -> Result<Option<Credentials>, Failure> {
         let exact = self.auths.get_key_value(registry);
         let entry = exact.or_else(|| {
@@ -100,10 +100,10 @@ impl Config {
 impl Entry {
     fn credentials(&self, registry: &str) -> Result<Option<Credentials>, Failure> {
         let wrong = || {
-            Failure::usage(format!("the credentials for {registry} cannot be read"))
-                .hint("`docker logout` and `docker login` write them again")
+            Failure::usage(format!("cannot read the credentials for {registry}"))
+                .hint("run `docker logout` and `docker login` to store them again")
         };
-        // The command `base64` adds line ends.
+        // The `base64` command inserts line breaks.
         let joined = Zeroizing::new(self.auth.replace(['\r', '\n'], ""));
         let decoded = Zeroizing::new(STANDARD.decode(&*joined).map_err(|_| wrong())?);
         let text = str::from_utf8(&decoded).map_err(|_| wrong())?;
@@ -125,10 +125,10 @@ impl Entry {
 }
 
 impl Credentials {
-    /// The credentials for the registry of an image.
+    /// Reads the credentials for an image's registry.
     ///
     /// # Errors
-    /// If there are none, or they cannot be read.
+    /// Fails if there are no credentials or they can't be read.
     pub(crate) async fn read(image: &str) -> Result<Credentials, Failure> {
         let registry = registry_of(image);
         if let Some(text) = std::env::var_os(VARIABLE).filter(|text| !text.is_empty())
@@ -146,23 +146,23 @@ impl Credentials {
         };
         found.ok_or_else(|| {
             Failure::usage(format!(
-                "there are no credentials for {registry} in {}",
+                "no credentials for {registry} were found in {}",
                 path.display()
             ))
             .hint(
-                "log in with `docker login` first, or leave --with-registry-auth out if everybody \
-                 may pull the image; DOCKER_CONFIG names another directory",
+                "run `docker login` first, or omit --with-registry-auth if the image is public; \
+                 to use another directory, set DOCKER_CONFIG",
             )
         })
     }
 
-    /// The credentials as the value of a header.
+    /// Encodes the credentials as a header value.
     ///
     /// # Errors
-    /// Never for credentials that could be read.
+    /// Doesn't fail for credentials that were read successfully.
     pub(crate) fn header(&self) -> Result<HeaderValue, Failure> {
         let mut value = HeaderValue::from_str(&self.encoded()?)
-            .map_err(|_| Failure::usage("the credentials cannot be written"))?;
+            .map_err(|_| Failure::usage("cannot encode the credentials"))?;
         value.set_sensitive(true);
         Ok(value)
     }
@@ -186,14 +186,13 @@ impl Credentials {
 
     fn encoded(&self) -> Result<Zeroizing<String>, Failure> {
         let json = serde_json::to_vec(self).map(Zeroizing::new);
-        let json = json.map_err(|error| {
-            Failure::usage(format!("the credentials cannot be written: {error}"))
-        })?;
+        let json = json
+            .map_err(|error| Failure::usage(format!("cannot encode the credentials: {error}")))?;
         Ok(Zeroizing::new(URL_SAFE.encode(&*json)))
     }
 }
 
-/// The registry of an image, as `docker login` names it.
+/// Returns an image's registry, under the name that `docker login` uses.
 fn registry_of(image: &str) -> &str {
     match image.split_once('/') {
         Some(("docker.io" | "index.docker.io", _)) | None => DOCKER_HUB,
@@ -214,19 +213,20 @@ fn config_path() -> Result<PathBuf, Failure> {
         Some(dir) if !dir.is_empty() => PathBuf::from(dir),
         _ => std::env::home_dir()
             .ok_or_else(|| {
-                Failure::usage("there is no home directory with credentials of registries")
-                    .hint("set HOME, or DOCKER_CONFIG to the directory with config.json")
+                Failure::usage("cannot look up registry credentials without a home directory").hint(
+                    "set HOME, or set DOCKER_CONFIG to the directory that contains config.json",
+                )
             })?
             .join(".docker"),
     };
     Ok(dir.join("config.json"))
 }
 
-/// Reads the file; without one there are no credentials.
+/// Reads the file. A missing file means no credentials.
 fn read(path: &Path) -> Result<Config, Failure> {
     let wrong = |what: String| {
-        Failure::usage(format!("{} cannot be read: {what}", path.display()))
-            .hint("it is what `docker login` writes; DOCKER_CONFIG names another directory")
+        Failure::usage(format!("cannot read {}: {what}", path.display()))
+            .hint("`docker login` writes this file; to use another directory, set DOCKER_CONFIG")
     };
     let mut text = Zeroizing::new(Vec::new());
     match File::open(path) {
@@ -238,12 +238,12 @@ fn read(path: &Path) -> Result<Config, Failure> {
         Err(error) => return Err(wrong(error.to_string())),
     };
     if text.len() as u64 > MAX_CONFIG_BYTES {
-        return Err(wrong(format!("it has more than {MAX_CONFIG_BYTES} bytes")));
+        return Err(wrong(format!("it is larger than {MAX_CONFIG_BYTES} bytes")));
     }
     parsed(&text).map_err(|error| wrong(error.to_string()))
 }
 
-/// Parses the file. An empty text means no credentials, as in `docker`.
+/// Parses the file. As in `docker`, an empty file means no credentials.
 fn parsed(text: &[u8]) -> Result<Config, JsonError> {
     match read_json(text) {
         Err(JsonError::Empty) => Ok(Config::default()),
@@ -253,17 +253,18 @@ fn parsed(text: &[u8]) -> Result<Config, JsonError> {
 
 fn of_variable(text: &[u8]) -> Result<Config, Failure> {
     parsed(text).map_err(|error| {
-        Failure::usage(format!("{VARIABLE} cannot be read: {error}"))
-        .hint("it holds JSON as docker's config.json does: {\"auths\": {\"REGISTRY\": {\"auth\": …}}}")
+        Failure::usage(format!("cannot parse {VARIABLE}: {error}")).hint(
+            "use the JSON format of Docker's config.json: {\"auths\": {\"REGISTRY\": {\"auth\": \
+             …}}}",
+        )
     })
 }
 
-/// Asks a credential helper; `None` if it has no credentials.
+/// Queries a credential helper. Returns `None` if it has no credentials for the registry.
 async fn ask(program: &str, registry: &str) -> Result<Option<Credentials>, Failure> {
     answer_of(Command::new(program), program, registry).await
 }
 
-/// Starts a helper and reads its response.
 async fn answer_of(
     mut helper: Command,
     program: &str,
@@ -271,9 +272,9 @@ async fn answer_of(
 ) -> Result<Option<Credentials>, Failure> {
     let wrong = |what: String| {
         Failure::usage(format!(
-            "{program} gives no credentials for {registry}: {what}"
+            "failed to get credentials for {registry} from {program}: {what}"
         ))
-        .hint("it is named in docker's config.json; `docker login` uses it too")
+        .hint("this helper is configured in Docker's config.json, and `docker login` also uses it")
     };
     let failed = |error: io::Error| wrong(error.to_string());
     let asked = async {
@@ -285,7 +286,7 @@ async fn answer_of(
             .spawn()
             .map_err(failed)?;
         if let Some(mut input) = helper.stdin.take() {
-            // A helper that does not read its input explains that by its exit code.
+            // If the helper doesn't read its input, its exit code reports the problem.
             let _ = input.write_all(registry.as_bytes()).await;
         }
         let mut answer = Zeroizing::new(Vec::new());
@@ -296,14 +297,14 @@ async fn answer_of(
         Ok::<_, Failure>((helper.wait().await.map_err(failed)?, answer))
     };
     let asked = timeout(HELPER_TIMEOUT, asked).await;
-    let (status, answer) =
-        asked.map_err(|_| wrong(format!("no answer within {} s", HELPER_TIMEOUT.as_secs())))??;
+    let (status, answer) = asked
+        .map_err(|_| wrong(format!("no response within {} s", HELPER_TIMEOUT.as_secs())))??;
     if status.success() {
         let answer =
-            read_json(&answer).map_err(|_| wrong("its answer is not understood".to_owned()))?;
+            read_json(&answer).map_err(|_| wrong("its response is malformed".to_owned()))?;
         return Ok(Some(Credentials::of(answer, registry)));
     }
-    // The only text that all helpers share.
+    // This is the only message that all helpers have in common.
     if answer.starts_with(b"credentials not found") {
         return Ok(None);
     }
@@ -418,7 +419,7 @@ mod tests {
         assert!(config.stored("r:2").unwrap().is_none());
     }
 
-    /// The result of a helper that is this script.
+    /// Runs `script` as a credential helper and returns the result.
     async fn helped(script: &str) -> Result<Option<Credentials>, String> {
         let mut helper = Command::new("sh");
         helper.args(["-c", script]);
@@ -435,8 +436,8 @@ mod tests {
             ("echo secret >&2; exit 1", "exit status: 1"),
             ("echo secret; exit 2", "exit status: 2"),
             ("kill -9 $$", "signal: 9 (SIGKILL)"),
-            ("echo secret", "its answer is not understood"),
-            ("exit 0", "its answer is not understood"),
+            ("echo secret", "its response is malformed"),
+            ("exit 0", "its response is malformed"),
         ] {
             let said = helped(script).await.err();
             assert_eq!(said, Some(refused(why)), "{script}");
@@ -455,7 +456,7 @@ mod tests {
     async fn a_helper_gets_the_registry_in_dockers_form() {
         let none = "echo credentials not found in native keychain; exit 1";
         assert!(helped(none).await.unwrap().is_none());
-        // Its argument is the one that follows the script.
+        // With `sh -c`, the first argument after the script is `$0`.
         let script = r#"test "$0" = get || exit 9
             printf '{"ServerURL":"%s","Username":"u at %s","Secret":"pass"}' x "$(cat)""#;
         let found = helped(script).await.unwrap().unwrap();

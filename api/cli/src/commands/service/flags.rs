@@ -1,4 +1,4 @@
-//! Parts of a service's specification that `create` and `update` share.
+//! Service flags that `create` and `update` share.
 
 use serde_json::{Value, json};
 use waxseal_client::Client;
@@ -6,13 +6,13 @@ use waxseal_client::Client;
 use super::{HOST_IMAGE, credentials::Credentials};
 use crate::{failure::Failure, input::nanoseconds, objects::part};
 
-/// Flags of both verbs; without a flag the value stays the same.
+/// Task settings. An omitted flag leaves its value unchanged.
 #[derive(Debug, Default, clap::Args)]
 pub(super) struct TaskFlags {
-    /// User, and optionally group, of the command, by name or number
+    /// User and optional group to run the command as, by name or ID
     #[arg(short, long, value_name = "USER[:GROUP]")]
     pub(super) user: Option<String>,
-    /// Working directory of the command
+    /// Working directory for the command
     #[arg(
         short = 'w',
         long = "dir",
@@ -20,50 +20,53 @@ pub(super) struct TaskFlags {
         value_name = "PATH"
     )]
     pub(super) dir: Option<String>,
-    /// When to restart a task that ended; a new service does so in any case
+    /// When to restart a task that exits; a new service always restarts its tasks by default
     #[arg(long, value_parser = ["none", "on-failure", "any"], value_name = "CONDITION")]
     pub(super) restart_condition: Option<String>,
     /// Delay before a restart; 5s for a new service
     #[arg(long, value_name = "SPAN", value_parser = nanoseconds)]
     pub(super) restart_delay: Option<i64>,
-    /// Limit on restarts of a task; none for a new service
+    /// Maximum number of restarts per task; unlimited for a new service
     #[arg(long, value_name = "COUNT")]
     pub(super) restart_max_attempts: Option<u64>,
-    /// Signal that asks a task to stop, such as SIGINT
+    /// Signal used to stop a task, such as SIGINT
     #[arg(long, value_name = "SIGNAL")]
     pub(super) stop_signal: Option<String>,
-    /// Time for a task to stop before it is killed; 10s for a new service
+    /// Time to wait for a task to stop before killing it; 10s for a new service
     #[arg(long, value_name = "SPAN", value_parser = nanoseconds)]
     pub(super) stop_grace_period: Option<i64>,
 }
 
-/// Flags of both verbs about the image's registry.
+/// Flags for accessing the image's registry.
 #[derive(Debug, Default, clap::Args)]
 pub(super) struct RegistryFlags {
-    /// Send the nodes the credentials of `docker login` for the image's registry
+    /// Send your `docker login` credentials for the image's registry to the nodes
     #[arg(long)]
     with_registry_auth: bool,
-    /// Do not ask the registry for the digest of the image; each node resolves the tag itself
+    /// Don't query the registry for the image digest; each node resolves the tag itself
     #[arg(long)]
     no_resolve_image: bool,
 }
 
 impl RegistryFlags {
-    /// The credentials, if the flag is set.
+    /// Returns the credentials if `--with-registry-auth` is set.
     pub(super) async fn credentials(&self, image: &str) -> Result<Option<Credentials>, Failure> {
         if !self.with_registry_auth {
             return Ok(None);
         }
         if image == HOST_IMAGE {
             return Err(Failure::usage(format!(
-                "--with-registry-auth does not go with image {HOST_IMAGE}"
+                "--with-registry-auth cannot be used with the image {HOST_IMAGE}"
             ))
-            .hint("its commands are on the nodes already; only images of containers are pulled"));
+            .hint(
+                "native tasks run programs that are already on the nodes, so there is no image to \
+                 pull",
+            ));
         }
         Credentials::read(image).await.map(Some)
     }
 
-    /// Adds the digest of the image to a specification, unless the flag forbids it.
+    /// Pins the spec's image to its digest, unless `--no-resolve-image` is set.
     pub(super) async fn pin(
         &self,
         client: &Client,
@@ -77,7 +80,7 @@ impl RegistryFlags {
 }
 
 impl TaskFlags {
-    /// Writes the given flags into a specification.
+    /// Applies the flags that are set to a spec.
     pub(super) fn write(&self, spec: &mut Value) {
         const CONTAINER: &str = "ContainerSpec";
         const RESTART: &str = "RestartPolicy";
@@ -97,7 +100,7 @@ impl TaskFlags {
     }
 }
 
-/// A list in a specification, created if it is missing.
+/// Returns a list in a spec, creating it if necessary.
 pub(super) fn list<'a>(spec: &'a mut Value, path: &[&str], key: &str) -> &'a mut Vec<Value> {
     let inner = &mut part(spec, path)[key];
     if !inner.is_array() {
@@ -105,18 +108,17 @@ pub(super) fn list<'a>(spec: &'a mut Value, path: &[&str], key: &str) -> &'a mut
     }
     match inner {
         Value::Array(list) => list,
-        _ => unreachable!("made an array above"),
+        _ => unreachable!("the value was set to an array above"),
     }
 }
 
-/// Adds environment entries; a later one replaces an earlier one of the same name.
+/// Adds environment variables, replacing existing ones with the same name.
 pub(super) fn add_env(list: &mut Vec<Value>, entries: &[String]) -> Result<(), Failure> {
     for entry in entries {
         let Some((name, _)) = entry.split_once('=').filter(|(name, _)| !name.is_empty()) else {
             return Err(
-                Failure::usage(format!("--env {entry}: this is not NAME=VALUE")).hint(
-                    "write NAME= for an empty value; a secret does not belong here: use --secret",
-                ),
+                Failure::usage(format!("--env {entry}: expected NAME=VALUE"))
+                    .hint("use NAME= for an empty value; to pass a secret, use --secret instead"),
             );
         };
         remove_env(list, name);
@@ -125,7 +127,6 @@ pub(super) fn add_env(list: &mut Vec<Value>, entries: &[String]) -> Result<(), F
     Ok(())
 }
 
-/// Removes the entries of a name.
 pub(super) fn remove_env(list: &mut Vec<Value>, name: &str) {
     list.retain(|entry| {
         let entry = entry.as_str().unwrap_or_default();

@@ -1,7 +1,7 @@
-//! Looks up the digest of a service's image before the service is created or changed.
+//! Resolves a service's image to a digest before the service is created or updated.
 //!
-//! With the digest every node runs the same image, and a tag that was pushed again counts as a
-//! change of the service.
+//! The digest ensures that every node runs the same image, and that an update detects a tag that
+//! has been pushed again.
 
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -15,7 +15,7 @@ use crate::{
     output::{note, shown},
 };
 
-/// The manager's description of an image.
+/// Response of `GET /distribution/{image}/json`.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Description {
@@ -36,13 +36,13 @@ struct Platform {
     os: String,
 }
 
-/// Adds digest and platforms of the image to a specification. If the registry does not answer, the
-/// service is sent without them, and the nodes pull the tag themselves.
+/// Adds the image's digest and platforms to a spec. If the lookup fails, the spec is sent without
+/// them, and each node pulls the tag itself.
 pub(super) async fn pin(client: &Client, spec: &mut Value, credentials: Option<&Credentials>) {
     let image = spec.pointer("/TaskTemplate/ContainerSpec/Image");
     let image = image.and_then(Value::as_str).unwrap_or_default().to_owned();
     let Some(reference) = ImageReference::parse(&image) else {
-        // The manager refuses it with the reason.
+        // The manager will reject the reference and report the reason.
         return;
     };
     if is_host_image(&image) || reference.digest.is_some() {
@@ -59,8 +59,8 @@ pub(super) async fn pin(client: &Client, spec: &mut Value, credentials: Option<&
             part(spec, &["TaskTemplate", "Placement"])["Platforms"] = platforms.collect();
         }
         Err(failure) => note(format!(
-            "warning: the digest of {} could not be looked up: {}; each node pulls the tag by \
-             itself, so they may run different versions of the image",
+            "warning: failed to look up the digest of {}: {}; each node will pull the tag \
+             independently, so nodes may run different versions of the image",
             shown(&image),
             shown(&failure.message)
         )),

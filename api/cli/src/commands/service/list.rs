@@ -18,7 +18,7 @@ use crate::{
 pub(crate) struct Args {
     #[command(flatten)]
     shown: ListFormat,
-    /// Only matching services: id, name (or its start), label, mode
+    /// Filter by id, name (or name prefix), label, or mode
     #[arg(short, long = "filter", value_name = "KEY=VALUE")]
     filters: Vec<String>,
 }
@@ -26,17 +26,17 @@ pub(crate) struct Args {
 /// List the tasks of services
 #[derive(Debug, clap::Args)]
 pub(crate) struct PsArgs {
-    /// Names, ids or starts of ids
+    /// Service names, IDs, or ID prefixes
     #[arg(required = true, value_name = "SERVICE")]
     services: Vec<String>,
     #[command(flatten)]
     shown: ListFormat,
 }
 
-/// Show all details of services
+/// Show detailed information about services
 #[derive(Debug, clap::Args)]
 pub(crate) struct InspectArgs {
-    /// Names, ids or starts of ids
+    /// Service names, IDs, or ID prefixes
     #[arg(required = true, value_name = "SERVICE")]
     services: Vec<String>,
     #[arg(long, value_enum, default_value_t)]
@@ -78,7 +78,7 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
     table.print()
 }
 
-/// Removes the digest from an image, as it would fill a line; `inspect` shows it.
+/// Strips the digest, which is too long for the table. `inspect` still shows it.
 fn without_digest(image: &str) -> &str {
     image.split_once('@').map_or(image, |(name, _)| name)
 }
@@ -159,7 +159,7 @@ fn print(service: &Service) -> Result<(), Failure> {
             service
                 .previous_spec
                 .as_ref()
-                .map(|_| "kept, for --rollback"),
+                .map(|_| "available for --rollback"),
         );
     pairs.print()
 }

@@ -14,12 +14,12 @@ use super::{
 };
 use crate::{failure::Failure, output};
 
-/// Size of the header before each payload: stream, three zeros, length (u32, big endian).
+/// Size of a frame header: the stream number, three zero bytes, and a big-endian u32 length.
 const HEAD_BYTES: usize = 8;
-/// Limit for a payload: a line, with details and time before it.
+/// Maximum frame payload: one line, including its timestamp and details.
 const MAX_PAYLOAD_BYTES: usize = 1 << 20;
 
-/// The stream of the daemon's own messages, after 1 (standard output) and 2 (standard error).
+/// Stream number for errors from the daemon. 1 is standard output, and 2 is standard error.
 const SYSTEM_ERROR: u8 = 3;
 
 /// Keys of the IDs that the daemon adds to every line's details.
@@ -33,31 +33,30 @@ const TASK_KEY: &str = "com.docker.swarm.task.id";
 /// Show the output of a service's tasks
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Keep printing new lines
+    /// Follow the log output
     #[arg(short, long)]
     follow: bool,
-    /// Print only this many of the last lines of each task
+    /// Number of lines to show from the end of each task's log
     #[arg(short = 'n', long, value_name = "COUNT")]
     tail: Option<u64>,
-    /// Begin each line with its time
+    /// Show timestamps
     #[arg(short, long)]
     timestamps: bool,
     /// Show the attributes that the log driver adds, such as those named by `--log-opt env=NAME`
     #[arg(long)]
     details: bool,
-    /// Print the lines unchanged, without the tasks' names
+    /// Print the lines unchanged, without task names
     #[arg(long)]
     raw: bool,
-    /// Name, id or start of an id
+    /// Service name, ID, or ID prefix
     #[arg(value_name = "SERVICE")]
     service: String,
 }
 
-/// A line of a task.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Line {
     pub(crate) is_stderr: bool,
-    /// Details, if requested, a blank, then the text with its newline.
+    /// The details and a space (if requested), followed by the text and its newline.
     pub(crate) data: Vec<u8>,
 }
 
@@ -75,7 +74,7 @@ impl Frames {
         self.pending.extend_from_slice(data);
     }
 
-    /// The next whole line.
+    /// Returns the next line, or `None` if no complete frame is buffered.
     pub(crate) fn next(&mut self) -> Result<Option<Line>, Failure> {
         let Some((head, rest)) = self.pending[self.consumed..].split_first_chunk::<HEAD_BYTES>()
         else {
@@ -84,8 +83,12 @@ impl Frames {
         let [stream, _, _, _, a, b, c, d] = *head;
         let length = usize::try_from(u32::from_be_bytes([a, b, c, d])).unwrap_or(usize::MAX);
         if length > MAX_PAYLOAD_BYTES || !(1..=SYSTEM_ERROR).contains(&stream) {
-            return Err(Failure::refused("the daemon's stream of logs is not understood")
-                .hint("tasks with a terminal have no such stream; a Docker Engine shows them with `docker service logs --raw`"));
+            return Err(
+                Failure::refused("cannot parse the daemon's log stream").hint(
+                    "tasks with a TTY use a different format; use `docker service logs --raw` to \
+                     view their logs",
+                ),
+            );
         }
         let Some(data) = rest.get(..length) else {
             return Ok(None);
@@ -102,17 +105,18 @@ impl Frames {
     }
 }
 
-/// The daemon's error for a stream that ends early.
+/// Converts the error that the daemon sends when a stream ends early.
 fn incomplete(text: &[u8]) -> Failure {
     let text = String::from_utf8_lossy(text);
     let text = text.trim();
     let text = text.strip_prefix("Error grabbing logs: ").unwrap_or(text);
     Failure::refused(text).hint(
-        "logs are kept on the nodes of their tasks; `waxseal node ls` shows which are not ready",
+        "logs are stored on the node that runs each task; run `waxseal node ls` to see which \
+         nodes aren't ready",
     )
 }
 
-/// The stream of a service's logs.
+/// Opens a service's log stream.
 pub(crate) async fn open(client: &Client, service: &str, query: &str) -> Result<Incoming, Failure> {
     let path = format!("{ROUTE}/{}/logs?stdout=1&stderr=1{query}", segment(service));
     Ok(client.stream(&path).await?)
@@ -163,7 +167,7 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Prints to the stream that the line came from, without control characters on a terminal.
+/// Prints to the stream that the text came from, escaping control characters on a terminal.
 fn print(is_stderr: bool, text: &[u8]) -> Result<(), Failure> {
     let is_terminal = if is_stderr {
         io::stderr().is_terminal()
@@ -198,7 +202,7 @@ fn without_controls(text: &[u8]) -> String {
     safe
 }
 
-/// Replaces a line's details by the task's name.
+/// Replaces each line's details with the task's name.
 struct Prefixes<'a> {
     client: &'a Client,
     service: &'a Service,
@@ -209,7 +213,7 @@ struct Prefixes<'a> {
 impl Prefixes<'_> {
     async fn put(&mut self, line: &Line, args: &Args, text: &mut Vec<u8>) -> Result<(), Failure> {
         let has_time = args.timestamps;
-        // [time blank] details blank text
+        // The fields are separated by spaces: optional time, details, and text.
         let mut parts = line
             .data
             .splitn(if has_time { 3 } else { 2 }, |&byte| byte == b' ');
@@ -249,7 +253,7 @@ impl Prefixes<'_> {
                 self.tasks.insert(task.id.clone(), output::shown(&name));
             }
         }
-        // A task that no longer exists is named by its id.
+        // If the task no longer exists, use its ID as the name.
         let name = self.tasks.entry(task_id.to_owned());
         Ok(name.or_insert_with(|| output::shown(task_id)).clone())
     }

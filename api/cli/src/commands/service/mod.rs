@@ -21,10 +21,10 @@ use crate::{commands::batch::remove_each, failure::Failure, objects::Version};
 pub(crate) use create::create;
 
 const ROUTE: &str = "/services";
-/// The reserved image name for commands that run on the node itself.
+/// The reserved image name for native tasks, which run directly on the node.
 pub(crate) const HOST_IMAGE: &str = "host";
 
-/// Run tasks on the cluster and keep them running
+/// Manage services, which keep tasks running on the cluster
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
     Create(Box<create::Args>),
@@ -37,30 +37,30 @@ pub(crate) enum Verb {
     Rm(RemoveArgs),
 }
 
-/// Remove services; their tasks end
+/// Remove services and stop their tasks
 #[derive(Debug, clap::Args)]
 #[command(visible_alias = "remove")]
 pub(crate) struct RemoveArgs {
-    /// Names, ids or starts of ids
+    /// Service names, IDs, or ID prefixes
     #[arg(required = true, value_name = "SERVICE")]
     services: Vec<String>,
 }
 
-/// Flags of commands that wait for tasks.
+/// Flags for commands that wait for tasks.
 #[derive(Clone, Debug, clap::Args)]
 struct WaitArgs {
-    /// Do not wait for the tasks
+    /// Exit immediately instead of waiting for the tasks
     #[arg(short, long)]
     detach: bool,
-    /// How long to wait for the tasks; without it there is no limit
+    /// How long to wait for the tasks [default: no limit]
     #[arg(long, value_name = "SPAN", conflicts_with = "detach", value_parser = humantime::parse_duration)]
     timeout: Option<std::time::Duration>,
-    /// Show no progress
+    /// Suppress progress output
     #[arg(short, long)]
     quiet: bool,
 }
 
-/// The displayed fields of a service. The specification is complete, as an update sends it back.
+/// The service fields that the CLI displays, plus the complete spec for updates to send back.
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub(crate) struct Service {
@@ -109,15 +109,14 @@ impl Service {
             .is_some_and(|global| !global.is_null())
     }
 
-    /// The desired number of tasks; `None` for one on every node.
+    /// Returns the desired number of tasks, or `None` if the service isn't replicated.
     fn replicas(&self) -> Option<u64> {
         self.spec
             .pointer("/Mode/Replicated/Replicas")
             .and_then(Value::as_u64)
     }
 
-    /// The desired completions of a job: `Some(None)` for one on every node, `None` if it is not a
-    /// job.
+    /// Returns a job's desired completions: `Some(None)` for a global job, or `None` if not a job.
     fn completions(&self) -> Option<Option<u64>> {
         let part = |name: &str| self.spec.pointer(name).filter(|part| !part.is_null());
         match part("/Mode/ReplicatedJob") {

@@ -12,25 +12,24 @@ use crate::{
     output::{note, shown},
 };
 
-/// Interval between checks, as in the Docker CLI.
+/// Polling interval, the same as in the Docker CLI.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// All tasks must run for this long.
+/// How long all tasks must keep running before the service is considered stable.
 const STABLE_TIME: Duration = Duration::from_secs(2);
 
-/// The result of one check.
 #[derive(Debug, PartialEq, Eq)]
 enum Progress {
-    /// The number of running tasks and of desired ones.
+    /// The numbers of running and desired tasks.
     Under { running: u64, wanted: u64 },
-    /// The update stopped by itself.
+    /// The update or rollback was paused.
     Stopped { message: String },
     /// All tasks of a job have completed.
     Completed,
-    /// No task runs, and none will be restarted.
+    /// No tasks are running, and none will be restarted.
     Ended { error: Option<String> },
 }
 
-/// Waits until all tasks have run for a moment, unless a flag forbids it.
+/// Waits until all tasks are running and stable, unless `--detach` is set.
 pub(super) async fn wait(client: &Client, id: &str, args: &WaitArgs) -> Result<(), Failure> {
     if args.detach {
         return Ok(());
@@ -54,8 +53,15 @@ pub(super) async fn wait(client: &Client, id: &str, args: &WaitArgs) -> Result<(
         let is_ended = matches!(seen, Progress::Ended { .. });
         match seen {
             Progress::Stopped { message } => {
-                return Err(Failure::refused(format!("the update stopped: {}", shown(&message)))
-                    .hint(format!("`waxseal service ps {0}` shows the tasks; `waxseal service update --rollback {0}` returns to the former settings", shown(service.name()))));
+                return Err(
+                    Failure::refused(format!("the update stopped: {}", shown(&message))).hint(
+                        format!(
+                            "run `waxseal service ps {0}` to see the tasks, or `waxseal service \
+                             update --rollback {0}` to restore the previous settings",
+                            shown(service.name())
+                        ),
+                    ),
+                );
             }
             Progress::Under { running, wanted } if running >= wanted => {
                 let since = *steady_since.get_or_insert_with(Instant::now);
@@ -69,7 +75,7 @@ pub(super) async fn wait(client: &Client, id: &str, args: &WaitArgs) -> Result<(
                 printed.line("the job is complete");
                 return Ok(());
             }
-            // It waits a moment, since the next task may be on its way.
+            // Wait briefly, because a replacement task may be about to start.
             Progress::Ended { error } => {
                 if ended_since.get_or_insert_with(Instant::now).elapsed() >= STABLE_TIME {
                     return ended(&service, error);
@@ -84,17 +90,17 @@ pub(super) async fn wait(client: &Client, id: &str, args: &WaitArgs) -> Result<(
             .is_some_and(|timeout| started.elapsed() > timeout)
         {
             return Err(Failure::refused(
-                "not all tasks run within --timeout; the cluster keeps trying",
+                "timed out waiting for all tasks to run; the cluster keeps trying",
             )
             .hint(format!(
-                "`waxseal service ps {}` shows the tasks",
+                "run `waxseal service ps {}` to see the tasks",
                 shown(service.name())
             )));
         }
         tokio::select! {
             () = sleep(POLL_INTERVAL) => {}
             _ = tokio::signal::ctrl_c() => {
-                printed.line("this continues in the background; see `waxseal service ps`");
+                printed.line("the operation continues in the background; check it with `waxseal service ps`");
                 return Ok(());
             }
         }
@@ -106,7 +112,7 @@ fn ended(service: &Service, error: Option<String>) -> Result<(), Failure> {
     let name = shown(service.name());
     Err(
         Failure::refused(format!("the tasks of {name} failed: {}", shown(&error))).hint(format!(
-            "see what they printed with `waxseal service logs {name}`"
+            "run `waxseal service logs {name}` to see their output"
         )),
     )
 }
@@ -156,7 +162,7 @@ fn progress_of(service: &Service, tasks: &[Task]) -> Progress {
     }
 }
 
-/// Checks a job. The tasks are those of the present iteration.
+/// Returns a job's progress. `tasks` must belong to the current iteration.
 fn job_progress(completions: Option<u64>, tasks: &[Task]) -> Progress {
     let count = |what: &dyn Fn(&&Task) -> bool| {
         u64::try_from(tasks.iter().filter(what).count()).unwrap_or(u64::MAX)
@@ -179,7 +185,7 @@ fn job_progress(completions: Option<u64>, tasks: &[Task]) -> Progress {
     }
 }
 
-/// Progress that was already printed.
+/// Tracks printed task states so that only changes are printed.
 #[derive(Debug, Default)]
 struct Printed {
     quiet: bool,
@@ -278,7 +284,7 @@ mod tests {
             progress_of(&service, &[task("shutdown", "complete")]),
             Progress::Ended { error: None }
         );
-        // One task will be restarted soon.
+        // The failed task is about to be restarted.
         let tasks = [task("shutdown", "failed"), task("ready", "ready")];
         let waiting = Progress::Under {
             running: 0,
@@ -305,7 +311,7 @@ mod tests {
             progress_of(&job, &[done(), failed]),
             Progress::Ended { error }
         );
-        // A failure that was repeated with success does not matter.
+        // A failure doesn't matter if the retry succeeded.
         let tasks = [done(), task("shutdown", "failed"), done()];
         assert_eq!(progress_of(&job, &tasks), Progress::Completed);
         let everywhere = service(json!({"Mode": {"GlobalJob": {}}}));

@@ -1,11 +1,11 @@
-//! References of services to secrets and configs: `NAME`, or `source=NAME,target=…`.
+//! Service references to secrets and configs: `NAME` or `source=NAME,target=…`.
 
 use serde_json::{Value, json};
 use waxseal_client::{Client, filters};
 
 use crate::{commands::secret::Kind, failure::Failure, objects::Named};
 
-/// Default mode of a file in a task: every user in the task can read it.
+/// Default file mode, which lets every user in the task read the file.
 const DEFAULT_MODE: u32 = 0o444;
 
 /// A reference as written on the command line.
@@ -41,20 +41,20 @@ impl Reference {
                     "mode" => {
                         reference.mode = u32::from_str_radix(value, 8).map_err(|_| {
                             Failure::usage(format!("{flag}: the mode {value} is not octal"))
-                                .hint("write it as 0400")
+                                .hint("use an octal mode such as 0400")
                         })?;
                     }
                     _ => {
-                        return Err(Failure::usage(format!("{flag}: there is no field {key}"))
-                            .hint("the fields are source, target, uid, gid and mode"));
+                        return Err(Failure::usage(format!("{flag}: unknown field {key}"))
+                            .hint("valid fields are source, target, uid, gid, and mode"));
                     }
                 }
             }
         }
         if reference.source.is_empty() {
             return Err(
-                Failure::usage(format!("{flag}: the {} is not named", kind.noun)).hint(format!(
-                    "write --{} NAME or source=NAME,target=FILE",
+                Failure::usage(format!("{flag}: the {} name is missing", kind.noun)).hint(format!(
+                    "use --{} NAME or source=NAME,target=FILE",
                     kind.noun
                 )),
             );
@@ -62,7 +62,7 @@ impl Reference {
         Ok(reference)
     }
 
-    /// The reference as an object of the specification, once the id is known.
+    /// Converts the reference to its JSON form in a spec, given the resolved ID.
     pub(crate) fn object(&self, kind: Kind, id: &str) -> Value {
         let file = json!({
             "Name": self.target.as_ref().unwrap_or(&self.source),
@@ -77,7 +77,7 @@ impl Reference {
     }
 }
 
-/// The key of a reference's name in a specification.
+/// Returns the JSON key that holds a reference's name.
 pub(super) fn name_key(kind: Kind) -> &'static str {
     if kind.noun == "secret" {
         "SecretName"
@@ -86,7 +86,7 @@ pub(super) fn name_key(kind: Kind) -> &'static str {
     }
 }
 
-/// Looks up all references in one call.
+/// Resolves all references with a single request.
 pub(super) async fn resolve(
     client: &Client,
     kind: Kind,
@@ -104,17 +104,24 @@ pub(super) async fn resolve(
         .map(|reference| reference.source.as_str())
         .collect();
     let path = format!("{}?{}", kind.route, filters(&[("name", &names)]));
-    // The filter matches the start of names; only the full name is the right one.
+    // The filter matches name prefixes, so look for an exact match.
     let found: Vec<Named> = client.get(&path).await?;
     references
         .iter()
         .map(|reference| {
-            let object = found.iter().find(|object| object.spec.name == reference.source);
-            object.map(|object| reference.object(kind, &object.id)).ok_or_else(|| {
-                Failure::refused(format!("there is no {} {}", kind.noun, reference.source)).hint(
-                    format!("create it with `waxseal {0} create {1} -`; `waxseal {0} ls` lists the others", kind.noun, reference.source),
-                )
-            })
+            let object = found
+                .iter()
+                .find(|object| object.spec.name == reference.source);
+            object
+                .map(|object| reference.object(kind, &object.id))
+                .ok_or_else(|| {
+                    Failure::refused(format!("{} {} does not exist", kind.noun, reference.source))
+                        .hint(format!(
+                            "create it with `waxseal {0} create {1} -`, or run `waxseal {0} ls` \
+                             to list the existing ones",
+                            kind.noun, reference.source
+                        ))
+                })
         })
         .collect()
 }

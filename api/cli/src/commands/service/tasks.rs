@@ -1,4 +1,4 @@
-//! Tasks in a table: `service ps` and `node ps`.
+//! The task table for `service ps` and `node ps`.
 
 use std::{cmp::Reverse, collections::HashMap};
 
@@ -12,7 +12,7 @@ use crate::{
     output::{ListFormat, Table, ago},
 };
 
-/// The displayed fields of a task.
+/// The task fields that the CLI displays.
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub(crate) struct Task {
@@ -45,7 +45,7 @@ pub(crate) struct ContainerStatus {
     pub(crate) pid: i64,
 }
 
-/// Names of services and nodes by id, to name tasks.
+/// Service and node names by ID, used to build task names.
 #[derive(Debug, Default)]
 pub(super) struct Names {
     services: HashMap<String, String>,
@@ -68,7 +68,7 @@ impl Names {
         })
     }
 
-    /// The host name of a node, or its id.
+    /// Returns a node's hostname, falling back to its ID.
     pub(super) fn node<'a>(&'a self, id: &'a str) -> &'a str {
         self.nodes
             .get(id)
@@ -80,7 +80,7 @@ impl Names {
         self.services.get(id).map_or(id, String::as_str)
     }
 
-    /// `web.2`, or `web.<node>` of a global service.
+    /// Returns a task name such as `web.2`, or `web.<node>` for a global service.
     pub(super) fn task(&self, task: &Task) -> String {
         let service = self.service(&task.service_id);
         match task.slot {
@@ -90,7 +90,7 @@ impl Names {
     }
 }
 
-/// Prints the tasks in the response for a path.
+/// Requests `path` and prints the tasks in the response.
 pub(crate) async fn show(client: &Client, path: &str, format: ListFormat) -> Result<(), Failure> {
     let tasks = format.print_or_decode(client.get(path).await?, |tasks: &Vec<Task>| {
         let ids = sorted(tasks).into_iter().map(|task| task.id.as_str());
@@ -114,7 +114,7 @@ pub(crate) async fn show(client: &Client, path: &str, format: ListFormat) -> Res
     table.print()
 }
 
-/// The tasks by service and slot, the newest of a slot first.
+/// Sorts tasks by service and slot, with the newest task in each slot first.
 fn sorted(tasks: &[Task]) -> Vec<&Task> {
     let mut tasks: Vec<&Task> = tasks.iter().collect();
     tasks.sort_by_key(|task| (&task.service_id, task.slot, Reverse(&task.created_at)));

@@ -14,34 +14,36 @@ use crate::{
     output::{self, shown},
 };
 
-/// Create a cluster; this node is its first manager
+/// Create a cluster with this node as its first manager
 #[derive(Debug, clap::Args)]
-#[command(after_help = "For example: waxseal swarm init --autolock --advertise-addr 10.0.0.1")]
+#[command(after_help = "Example: waxseal swarm init --autolock --advertise-addr 10.0.0.1")]
 pub(crate) struct Args {
     #[command(flatten)]
     addresses: AddressFlags,
-    /// Seal managers with an unlock key: after a restart they stay locked until somebody enters it
+    /// Encrypt manager data with an unlock key; a restarted manager stays locked until it gets the
+    /// key
     #[arg(long)]
     autolock: bool,
-    /// Whether this node runs tasks; those of root beside a manager can read its secrets
+    /// Whether this node runs tasks; tasks that run as root on a manager can read its secrets
     /// [default: active; unchanged with --force-new-cluster]
     #[arg(long, value_parser = ["active", "pause", "drain"])]
     availability: Option<String>,
     #[command(flatten)]
     settings: SettingFlags,
-    /// Your own root certificate, to sign with instead of a new one; or an intermediate with its
-    /// chain, so that the key of the root stays with you
+    /// Your own root certificate to use instead of generating one, or an intermediate certificate
+    /// with its chain, so that you keep the root's key
     #[arg(long, value_name = "FILE", requires = "ca_key")]
     ca_cert: Option<PathBuf>,
-    /// Private key of the first certificate in --ca-cert, without passphrase
+    /// Unencrypted private key for the first certificate in --ca-cert
     #[arg(long, value_name = "FILE", requires = "ca_cert")]
     ca_key: Option<PathBuf>,
-    /// Continue as the only manager, with the state of this one, when the others are lost for good
+    /// Make this node the only manager, using its current state, after the other managers are
+    /// permanently lost
     #[arg(long)]
     force_new_cluster: bool,
 }
 
-/// `POST /swarm/init`.
+/// Body of `POST /swarm/init`.
 #[derive(Debug, Default, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct Init {
@@ -53,7 +55,7 @@ pub(crate) struct Init {
     pub(crate) availability: String,
 }
 
-/// Creates a cluster. Returns this node's id.
+/// Creates a cluster and returns this node's ID.
 pub(crate) async fn create(client: &Client, init: &Init) -> Result<String, Failure> {
     Ok(client.post("/swarm/init", init).await?)
 }
@@ -84,41 +86,44 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
             .iter()
             .any(|text| failure.message.starts_with(text))
         {
-            true => failure.hint("name one with --advertise-addr"),
+            true => failure.hint("specify an address with --advertise-addr"),
             false => failure,
         }
     })?;
     let what = match init.force_new_cluster {
-        true => "only manager of its cluster now; the others must leave and join again",
+        true => "only manager of its cluster; the other managers must leave and join again",
         false => "first manager of a new cluster",
     };
-    output::line(format!("this node ({}) is the {what}", shown(&node_id)))?;
+    output::line(format!("this node ({}) is now the {what}", shown(&node_id)))?;
     let swarm = Swarm::read(client).await?;
     let address = manager_address(client, &node_id).await?;
-    output::line("\nto add a worker, run this on it:\n")?;
+    output::line("\nto add a worker, run this command on it:\n")?;
     output::line(keys::join_commands(&swarm.join_tokens.worker, &address))?;
     if args.autolock {
         output::line(
-            "\nkeep this unlock key, but not on this host's disk; `waxseal unlock` asks for it after each restart:\n",
+            "\nstore this unlock key somewhere other than this host's disk; you need it for \
+             `waxseal unlock` after each restart:\n",
         )?;
         output::line(format!("    {}", &*keys::read_unlock_key(client).await?))?;
     }
     if !swarm.is_auto_locked() {
         output::line(
-            "\nautolock is off: a copy of this host's disk holds every key and secret; seal it with:\n",
+            "\nautolock is off, so a copy of this host's disk exposes every key and secret; to \
+             encrypt them, run:\n",
         )?;
         output::line("    waxseal swarm update --autolock true")?;
     }
     if !is_drained {
         output::line(
-            "\ntasks that run as root beside a manager can read its secrets; keep tasks off this node with:\n",
+            "\ntasks that run as root on a manager can read its secrets; to keep tasks off this \
+             node, run:\n",
         )?;
         output::line("    waxseal node update --availability drain self")?;
     }
     Ok(())
 }
 
-/// The advertised address of a manager.
+/// Returns a manager's advertised address.
 pub(crate) async fn manager_address(client: &Client, node_id: &str) -> Result<String, Failure> {
     let node: Value = client.get_one("/nodes", node_id).await?;
     let address = node.pointer("/ManagerStatus/Addr").and_then(Value::as_str);

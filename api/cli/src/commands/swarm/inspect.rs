@@ -11,7 +11,7 @@ use crate::{
     output::{self, Format, Pairs, exact_span, typed},
 };
 
-/// Show the cluster's settings and root certificate; the JSON also has the join tokens
+/// Show the cluster's settings and root certificate; JSON output also includes the join tokens
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     #[arg(long, value_enum, default_value_t)]
@@ -46,7 +46,7 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
             if swarm.is_auto_locked() {
                 "on"
             } else {
-                "off: managers' disks hold every key"
+                "off: keys are stored unencrypted on the managers' disks"
             },
         )
         .add_all("Certificates live", span("/CAConfig/NodeCertExpiry"))

@@ -17,15 +17,15 @@ use crate::{
 /// Join a cluster with a token
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-For example: waxseal swarm join --token-file join-token 10.0.0.1:2377
+Example: waxseal swarm join --token-file join-token 10.0.0.1:2377
 
-`waxseal swarm join-token worker` prints the whole command on a manager.")]
+To print the full join command, run `waxseal swarm join-token worker` on a manager.")]
 pub(crate) struct Args {
-    /// Join token, which decides the role of this node; other users of this host can see it while
-    /// the command runs
+    /// Join token, which determines this node's role; other users on this host can see it while the
+    /// command runs
     #[arg(long, value_name = "TOKEN", required_unless_present = "token_file")]
     token: Option<String>,
-    /// File with the join token; - is standard input
+    /// File that contains the join token, or - for standard input
     #[arg(long, value_name = "FILE", conflicts_with = "token")]
     token_file: Option<PathBuf>,
     #[command(flatten)]
@@ -33,12 +33,12 @@ pub(crate) struct Args {
     /// Whether this node runs tasks
     #[arg(long, value_parser = ["active", "pause", "drain"], default_value = "active")]
     availability: String,
-    /// Addresses of managers; the port is optional
+    /// Manager addresses; the port is optional
     #[arg(value_name = "HOST:PORT", required = true)]
     managers: Vec<String>,
 }
 
-/// `POST /swarm/join`.
+/// Body of `POST /swarm/join`.
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct Join<'a> {
@@ -49,7 +49,7 @@ pub(crate) struct Join<'a> {
     pub(crate) availability: &'a str,
 }
 
-/// Joins. Returns when the node has its certificate.
+/// Joins a cluster. Returns once the node has its certificate.
 pub(crate) async fn enter(client: &Client, join: &Join<'_>) -> Result<(), Failure> {
     Ok(client.post_quietly("/swarm/join", join).await?)
 }
@@ -80,18 +80,19 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
     ))
 }
 
-/// Adds a hint to a failed join, by the texts of the Docker Engine.
+/// Adds a hint to a join error by matching Docker Engine's messages.
 fn explained(failure: Failure) -> Failure {
     if failure.hint.is_some() {
         return failure;
     }
     let message = failure.message.as_str();
     let hint = if message.contains("join token") {
-        "`waxseal swarm join-token worker` prints the right one on a manager"
+        "run `waxseal swarm join-token worker` on a manager to get the current token"
     } else if message.contains("does not match fingerprint") {
-        "the token is for another cluster, or somebody intercepts the connection; print it again on a manager of the right cluster"
+        "the token belongs to another cluster, or someone is intercepting the connection; get the \
+         token again from a manager of the intended cluster"
     } else if message.contains("connection refused") || message.contains("onnection error") {
-        "check the address, and that the manager is up and its port (2377) is open"
+        "check that the address is correct, the manager is running, and its port (2377) is open"
     } else {
         return failure;
     };

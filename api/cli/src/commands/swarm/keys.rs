@@ -1,4 +1,4 @@
-//! `waxseal swarm join-token` and `unlock-key`: prints and replaces them.
+//! `waxseal swarm join-token` and `unlock-key`, which print and rotate the tokens and the key.
 
 use clap::ValueEnum;
 use serde::Deserialize;
@@ -12,13 +12,13 @@ use crate::{
     output::{self, shown},
 };
 
-/// Print the join command for other nodes, or replace its token
+/// Print the join command for new nodes, or rotate its token
 #[derive(Debug, clap::Args)]
 pub(crate) struct JoinTokenArgs {
-    /// Role of the nodes that join
+    /// Role of the joining nodes
     #[arg(value_enum)]
     role: Role,
-    /// Replace the token; the old one is refused from now on
+    /// Rotate the token; the old token stops working immediately
     #[arg(long)]
     rotate: bool,
     /// Print only the token
@@ -32,11 +32,11 @@ enum Role {
     Manager,
 }
 
-/// Print the unlock key, or replace it
+/// Print or rotate the unlock key
 #[derive(Debug, clap::Args)]
 pub(crate) struct UnlockKeyArgs {
-    /// Replace the key, which invalidates its shares; a manager that is offline needs the previous
-    /// key once more
+    /// Rotate the key, which invalidates its shares; a manager that is offline needs the previous
+    /// key one more time
     #[arg(long)]
     rotate: bool,
     /// Print only the key
@@ -67,11 +67,11 @@ pub(super) async fn join_token(client: &Client, args: JoinTokenArgs) -> Result<(
         return output::line(token);
     }
     if args.rotate {
-        output::line(format!("the old {role} token is refused from now on"))?;
+        output::line(format!("the previous {role} token is no longer valid"))?;
     }
     let local = SwarmInfo::read(client).await?;
     let address = manager_address(client, &local.node_id).await?;
-    output::line(format!("to add a {role}, run this on it:\n"))?;
+    output::line(format!("to add a {role}, run this command on it:\n"))?;
     let command = match args.role {
         Role::Worker => join_commands(&token, &address),
         // A Docker Engine can only be a worker.
@@ -80,7 +80,7 @@ pub(super) async fn join_token(client: &Client, args: JoinTokenArgs) -> Result<(
     output::line(command)
 }
 
-/// The commands for a worker: for a Waxseal node, and for a Docker Engine.
+/// Returns the worker join commands for a Waxseal node and for a stock Docker Engine.
 pub(crate) fn join_commands(token: &str, address: &str) -> String {
     format!(
         "{}\n\nor, on a Docker Engine:\n\n    docker swarm join --token {} {}",
@@ -95,7 +95,7 @@ pub(crate) fn own_join_command(token: &str, address: &str) -> String {
     format!("    waxseal swarm join --token {token} {address}")
 }
 
-/// Quotes an address for a shell: some expand one in brackets as a file pattern.
+/// Quotes a bracketed address, which some shells would expand as a glob.
 fn word(address: &str) -> String {
     match shown(address) {
         address if address.starts_with('[') => format!("'{address}'"),
@@ -108,7 +108,7 @@ pub(crate) async fn unlock_key(client: &Client, args: UnlockKeyArgs) -> Result<(
         let swarm = Swarm::read(client).await?;
         if !swarm.is_auto_locked() {
             return Err(
-                Failure::refused("autolock is off, so there is no unlock key to replace")
+                Failure::refused("autolock is off, so there is no unlock key to rotate")
                     .hint("turn it on with `waxseal swarm update --autolock true`"),
             );
         }
@@ -138,8 +138,8 @@ pub(crate) async fn unlock_key(client: &Client, args: UnlockKeyArgs) -> Result<(
     Ok(())
 }
 
-/// Prints warnings about invalid shares and managers that are behind. The change before has taken
-/// effect, so a failure to get them is not an error.
+/// Prints warnings about invalid shares and lagging managers. The preceding change has already
+/// taken effect, so failing to fetch the warnings is not an error.
 pub(crate) async fn warn_about_unlock(client: &Client) {
     match client
         .get::<Vec<String>>("/waxseal/v1/unlock-key/warnings")
@@ -160,16 +160,17 @@ pub(crate) async fn warn_about_unlock(client: &Client) {
 fn print_unlock_key(key: &str, is_new: bool) -> Result<(), Failure> {
     if is_new {
         output::line(
-            "the unlock key was replaced; managers ask for the new one after their next restart\n",
+            "the unlock key was rotated; managers require the new key at their next restart\n",
         )?;
     }
     output::line(
-        "`waxseal unlock` asks for this key after a restart of a manager; keep it off the managers' disks:\n",
+        "you need this key for `waxseal unlock` after a manager restarts; don't store it on the \
+         managers' disks:\n",
     )?;
     output::line(format!("    {key}"))
 }
 
-/// The cluster's unlock key; empty while autolock is off.
+/// Returns the cluster's unlock key, which is empty while autolock is off.
 pub(crate) async fn read_unlock_key(client: &Client) -> Result<Zeroizing<String>, Failure> {
     let shown: Shown = client.get("/swarm/unlockkey").await?;
     Ok(Zeroizing::new(shown.unlock_key))

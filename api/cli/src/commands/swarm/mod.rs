@@ -1,4 +1,4 @@
-//! `waxseal swarm`: the cluster itself.
+//! `waxseal swarm`: commands for the cluster as a whole.
 
 mod init;
 mod inspect;
@@ -18,7 +18,7 @@ pub(crate) use init::{Init, create, manager_address};
 pub(crate) use join::{Join, enter};
 pub(crate) use keys::{join_commands, own_join_command};
 
-/// Create, join, leave or change a cluster
+/// Create, join, leave, or update a cluster
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
     Init(init::Args),
@@ -31,10 +31,10 @@ pub(crate) enum Verb {
     Inspect(inspect::Args),
 }
 
-/// Where other nodes reach this one.
+/// Flags for this node's listen and advertised addresses.
 #[derive(Debug, clap::Args)]
 pub(crate) struct AddressFlags {
-    /// Address or interface at which other nodes reach this one, if it has several; the port is
+    /// Address or interface that other nodes use to reach this node, if it has several; the port is
     /// optional
     #[arg(
         long,
@@ -48,11 +48,11 @@ pub(crate) struct AddressFlags {
     pub(crate) listen_addr: String,
 }
 
-/// Take this node out of its cluster; its tasks end
+/// Leave the cluster and stop this node's tasks
 #[derive(Debug, clap::Args)]
 pub(crate) struct LeaveArgs {
-    /// Also leave if this node is a manager; with the last manager, the cluster and its secrets are
-    /// lost
+    /// Leave even if this node is a manager; if it is the last manager, the cluster and its secrets
+    /// are lost
     #[arg(short, long)]
     force: bool,
 }
@@ -78,7 +78,7 @@ pub(crate) async fn leave(client: &Client, force: bool) -> Result<(), Failure> {
     Ok(client.post_empty(&format!("/swarm/leave{query}")).await?)
 }
 
-/// `GET /swarm`. The settings stay as received, as an update sends them back whole.
+/// Response of `GET /swarm`. The spec is kept as raw JSON because an update sends all of it back.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct Swarm {
@@ -96,7 +96,6 @@ pub(crate) struct Swarm {
     pub(crate) root_rotation_in_progress: bool,
 }
 
-/// Part of [`Swarm`].
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub(crate) struct JoinTokens {
@@ -120,7 +119,7 @@ impl Swarm {
     }
 }
 
-/// Keys and tokens that an update of the cluster can replace besides its settings.
+/// The token or key to rotate as part of a cluster update.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Rotate {
     Nothing,
@@ -129,7 +128,7 @@ enum Rotate {
     UnlockKey,
 }
 
-/// Sends the changed settings that were read from `swarm`.
+/// Updates the cluster with the spec in `swarm`.
 async fn replace(client: &Client, swarm: &Swarm, rotate: Rotate) -> Result<(), Failure> {
     let path = format!(
         "/swarm/update?version={}&rotateWorkerToken={}&rotateManagerToken={}&rotateManagerUnlockKey={}",

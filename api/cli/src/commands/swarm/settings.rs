@@ -1,25 +1,25 @@
-//! The settings of a cluster that `waxseal swarm init` and `update` share.
+//! Cluster settings that `waxseal swarm init` and `update` share.
 
 use serde_json::{Value, json};
 
 use crate::{input::nanoseconds, objects::part};
 
-/// Flags of both verbs; without a flag the setting stays the same.
+/// Cluster settings. An omitted flag leaves its value unchanged.
 #[derive(Debug, Default, clap::Args)]
 pub(super) struct SettingFlags {
     /// Lifetime of node certificates, such as 12h; 90days in a new cluster
     #[arg(long, value_name = "SPAN", value_parser = nanoseconds)]
     cert_expiry: Option<i64>,
-    /// Interval between heartbeats of nodes; 5s in a new cluster
+    /// Interval between node heartbeats; 5s in a new cluster
     #[arg(long, value_name = "SPAN", value_parser = nanoseconds)]
     dispatcher_heartbeat: Option<i64>,
-    /// Number of ended tasks to keep for each replica; 5 in a new cluster
+    /// Number of finished tasks to keep for each replica; 5 in a new cluster
     #[arg(long, value_name = "COUNT")]
     task_history_limit: Option<i64>,
 }
 
 impl SettingFlags {
-    /// Writes the given flags into a specification.
+    /// Applies the flags that are set to a spec.
     pub(super) fn write(&self, spec: &mut Value) {
         let history = self.task_history_limit;
         for (object, key, value) in [

@@ -6,11 +6,11 @@ use waxseal_client::Client;
 use super::{Rotate, Swarm, keys, replace, settings::SettingFlags};
 use crate::{failure::Failure, objects::part, output};
 
-/// Change the cluster's settings
+/// Update the cluster's settings
 #[derive(Debug, clap::Args)]
 #[command(arg_required_else_help = true)]
 pub(crate) struct Args {
-    /// Seal managers with an unlock key
+    /// Encrypt manager data with an unlock key
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = false, default_missing_value = "true")]
     autolock: Option<bool>,
     #[command(flatten)]
@@ -28,7 +28,8 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
     output::line("the cluster was updated")?;
     if swarm.is_auto_locked() && !was_locked {
         output::line(
-            "\nmanagers are sealed from now on; keep this unlock key, but not on their disks:\n",
+            "\nautolock is now on; store this unlock key somewhere other than the managers' \
+             disks:\n",
         )?;
         output::line(format!("    {}", &*keys::read_unlock_key(client).await?))?;
     }

@@ -1,8 +1,8 @@
-//! Writes the lines of the log to standard error.
+//! Writes log lines to standard error.
 //!
-//! A disk may be full, a pipe closed, a terminal gone or stopped. None of that may stop or delay
-//! the thread that logs, which is any part of the daemon. Therefore a separate thread writes the
-//! lines, and those that cannot be written are counted.
+//! The disk may be full, the pipe closed, or the terminal gone or stopped. Any part of the daemon
+//! can log, and none of these conditions may stop or delay it. A dedicated thread therefore writes
+//! the lines and counts any that are lost.
 
 use std::{
     collections::VecDeque,
@@ -14,25 +14,25 @@ use std::{
 use parking_lot::{Condvar, Mutex};
 use tracing_subscriber::fmt::MakeWriter;
 
-/// Limit on the lines that wait to be written.
+/// Maximum total size of the queued lines.
 const MAX_WAITING_BYTES: usize = 4 << 20;
 
-/// Timeout for space in the queue; after that, lines are dropped without waiting.
+/// How long to wait for space in the queue. After that, lines are dropped without waiting.
 const QUEUE_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// Timeout for the last lines at the end of the process.
+/// How long to wait for the remaining lines when the process exits.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The thread that writes. A drop waits until the queued lines are written.
+/// The writer thread. Dropping it waits for the queued lines to be written.
 #[derive(Debug)]
 pub(crate) struct LogThread(LogQueue);
 
-/// The input of the queue.
+/// The sending end of the queue.
 #[derive(Clone, Debug)]
 pub(crate) struct LogQueue(Arc<Shared>);
 
 impl LogQueue {
-    /// Closes the log after the queued lines, with a short timeout.
+    /// Closes the log and waits briefly for the queued lines to be written.
     pub(crate) fn finish(&self) {
         let mut queue = self.0.queue.lock();
         queue.is_closed = true;
@@ -45,9 +45,9 @@ impl LogQueue {
 #[derive(Debug, Default)]
 struct Shared {
     queue: Mutex<Queue>,
-    /// Notified when lines arrive, and at the end.
+    /// Notified when lines are queued or the queue is closed.
     arrived: Condvar,
-    /// Notified when lines were written.
+    /// Notified when lines leave the queue.
     drained: Condvar,
 }
 
@@ -55,12 +55,12 @@ struct Shared {
 struct Queue {
     lines: VecDeque<Vec<u8>>,
     bytes: usize,
-    /// True after a timeout for space; nobody waits again until half of the lines are written.
+    /// Set when a wait for space times out. Lines are then dropped until the queue is half empty.
     is_stuck: bool,
-    /// Number of lines without space.
+    /// Number of lines dropped because the queue was full.
     dropped: u64,
     is_closed: bool,
-    /// True once the thread has written everything after the end.
+    /// True once the queue is closed and the thread has written every line.
     is_done: bool,
 }
 
@@ -88,7 +88,7 @@ impl Shared {
         self.arrived.notify_one();
     }
 
-    /// The next line; `None` at the end.
+    /// Waits for the next line. Returns `None` once the queue is closed and empty.
     fn next(&self) -> Option<Vec<u8>> {
         let mut queue = self.queue.lock();
         self.arrived.wait_while(&mut queue, |queue| {
@@ -102,7 +102,8 @@ impl Shared {
         Some(line)
     }
 
-    /// Writes lines until the end. `tell` logs the number of lost lines once writes succeed again.
+    /// Writes lines until the queue is closed. Calls `tell` with the number of lost lines once
+    /// writes succeed again.
     fn write_to(&self, mut output: impl Write, tell: impl Fn(u64, Option<&io::Error>)) {
         let mut failed = 0;
         let mut failure = None;
@@ -124,7 +125,7 @@ impl Shared {
     }
 }
 
-/// Writes a line, and first a line end if the line before was truncated.
+/// Writes a line, preceded by a newline if the previous line was truncated.
 fn write_line(output: &mut impl Write, line: &[u8], is_cut: &mut bool) -> io::Result<()> {
     if *is_cut {
         output.write_all(b"\n")?;
@@ -146,12 +147,11 @@ fn write_line(output: &mut impl Write, line: &[u8], is_cut: &mut bool) -> io::Re
 }
 
 impl LogThread {
-    /// Starts the thread.
     pub(super) fn start() -> io::Result<LogThread> {
         let shared = Arc::new(Shared::default());
         let queue = LogQueue(Arc::clone(&shared));
         let writer = std::thread::Builder::new().name("log".to_owned());
-        // Nobody joins it, as it may be stuck in a write; it ends with the process.
+        // The thread is never joined because it may be stuck in a write.
         writer.spawn(move || shared.write_to(io::stderr(), report_lost))?;
         Ok(LogThread(queue))
     }
@@ -163,10 +163,12 @@ impl LogThread {
 
 fn report_lost(lines: u64, error: Option<&io::Error>) {
     match error {
-        Some(error) => tracing::warn!(lines, %error, "log lines could not be written and are lost"),
+        Some(error) => {
+            tracing::warn!(lines, %error, "some log lines were lost because they could not be written")
+        }
         None => tracing::warn!(
             lines,
-            "log lines are lost: standard error was not read, or written to, for some time"
+            "some log lines were lost because writes to standard error were blocked"
         ),
     }
 }
@@ -178,7 +180,7 @@ impl Drop for LogThread {
 }
 
 impl Write for &LogQueue {
-    /// Accepts all bytes: a whole line, as the subscriber writes them.
+    /// Always accepts all bytes. The subscriber writes one complete line per call.
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         self.0.put(line);
         Ok(line.len())
@@ -206,7 +208,7 @@ mod tests {
 
     use super::*;
 
-    /// A disk with a limited number of free bytes, which is empty again after some refusals.
+    /// A disk with a limited number of free bytes. Space frees up after `refusals` failed writes.
     struct Disk {
         written: RefCell<Vec<u8>>,
         room: Cell<usize>,
@@ -255,7 +257,7 @@ mod tests {
             let kind = error.map(io::Error::kind);
             told.borrow_mut().push((lines, kind));
         });
-        // The second line is truncated; the third is lost with the end of the second.
+        // The second line is truncated, and the third is lost along with the rest of the second.
         let written = String::from_utf8(disk.written.into_inner()).unwrap();
         assert_eq!(written, "one\ntw\nfour\nfive\n");
         let expected = [(2, Some(io::ErrorKind::StorageFull))];

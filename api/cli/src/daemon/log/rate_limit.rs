@@ -1,7 +1,7 @@
-//! Limits the lines that one place in the code writes to the log.
+//! Rate-limits log lines per call site.
 //!
-//! Some lines are written at each retry, and a fault may last for days. Each place has a limit.
-//! Lines beyond it are counted, and the next line that is written comes with the count.
+//! Some lines are logged on every retry, and a fault can last for days. Lines over a call site's
+//! limit are counted, and the count is logged before its next line.
 
 use std::{
     collections::HashMap,
@@ -20,12 +20,12 @@ use waxseal_cluster::counted;
 
 use super::LogFormat;
 
-/// Lines of one place at once: when many nodes join or come back, each causes one.
+/// Burst size per call site. When many nodes join or reconnect, each of them logs a line.
 const BURST: u32 = 1000;
-/// Interval at which one more line is allowed: about 2 MB a day.
+/// One more line is allowed per interval, which adds up to about 2 MB a day.
 const REFILL_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Writes lines within the limit to `M`. Debug lines have no limit.
+/// Forwards lines to `M` within the rate limit. Debug lines are not limited.
 #[derive(Clone, Debug)]
 pub(super) struct RateLimited<M> {
     writer: M,
@@ -36,7 +36,7 @@ pub(super) struct RateLimited<M> {
 #[derive(Debug)]
 struct Limit {
     left: u32,
-    /// Start of the interval for the next line.
+    /// Start of the current refill interval.
     since: Instant,
     left_out: u64,
 }
@@ -50,7 +50,7 @@ impl Limit {
         }
     }
 
-    /// Takes one line's share. Returns the number of lines that were left out before it.
+    /// Admits a line and returns how many were suppressed before it, or `None` if over the limit.
     fn take(&mut self, now: Instant) -> Option<u64> {
         let grown = now.saturating_duration_since(self.since).as_secs() / REFILL_INTERVAL.as_secs();
         let grown = u32::try_from(grown).unwrap_or(u32::MAX);
@@ -92,7 +92,7 @@ impl<M> RateLimited<M> {
     }
 }
 
-/// A line that is written, or left out.
+/// Writer for one line, which discards the line if it is suppressed.
 pub(super) struct Line<W>(Option<W>);
 
 impl<W: Write> Write for Line<W> {
@@ -121,20 +121,20 @@ impl<'a, M: MakeWriter<'a>> MakeWriter<'a> for RateLimited<M> {
         };
         if left_out > 0 {
             let note = note(left_out, meta.target(), self.format);
-            // An error cannot be reported, as for any line.
+            // As with any log line, there is nowhere to report an error.
             let _ = self.writer.make_writer_for(meta).write_all(note.as_bytes());
         }
         Line(Some(self.writer.make_writer_for(meta)))
     }
 }
 
-/// The line with the number of lines left out, in the format of the log.
+/// Formats the log line that reports the number of suppressed lines.
 fn note(left_out: u64, target: &str, format: LogFormat) -> String {
     let mut time = String::new();
-    // Writing to a string does not fail.
+    // Writing to a `String` can't fail.
     let _ = SystemTime.format_time(&mut format::Writer::new(&mut time));
     let message = format!(
-        "{} left out, similar to the next one",
+        "suppressed {} similar to the next one",
         counted(left_out, "line")
     );
     match format {

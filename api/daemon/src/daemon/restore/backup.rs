@@ -17,18 +17,18 @@ use waxseal_manager::PageVault;
 
 use crate::error::{AnyError, internal};
 
-/// What was read from a backup, checked.
+/// The decoded contents of a backup.
 pub(super) struct Backup {
     pub(super) head: BackupHead,
     pub(super) state: State,
 }
 
-/// Reads the sealed content as it arrives. One piece of it is open at a time.
+/// Decrypts and reads the backup as it arrives. Only one chunk is in plaintext at a time.
 pub(super) async fn read(
     key: FileKey,
     content: BoxStream<'static, std::io::Result<bytes::Bytes>>,
 ) -> Result<Backup, ClusterError> {
-    // The bridge blocks, and so does the vault.
+    // Both the I/O bridge and the vault block.
     let source = SyncIoBridge::new(StreamReader::new(content.fuse()));
     let reading = move || -> Result<Backup, AnyError> {
         let vault = Arc::new(PageVault::new()?);
@@ -46,7 +46,7 @@ pub(super) fn refused(text: &str) -> ClusterError {
     ClusterError::InvalidArgument(text.to_owned())
 }
 
-/// Refuses what would not run, or run wrongly.
+/// Rejects a backup that wouldn't run correctly on this host.
 pub(super) fn check(
     head: &BackupHead,
     state: &State,
@@ -54,20 +54,20 @@ pub(super) fn check(
 ) -> Result<(), ClusterError> {
     if head.feature_level > FEATURE_LEVEL {
         return Err(refused(&format!(
-            "the backup is from waxseal {}, which has feature level {}, and this one has \
-             {FEATURE_LEVEL}; install that version or a newer one",
+            "the backup was created by waxseal {} at feature level {}, but this binary supports \
+             only level {FEATURE_LEVEL}; install that version or a later one",
             head.binary, head.feature_level
         )));
     }
     let made_at = head.made_at.as_ref().and_then(date_time);
     if let Some(made_at) = made_at.filter(|made_at| *made_at > now + time::Duration::MINUTE) {
         return Err(refused(&format!(
-            "the clock of this host says {now}, and the backup was made at {made_at}: set the \
-             clock, then try again"
+            "this host's clock shows {now}, but the backup was created later, at {made_at}: set \
+             the clock and try again"
         )));
     }
     for problem in inspect(state, now).problems {
-        tracing::warn!(%problem, "the backup is not complete");
+        tracing::warn!(%problem, "the backup is incomplete");
     }
     Ok(())
 }

@@ -38,16 +38,16 @@ pub(crate) async fn restore_cluster(
     let now = context.clock.now();
     backup::check(&head, &state, now)?;
     let Some(cluster) = state.cluster() else {
-        return Err(refused("there is no cluster in the backup"));
+        return Err(refused("the backup does not contain a cluster"));
     };
-    // 1. The root, and the first manager below it.
+    // 1. Choose the root and issue the first manager's certificate.
     let trust = Trust::after_backup(cluster, keeps_root, now).map_err(internal)?;
     let mut future = Cluster::clone(cluster);
     future.unlock_key = trust.key_record;
     let (advertise, availability) = (addresses.advertise, Availability::Active);
     let first = first_node(context, &future, &trust.authority, advertise, availability);
     let first = first.map_err(internal)?;
-    // 2. The state of the restored cluster.
+    // 2. Build the state of the restored cluster.
     let former = state
         .nodes()
         .filter(|node| node.role() == NodeRole::Manager);
@@ -83,7 +83,7 @@ pub(crate) async fn restore_cluster(
         autolock: trust.unlock_key.is_some(),
         changes,
     };
-    // 3. The manager.
+    // 3. Start the manager.
     let start = Start::Restore(Box::new(state));
     let member = start_first(
         context,
@@ -97,7 +97,7 @@ pub(crate) async fn restore_cluster(
     tracing::warn!(
         made_at = %restored.backup_at.unwrap_or(OffsetDateTime::UNIX_EPOCH),
         waiting,
-        "the cluster was restored from a backup; this manager is its only one"
+        "restored the cluster from a backup, with this node as its only manager"
     );
     for change in &restored.changes {
         tracing::info!(

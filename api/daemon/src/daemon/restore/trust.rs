@@ -51,7 +51,7 @@ impl Trust {
     }
 }
 
-/// The unlock key record for the restored cluster. The epoch never decreases, even if autolock is
+/// Returns the restored cluster's unlock key record. The epoch never decreases, even if autolock is
 /// off.
 fn next_key_record(
     old: Option<&UnlockKeyRecord>,
@@ -66,16 +66,16 @@ fn next_key_record(
     })
 }
 
-const KEPT_ON_REQUEST: &str = "the root certificate was kept, so the former managers still have its \
-    signing key; replace it with `waxseal ca rotate` if they may be compromised";
-const KEPT_INTERMEDIATE: &str = "your root certificate and intermediate CA were kept, because the \
-    root's key isn't in the backup. The former managers still have the intermediate's key; replace it \
-    with `waxseal ca rotate --cert CHAIN --key KEY`";
-const KEPT_PATH_LENGTH: &str = "your root certificate was kept, because its path length constraint \
-    doesn't allow it to sign a new root. The former managers still have its signing key";
+const KEPT_ON_REQUEST: &str = "the root certificate was kept, so the previous managers still have its signing key; replace \
+     it with `waxseal ca rotate` if they may be compromised";
+const KEPT_INTERMEDIATE: &str = "your root certificate and intermediate CA were kept, because the root's key isn't in the \
+     backup. The previous managers still have the intermediate's key; replace it with `waxseal ca \
+     rotate --cert CHAIN --key KEY`";
+const KEPT_PATH_LENGTH: &str = "your root certificate was kept, because its path length constraint doesn't allow it to sign \
+     a new root. The previous managers still have its signing key";
 
-/// The CA that signs for the new manager, the root of the restored cluster, and a message for the
-/// operator if the root is kept.
+/// Returns the CA that signs the new manager's certificate, the restored cluster's root, and a
+/// message for the operator if the root is kept.
 fn root_of(
     cluster: &Cluster,
     keeps_root: bool,
@@ -84,13 +84,15 @@ fn root_of(
     let root = cluster
         .root_ca
         .as_ref()
-        .ok_or("there is no root in the backup")?;
+        .ok_or("the backup does not contain a root certificate")?;
     let chain = &cluster.signing_way;
     let present = match root.ca_key.as_slice() {
-        // An external CA signs, which a manager without a certificate cannot ask.
+        // The cluster uses an external CA, which a manager can't call without a certificate.
         [] => None,
         key => local_authority(&root.ca_cert, chain, key, now)
-            .inspect_err(|error| tracing::warn!(%error, "the root of the backup cannot sign"))
+            .inspect_err(
+                |error| tracing::warn!(%error, "the backup's root CA cannot sign certificates"),
+            )
             .ok(),
     };
     let Some(authority) = present else {

@@ -1,5 +1,4 @@
-//! Starting the member that the data root describes, when the daemon starts and when a manager is
-//! unlocked.
+//! Starts the member from the data root, at daemon startup and when a manager is unlocked.
 
 mod retry;
 
@@ -25,17 +24,17 @@ use crate::{
 };
 
 impl Daemon {
-    /// Starts the member that the data root describes.
+    /// Starts the member from the state in the data root.
     pub(crate) async fn resume(self: &Arc<Daemon>) {
         let mut control = self.control.lock().await;
-        // The API already answers, so an init or join may have come first.
+        // The API is already serving, so an init or join may have run first.
         if matches!(*control, Control::Inactive) {
             self.start_from_data_root(&mut control).await;
         }
         self.settle();
     }
 
-    /// Tries again, unless an operator has acted meanwhile.
+    /// Retries a failed start, unless an operator has intervened in the meantime.
     pub(crate) async fn resume_failed(self: &Arc<Daemon>) {
         let mut control = self.control.lock().await;
         if matches!(*control, Control::Error) {
@@ -48,9 +47,9 @@ impl Daemon {
             Ok(None) => return self.check_empty(control),
             Ok(Some(file)) if file.phase() == Phase::Incomplete => {
                 // An init or join was interrupted, and no caller was told that it succeeded.
-                tracing::info!("the last init or join was interrupted; its files are removed");
+                tracing::info!("the last init or join was interrupted; removing its files");
                 if let Err(error) = self.context.root.clear_swarm() {
-                    tracing::error!(%error, "the files of the interrupted init or join could not be removed");
+                    tracing::error!(%error, "failed to remove the files left by the interrupted init or join");
                 }
                 return self.release_engine();
             }
@@ -61,8 +60,8 @@ impl Daemon {
         self.start_member(control, file).await;
     }
 
-    /// The content of `node.pb`. If that is lost, the key file identifies the member: init and join
-    /// write `node.pb` first, and leave removes it last.
+    /// Reads `node.pb`. If it is lost, the key file identifies the member. This is safe because
+    /// init and join write `node.pb` first, and leave removes it last.
     pub(crate) fn member_file(&self) -> Result<Option<NodeFile>, MemberError> {
         if let Some(file) = NodeFile::read(&self.context.node_file_path())? {
             return Ok(Some(file));
@@ -71,8 +70,8 @@ impl Daemon {
         Ok(header.map(|header| NodeFile::lost(&header.cluster_id, &header.node_id)))
     }
 
-    /// Without `node.pb` the directory must be empty: other files are not ours to remove, and a
-    /// member with an empty directory has lost its disk.
+    /// Checks a state directory that has no `node.pb`. It is an error if it contains other files,
+    /// which we must not remove, or if it is empty on a member, which suggests a missing disk.
     fn check_empty(self: &Arc<Daemon>, control: &mut Control) {
         let root = &self.context.root;
         let swarm = root.swarm();
@@ -80,23 +79,23 @@ impl Daemon {
         let cause = match root.has_swarm() {
             Ok(false) if root.was_member().is_none() => return self.release_engine(),
             Ok(false) => format!(
-                "{swarm} is empty, and this node was in a swarm when its daemon ran last: is its \
-                 disk mounted? Mount it, or put the directory back as it was and start the daemon \
-                 again; {}",
+                "{swarm} is empty, but this node was part of a swarm when the daemon last ran. \
+                 Mount the disk if it isn't mounted, or restore the directory and restart the \
+                 daemon; {}",
                 StateCopy::on(&self.context).recovery_hint()
             ),
             Ok(true) => format!(
-                "{swarm} holds cluster state, but neither {NODE_FILE} nor a key file; restore \
-                 them from a backup; {}",
+                "{swarm} contains cluster state, but {NODE_FILE} and the key file are missing; \
+                 restore them from a backup; {}",
                 StateCopy::on(&self.context).recovery_hint()
             ),
-            Err(error) => format!("{swarm} cannot be read: {error}"),
+            Err(error) => format!("cannot read {swarm}: {error}"),
         };
         self.failed_with(control, cause, false, "");
         self.resume_when_repaired(false);
     }
 
-    /// Starts the member that the files describe and sets the node's state to the result.
+    /// Starts the member from its files and updates the node's state with the result.
     async fn start_member(self: &Arc<Daemon>, control: &mut Control, file: NodeFile) {
         let addr = host_of(&file.advertise_addr);
         match self.member_from_files(file, None).await {
@@ -141,7 +140,7 @@ impl Daemon {
             public => public?,
         };
         if let Some(addresses) = restart_addresses(&self.context, &file) {
-            tracing::info!(advertise = %addresses.advertise, former = %file.advertise_addr, "the host's address has changed; the manager advertises the new one");
+            tracing::info!(advertise = %addresses.advertise, former = %file.advertise_addr, "the host's address has changed; the manager will advertise the new address");
             addresses.record(&mut file);
             self.context.write_node_file(&file)?;
         }

@@ -1,5 +1,4 @@
-//! Retries a failed start after the host's clock was set, a disk was mounted or a full disk has
-//! space.
+//! Retries a failed start after the clock is set, a disk is mounted, or disk space is freed.
 
 use std::{
     collections::BTreeSet,
@@ -12,14 +11,14 @@ use waxseal_ca::Clock;
 
 use crate::{context::DaemonContext, daemon::Daemon};
 
-/// Interval between checks whether the clock was set or a disk mounted.
+/// Polling interval for clock changes and new mounts.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Interval between attempts while the disk is full.
 const FULL_DISK_RETRY_INTERVAL: Duration = Duration::from_secs(10);
-/// A wall clock that moved by more than this against the monotonic one was set.
+/// The wall clock is considered set if it moves more than this relative to the monotonic clock.
 const MIN_CLOCK_STEP: time::Duration = time::Duration::MINUTE;
 
-/// Offset between the wall clock and the monotonic one at the last check.
+/// Simultaneous readings of the wall clock and the monotonic clock.
 struct ClockReference {
     wall: time::OffsetDateTime,
     since: Instant,
@@ -38,9 +37,9 @@ impl ClockReference {
     }
 }
 
-/// The file systems mounted below the data root, by the lines of `/proc/self/mountinfo`. A mount
-/// brings all its files at once. Files that are copied back come one by one, and no node may start
-/// with half of them.
+/// Returns the lines of `/proc/self/mountinfo` for mounts under the data root. Only mounts trigger
+/// a retry, because they make all files appear together. Copied files arrive one at a time, and a
+/// node must not start with only some of them.
 fn mounts(context: &DaemonContext) -> BTreeSet<String> {
     let table = std::fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
     let root = context.root.path();
@@ -49,18 +48,18 @@ fn mounts(context: &DaemonContext) -> BTreeSet<String> {
 
 fn mounts_below(table: &str, root: &Path) -> BTreeSet<String> {
     let is_below = |line: &&str| {
-        // The fifth field, in which a space is \040.
+        // The mount point is the fifth field, with spaces escaped as \040.
         let point = line.split(' ').nth(4).unwrap_or_default();
         let point = point.replace("\\040", " ");
-        // A mount over the root itself hides the lock that this daemon holds.
+        // Ignore a mount on the data root itself, which would hide this daemon's lock file.
         Path::new(&point).starts_with(root) && Path::new(&point) != root
     };
     table.lines().filter(is_below).map(str::to_owned).collect()
 }
 
 impl Daemon {
-    /// Retries a failed start after the clock was set, as certificates may be valid then, or after
-    /// a disk was mounted; and at intervals if the disk `is_full`.
+    /// Retries a failed start when the clock is set, which may make certificates valid, or when a
+    /// disk is mounted. With `is_full`, also retries periodically.
     pub(crate) fn resume_when_repaired(self: &Arc<Daemon>, is_full: bool) {
         let daemon = Arc::downgrade(self);
         let (clock, stopped) = (Arc::clone(&self.context.clock), self.stopped.clone());
@@ -79,7 +78,7 @@ impl Daemon {
                 if is_repaired || (is_full && reference.since.elapsed() >= FULL_DISK_RETRY_INTERVAL)
                 {
                     tracing::info!(
-                        "the node starts again, as the cause of its failure may be repaired"
+                        "restarting the node because the cause of its failure may be fixed"
                     );
                     return daemon.resume_failed().await;
                 }

@@ -1,32 +1,32 @@
-//! Free space below the data root.
+//! Checks free space on the data root's file system.
 
 use std::path::Path;
 
 use rustix::fs::{StatVfs, statvfs};
 
-/// Below this, a write of the log or of a task's output may fail at any time.
+/// With less free space than this, writing the Raft log or task output can fail at any time.
 const LOW_SPACE_BYTES: u64 = 16 << 20;
 
-/// A warning for the operator if the disk is full or nearly full.
+/// Returns a warning if the disk is full or almost full.
 pub(crate) fn warning(data_root: &Path) -> Option<String> {
     let room = statvfs(data_root).ok()?;
     let left = low_space(&room, rustix::process::geteuid().is_root())?;
     Some(format!(
-        "the disk of {} is full or nearly so, {left}: the output of tasks is lost, and changes \
-         may fail; free some space",
+        "the disk of {} is full or almost full ({left}), so task output is being lost and changes \
+         may fail; free up disk space",
         data_root.display()
     ))
 }
 
-/// The remaining space, if it is low. Root may also use the reserved blocks.
+/// Describes the remaining space if it is low. Reserved blocks are available to root.
 fn low_space(room: &StatVfs, is_root: bool) -> Option<String> {
     let blocks = if is_root { room.f_bfree } else { room.f_bavail };
     let bytes = blocks.saturating_mul(room.f_frsize);
     if bytes < LOW_SPACE_BYTES {
-        return Some(format!("with {} KiB left", bytes >> 10));
+        return Some(format!("{} KiB left", bytes >> 10));
     }
     // Some file systems do not count inodes and report 0 of 0.
-    (room.f_files > 0 && room.f_ffree == 0).then(|| "with no inode left".to_owned())
+    (room.f_files > 0 && room.f_ffree == 0).then(|| "no inodes left".to_owned())
 }
 
 #[cfg(test)]
@@ -47,7 +47,7 @@ mod tests {
         assert!(left(kept_back(), false).is_some());
         assert_eq!(left(kept_back(), true), None);
         let no_inode = room(1 << 20, 1 << 20, 100, 0);
-        assert_eq!(left(no_inode, false).unwrap(), "with no inode left");
+        assert_eq!(left(no_inode, false).unwrap(), "no inodes left");
         assert_eq!(left(room(1 << 20, 1 << 20, 0, 0), false), None);
     }
 }

@@ -1,4 +1,4 @@
-//! Facts about the host for `/info` and `/version`.
+//! Host information for `/info` and `/version`.
 
 use std::path::Path;
 
@@ -7,7 +7,6 @@ use waxseal_ca::Clock;
 
 use crate::config::{DaemonConfig, LiveConfig};
 
-/// The facts for `/info` and `/version`.
 pub(crate) fn daemon_info(
     config: &DaemonConfig,
     id: String,
@@ -33,7 +32,7 @@ pub(crate) fn daemon_info(
     }
 }
 
-/// The same facts with the live settings applied.
+/// Returns a copy of `info` with the reloadable settings applied.
 pub(crate) fn with_live(info: &DaemonInfo, live: &LiveConfig) -> DaemonInfo {
     DaemonInfo {
         labels: live.labels.clone(),
@@ -43,7 +42,7 @@ pub(crate) fn with_live(info: &DaemonInfo, live: &LiveConfig) -> DaemonInfo {
     }
 }
 
-/// Returns 2 if only the unified hierarchy is mounted, as only its root has this file.
+/// Returns 2 if only the unified hierarchy is mounted, since only its root has this file.
 fn cgroup_version(mount: &Path) -> u8 {
     match mount.join("cgroup.controllers").exists() {
         true => 2,
@@ -51,7 +50,7 @@ fn cgroup_version(mount: &Path) -> u8 {
     }
 }
 
-/// `PRETTY_NAME` of os-release.
+/// Reads `PRETTY_NAME` from an os-release file.
 fn operating_system(path: &Path) -> String {
     let text = std::fs::read_to_string(path).unwrap_or_default();
     text.lines()

@@ -4,34 +4,34 @@ use waxseal_cluster::objects::TaskStatus;
 
 use crate::daemon::Daemon;
 
-/// A separate target, which is logged at any level, as an operator requested it.
+/// A separate log target that is enabled at every level, since an operator asked for the report.
 const TARGET: &str = "waxseal_report";
 
 impl Daemon {
-    /// Logs the state of the node, its manager, its session and its tasks.
+    /// Logs the state of the node, its manager, its session, and its tasks.
     pub(crate) fn report(&self) {
         let local = self.local_node();
         let (state, node, address) = (local.state, &local.node_id, &local.node_addr);
-        tracing::info!(target: TARGET, ?state, %node, %address, error = %local.error, "the node");
+        tracing::info!(target: TARGET, ?state, %node, %address, error = %local.error, "node status");
         for warning in &local.warnings {
             tracing::info!(target: TARGET, "{}", warning.message);
         }
         if let Some(group) = self.manager_group() {
             let leader = group.leader.as_deref().unwrap_or("none");
             let (members, behind) = (group.members.len(), group.lag);
-            tracing::info!(target: TARGET, leader, members, behind, "its manager");
+            tracing::info!(target: TARGET, leader, members, behind, "manager status");
         }
         if let Some(agent) = self.view().agent.as_ref() {
             let agent = agent.borrow();
             let (session, running) = (&agent.session, agent.running_tasks);
-            tracing::info!(target: TARGET, ?session, running, "its agent");
+            tracing::info!(target: TARGET, ?session, running, "agent status");
         }
         let Some(tasks) = self.tasks() else {
-            return tracing::info!(target: TARGET, "the node is starting, joining, leaving or being unlocked");
+            return tracing::info!(target: TARGET, "the node is starting, joining, leaving, or being unlocked");
         };
         for (task, status) in tasks {
             let TaskStatus { message, err, .. } = &status;
-            tracing::info!(target: TARGET, %task, state = ?status.state(), message, err, "a task");
+            tracing::info!(target: TARGET, %task, state = ?status.state(), message, err, "task status");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The local node's status, from what the daemon itself knows.
+//! Builds the local node's status from the daemon's own state.
 
 mod disk_space;
 pub(crate) mod host;
@@ -27,7 +27,7 @@ use self::{
 use crate::{address::host_of, daemon::Daemon, unlock::Way};
 
 const SET_CLOCK: &str =
-    "check this host's clock and set it if it is wrong; the node then continues by itself";
+    "check this host's clock and correct it if it is wrong; the node then resumes automatically";
 
 /// Conditions that cause both a warning and a next step.
 struct Problems {
@@ -39,7 +39,7 @@ struct Problems {
 }
 
 impl Daemon {
-    /// The Raft group as this node's manager knows it.
+    /// Returns this manager's view of the Raft group.
     pub(crate) fn manager_group(&self) -> Option<ManagerGroup> {
         let view = self.view();
         let manager = view.manager()?;
@@ -56,7 +56,7 @@ impl Daemon {
         })
     }
 
-    /// The local node as `/info` shows it.
+    /// Returns the local node's status, as shown in `/info`.
     pub(crate) fn local_node(&self) -> LocalNode {
         let view = self.view();
         let agent = view.agent.as_ref().map(|agent| agent.borrow().clone());
@@ -87,7 +87,7 @@ impl Daemon {
             next: next_steps(&view, &problems),
             state: view.state,
             node_id: view.node_id.clone(),
-            // A manager changes its address with its host.
+            // A manager's address changes when its host's address does.
             node_addr: manager.as_ref().map_or_else(
                 || view.node_addr.clone(),
                 |manager| host_of(manager.advertise_addr()),
@@ -128,7 +128,7 @@ impl Daemon {
     ) -> Vec<Warning> {
         let mut warnings = Vec::new();
         if let Some(trouble) = view.local_manager.as_ref().and_then(|it| it.trouble()) {
-            let message = format!("this node's manager does not run: {trouble}");
+            let message = format!("this node's manager is not running: {trouble}");
             warnings.push(WarningCode::ManagerNotRunning.warning(message));
         }
         if view.is_left_behind() {
@@ -153,21 +153,21 @@ impl Daemon {
         let aside = self.context.root.aside().into_iter();
         warnings.extend(aside.map(|path| {
             WarningCode::LeftoverState.warning(format!(
-                "{} holds the files and keys of a swarm that did not start here before this \
-                 node left it; remove them when they are not needed",
+                "{} contains files and keys from a swarm that this node left after failing to \
+                 start; remove them when you no longer need them",
                 path.display()
             ))
         }));
         if came_late {
             warnings.push(WarningCode::StateAppearedLate.warning(format!(
-                "{} holds the state of a swarm, which appeared after this daemon had started",
+                "{} contains swarm state that appeared after the daemon started",
                 self.context.root.swarm().display()
             )));
         }
         warnings
     }
 
-    /// Warnings about invalid shares, and about managers that won't be unlocked as configured.
+    /// Returns warnings about invalid shares and managers that won't unlock as configured.
     pub(crate) fn unlock_warnings(&self) -> Vec<Warning> {
         let manager = self.view().manager();
         let warnings = manager.map(|manager| manager.read(unlock_key::warnings_with_kinds));
@@ -183,7 +183,7 @@ impl Daemon {
         warnings.collect()
     }
 
-    /// The ways that are on, if there is anything to unlock.
+    /// Returns the enabled unlock methods, or an empty list if there is nothing to unlock.
     fn unlock_ways(&self, state: LocalNodeState) -> Vec<UnlockWay> {
         let states = &self.context.unlock_ways;
         let is_sealed = match state {
@@ -218,7 +218,7 @@ impl Daemon {
         let shares = shares.map(|(threshold, shares)| UnlockWay {
             way: Way::Shares.name(),
             from: format!("{threshold} of {shares} shares"),
-            protection: "this protects as long as fewer of their keepers work together",
+            protection: "this protects the key unless that many share holders collude",
             problem: None,
         });
         ways.chain(shares).collect()
@@ -293,10 +293,10 @@ fn agent_warnings(agent: &AgentStatus, problems: &Problems) -> Vec<Warning> {
     let renewal = agent.renewal.error.as_ref();
     let failed = |error| match agent.renewal.reclaim_reason {
         None => WarningCode::RenewalFailed
-            .warning(format!("the certificate could not be renewed: {error}")),
+            .warning(format!("failed to renew the node certificate: {error}")),
         Some(away) => WarningCode::RejoinPending.warning(format!(
-            "this node is away from its cluster ({away}) and proves itself with its \
-             former key: {error}"
+            "this node is disconnected from its cluster ({away}) and is trying to rejoin with its \
+             previous key: {error}"
         )),
     };
     warnings.extend(renewal.map(failed));
@@ -312,43 +312,44 @@ fn next_steps(view: &View, problems: &Problems) -> Vec<String> {
         LocalNodeState::Error if view.clock_is_off => vec![SET_CLOCK.to_owned()],
         LocalNodeState::Error if view.state_copy != StateCopy::None => view.state_copy.next_steps(),
         _ if problems.clock_trouble.is_some() => vec![SET_CLOCK.to_owned()],
-        // A node that joins knows the addresses of managers.
+        // A joining node would have manager addresses, so this one is starting.
         LocalNodeState::Pending if view.remotes.is_empty() => {
-            vec!["wait, the node starts with the state that it has on its disk".to_owned()]
+            vec!["wait while the node starts from the state on its disk".to_owned()]
         }
-        LocalNodeState::Inactive if problems.came_late => vec![
-            "restart the daemon to start this node with the swarm in its data directory".to_owned(),
-        ],
+        LocalNodeState::Inactive if problems.came_late => {
+            vec!["restart the daemon to load the swarm state in its data directory".to_owned()]
+        }
         _ if problems.held_elsewhere.is_some() => vec![
-            "waxseal swarm leave --force, here, if the other host is the one to keep: nothing \
-             changes for that one"
+            "to keep the other host, run waxseal swarm leave --force on this one; the other host \
+             is not affected"
                 .to_owned(),
-            "waxseal swarm leave --force, on the other host, if this is the one to keep: it \
-             takes its place soon after"
+            "to keep this host, run waxseal swarm leave --force on the other one; this host takes \
+             over shortly afterward"
                 .to_owned(),
         ],
         _ if view.is_left_behind() => vec![
-            "waxseal swarm leave --force, here, then waxseal swarm join: the swarm goes on \
-             without this manager"
+            "run waxseal swarm leave --force on this node, then waxseal swarm join; this manager \
+             is no longer part of the swarm"
                 .to_owned(),
         ],
         _ if problems.refusal.is_some() => vec![
-            "waxseal swarm leave --force, here, then waxseal swarm join, with the line that a \
-             manager prints for waxseal swarm join-token: the managers refuse this node, as the \
-             warning above says"
+            "run waxseal swarm leave --force on this node, then the waxseal swarm join command \
+             that waxseal swarm join-token prints on a manager; the managers reject this node \
+             (see the warning above)"
                 .to_owned(),
         ],
         _ => Vec::new(),
     }
 }
 
-/// The reason why the managers refuse this node for good, from its agent or its own manager.
+/// Returns the reason, reported by the agent or local manager, if this node is permanently
+/// rejected.
 fn refusal(manager: Option<&Manager>, agent: Option<&AgentStatus>) -> Option<String> {
     if manager.is_some_and(|manager| *manager.raft.leader().borrow() != Leader::None) {
         return None;
     }
     match agent {
-        // A node whose certificate has only expired can reclaim a new one.
+        // A node whose certificate has merely expired can still rejoin.
         Some(agent) if agent.renewal.reclaim_reason.is_some() => {
             let error = agent.renewal.error.clone();
             error.filter(|error| error.contains(waxseal_wire::UNKNOWN_NODE))
@@ -360,21 +361,22 @@ fn refusal(manager: Option<&Manager>, agent: Option<&AgentStatus>) -> Option<Str
         _ => manager
             .filter(|manager| manager.raft.is_refused())
             .map(|_| {
-                "the managers refuse this node: its certificate was revoked, or it was removed"
+                "the managers reject this node because its certificate was revoked or the node \
+                 was removed"
                     .to_owned()
             }),
     }
 }
 
-/// Warnings for nodes whose identity a second host uses, or an old copy of their disk.
+/// Returns warnings for nodes whose identity is in use by a second host or an old disk copy.
 fn clones(manager: &Manager, now: &prost_types::Timestamp) -> Vec<Warning> {
     let told = |node: &Node| {
         let clone = reclaim::possible_clone(node, now);
         let from = clone.map_or_else(String::new, |clone| {
-            format!(", as a host at {} has its identity", clone.addr)
+            format!(" (a host at {} is using its identity)", clone.addr)
         });
         WarningCode::PossibleClone.warning(format!(
-            "node {} ({}) may have been copied, or restored from a backup{from}: see `waxseal node \
+            "node {} ({}) may have been cloned or restored from a backup{from}; see `waxseal node \
              returns`",
             node.id,
             hostname(node)

@@ -1,31 +1,27 @@
-//! Next steps for an operator whose node does not run; they depend on whether other managers have
-//! the cluster's state.
+//! Recovery advice for a node that fails to start.
 //!
-//! Leaving a swarm removes the node's files. That is right if other managers have the same state,
-//! and the end of the swarm if they do not.
+//! Leaving a swarm deletes the node's files. That is safe if other managers have the same cluster
+//! state, but it destroys the swarm if they don't, so the advice depends on which case applies.
 
 use crate::{
     context::DaemonContext,
     files::node_file::{NodeFile, Phase},
 };
 
-/// The copy of the cluster's state on this node.
+/// Whether this node has a copy of the cluster state, and whether it is the only one.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) enum StateCopy {
-    /// There is none, as this node is not a manager.
+    /// This node is not a manager, so it has no copy.
     #[default]
     None,
-    /// Other managers have it, too.
-    OneOfSeveral {
-        /// This node.
-        node_id: String,
-    },
-    /// No other manager is known here.
+    /// Other managers also have a copy.
+    OneOfSeveral { node_id: String },
+    /// No other managers are known.
     Only,
 }
 
 impl StateCopy {
-    /// Reads `node.pb`; without it, a Raft log or the mark of a former manager decides.
+    /// Reads `node.pb`. If that fails, looks for a Raft log or a marker left by a manager.
     pub(crate) fn on(context: &DaemonContext) -> StateCopy {
         match NodeFile::read(&context.node_file_path()) {
             Ok(Some(file)) => StateCopy::of(&file),
@@ -33,7 +29,7 @@ impl StateCopy {
                 let disk = &*context.config.disk;
                 let is_blank = waxseal_raft_store::is_blank(disk, &context.raft_dir());
                 let was_manager = context.root.was_member() == Some(true);
-                // A directory that cannot be read or is not mounted may hold a copy.
+                // An unreadable or unmounted directory may still contain a copy.
                 match is_blank.unwrap_or(false) && !was_manager {
                     true => StateCopy::None,
                     false => StateCopy::Only,
@@ -54,41 +50,45 @@ impl StateCopy {
         }
     }
 
-    /// Advice for a file that is lost for good; it follows the cause in the same text.
+    /// Returns advice for a permanently lost file, to be appended to the error message.
     pub(crate) fn recovery_hint(&self) -> String {
         match self {
-            StateCopy::None => "if that cannot be done, run `docker swarm leave --force` here and \
-                                join again"
-                .to_owned(),
+            StateCopy::None => {
+                "if that isn't possible, run `docker swarm leave --force` on this node and join \
+                 again"
+                    .to_owned()
+            }
             StateCopy::OneOfSeveral { node_id } => format!(
-                "if that cannot be done, the other managers replace this one: run `docker node \
-                 demote {node_id}` and `docker node rm --force {node_id}` on one of them, then \
-                 `docker swarm leave --force` here, and join again"
+                "if that isn't possible, replace this manager: run `docker node demote {node_id}` \
+                 and `docker node rm --force {node_id}` on another manager, then run `docker \
+                 swarm leave --force` on this node and join again"
             ),
-            StateCopy::Only => "no other copy of the swarm's state is known here, so keep all \
-                                files of this directory; if they cannot be repaired, create a \
-                                new swarm with another --data-root"
-                .to_owned(),
+            StateCopy::Only => {
+                "this may be the only copy of the swarm state, so keep every file in this \
+                 directory; if the files can't be repaired, create a new swarm with a different \
+                 --data-root"
+                    .to_owned()
+            }
         }
     }
 
-    /// Next steps for `waxseal status`, if they differ from those for any node.
+    /// Returns the next steps for `waxseal status`, or an empty list if the defaults apply.
     pub(crate) fn next_steps(&self) -> Vec<String> {
-        let first = "solve the cause above and start the daemon again".to_owned();
+        let first = "fix the problem above and restart the daemon".to_owned();
         match self {
             StateCopy::None => Vec::new(),
             StateCopy::OneOfSeveral { node_id } => vec![
                 first,
                 format!(
-                    "or have the other managers replace this one: waxseal node demote {node_id} \
-                     and waxseal node rm --force {node_id} on one of them, then waxseal swarm \
-                     leave --force here, and join again"
+                    "or replace this manager: run waxseal node demote {node_id} and waxseal node \
+                     rm --force {node_id} on another manager, then run waxseal swarm leave \
+                     --force on this node and join again"
                 ),
             ],
             StateCopy::Only => vec![
                 first,
-                "copy the data directory before you try anything else: it holds the only copy of \
-                 the swarm that is known here"
+                "copy the data directory before you try anything else, because it contains the \
+                 only known copy of the swarm state"
                     .to_owned(),
             ],
         }
@@ -141,7 +141,7 @@ mod tests {
                 .recovery_hint()
                 .contains("docker swarm leave --force")
         );
-        // A join that did not complete left no state.
+        // An incomplete join leaves no copy of the state.
         let joining = StateCopy::of(&file(true, Phase::Incomplete, &["other"]));
         assert_eq!(joining, StateCopy::None);
     }

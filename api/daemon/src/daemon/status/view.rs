@@ -1,4 +1,4 @@
-//! The local node's state, for readers that do not wait for its transitions.
+//! A snapshot of the local node's state that can be read without waiting for a transition.
 
 use std::sync::Arc;
 
@@ -8,10 +8,11 @@ use waxseal_manager::Manager;
 
 use crate::{daemon::status::next_steps::StateCopy, member::local_manager::LocalManager};
 
-/// Warning on a manager whose cluster was created again without it.
-pub(crate) const LEFT_BEHIND: &str = "the swarm goes on without this manager, as after `docker swarm init --force-new-cluster`: run `docker swarm leave --force` here, then join it again";
+/// Warning for a manager whose cluster was recreated without it.
+pub(crate) const LEFT_BEHIND: &str = "this manager is no longer part of the swarm, which can happen after `docker swarm init \
+     --force-new-cluster`; run `docker swarm leave --force` on this node, then join it again";
 
-/// The part of [`Control`](crate::daemon::Control) that readers see.
+/// The part of [`Control`](crate::daemon::Control) that is visible to readers.
 #[derive(Clone)]
 pub(crate) struct View {
     pub(crate) state: LocalNodeState,
@@ -22,26 +23,26 @@ pub(crate) struct View {
     pub(crate) local_manager: Option<Arc<LocalManager>>,
     pub(crate) agent: Option<tokio::sync::watch::Receiver<waxseal_agent::AgentStatus>>,
     pub(crate) remotes: Vec<(String, String)>,
-    /// True in state error if the host's clock is wrong.
+    /// Whether the error state was caused by a wrong host clock.
     pub(crate) clock_is_off: bool,
-    /// In state error, the copy of the cluster's state that would be lost with this node's files.
+    /// In the error state, the cluster state that would be lost with this node's files.
     pub(crate) state_copy: StateCopy,
 }
 
 impl View {
-    /// The running manager.
+    /// Returns the manager if it is running.
     pub(crate) fn manager(&self) -> Option<Arc<Manager>> {
         self.local_manager.as_ref()?.manager()
     }
 
-    /// Returns true if this node is a manager, even if its manager does not run.
+    /// Returns true if this node has the manager role, even if the manager is not running.
     pub(crate) fn is_manager(&self) -> bool {
         self.local_manager
             .as_ref()
             .is_some_and(|local_manager| local_manager.is_manager())
     }
 
-    /// Returns true if the cluster was created again without this manager.
+    /// Returns true if the cluster was recreated without this manager.
     pub(crate) fn is_left_behind(&self) -> bool {
         let local_manager = self.local_manager.as_ref();
         local_manager.is_some_and(|local_manager| {
@@ -64,12 +65,12 @@ impl View {
         }
     }
 
-    /// The error for callers while the manager does not run.
+    /// Returns the error for API callers if this node is a manager that failed to start.
     pub(crate) fn not_running(&self) -> Option<ClusterError> {
         let is_manager = self.state == LocalNodeState::Error && self.state_copy != StateCopy::None;
         is_manager.then(|| {
             ClusterError::Unavailable(format!(
-                "This node is a swarm manager that does not run: {}",
+                "This node is a swarm manager, but the manager is not running: {}",
                 self.error
             ))
         })

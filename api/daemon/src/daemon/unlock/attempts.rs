@@ -1,4 +1,4 @@
-//! A locked manager fetches its unlock key in the ways that are on, until it is unlocked.
+//! Automatic unlock: a locked manager keeps trying its enabled methods until one works.
 
 use std::{sync::Arc, time::Duration};
 
@@ -10,13 +10,13 @@ use crate::{
     unlock::{UnlockSettings, Way},
 };
 
-/// Pause after the first round that failed; it doubles with each further one.
+/// Delay after the first failed round. It doubles after each further failure.
 const FIRST_PAUSE: Duration = Duration::from_secs(2);
-/// A missing disk or an unreachable KMS is found again within this time.
+/// Longest delay before noticing that a missing disk or unreachable KMS is back.
 const MAX_PAUSE: Duration = Duration::from_secs(60);
 
 impl Daemon {
-    /// Starts to fetch the unlock key of a manager that was just found to be locked.
+    /// Starts trying to fetch the unlock key in the background, once a manager is found locked.
     pub(crate) fn unlock_by_itself(self: &Arc<Daemon>) {
         let daemon = Arc::downgrade(self);
         let stopped = self.stopped.clone();
@@ -29,7 +29,7 @@ impl Daemon {
                     let Some(daemon) = daemon.upgrade() else {
                         return;
                     };
-                    // The view is pending during an operator's attempt, which may still fail.
+                    // Don't use the view: it shows pending during a manual unlock, which may fail.
                     if !matches!(*daemon.control.lock().await, Control::Locked { .. }) {
                         return;
                     }
@@ -41,7 +41,7 @@ impl Daemon {
                 }
                 tokio::select! {
                     () = tokio::time::sleep(pause) => pause = (pause * 2).min(MAX_PAUSE),
-                    // Changed settings may be the remedy.
+                    // New settings may fix the problem, so retry immediately.
                     changed = live.changed() => match changed {
                         Ok(()) => pause = FIRST_PAUSE,
                         Err(_) => tokio::time::sleep(pause).await,
@@ -52,7 +52,7 @@ impl Daemon {
         });
     }
 
-    /// Returns true once the manager is unlocked.
+    /// Tries each enabled method once. Returns true if the manager was unlocked.
     async fn try_all_ways(self: &Arc<Daemon>, settings: &UnlockSettings) -> bool {
         let peers = self.context.has_machine_file().then_some(Way::Peers);
         for way in settings.ways().chain(peers) {
@@ -61,7 +61,7 @@ impl Daemon {
                 Err(problem) => problem,
             };
             if self.context.unlock_ways.set(way, Some(problem.clone())) {
-                tracing::warn!(way = way.name(), "this manager stays locked: {problem}");
+                tracing::warn!(way = way.name(), "this manager is still locked: {problem}");
             }
         }
         false
@@ -82,7 +82,7 @@ impl Daemon {
         let from = settings.describe(way).map(|(from, _)| from);
         let from = from.unwrap_or_default();
         let daemon = Arc::clone(self);
-        // A manager that is half started must not be dropped when the daemon stops.
+        // Spawned so that a daemon shutdown doesn't drop a partially started manager.
         let unlocking =
             tokio::spawn(async move { daemon.unlock_with_saved(&keys, way, from).await });
         match unlocking.await.map_err(|error| error.to_string())? {

@@ -1,4 +1,4 @@
-//! Unlocking a manager: `swarm unlock`, and the ways that need nobody.
+//! Unlocks a manager, either with `swarm unlock` or automatically.
 
 mod attempts;
 mod readiness;
@@ -18,7 +18,7 @@ use crate::{
     unlock::Way,
 };
 
-/// Delay after a wrong unlock key.
+/// Delay after an incorrect unlock key.
 const UNLOCK_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 impl Daemon {
@@ -30,7 +30,7 @@ impl Daemon {
         let mut control = self.control.lock().await;
         self.check_locked(&control)?;
         let key = UnlockKey::parse(&key).map_err(|_| ClusterError::MalformedUnlockKey)?;
-        // The lock allows one attempt at a time, and none follows within a second of a failed one.
+        // The lock serializes attempts, and each failure delays the next attempt by a second.
         let failed = *self.unlock_failed.lock();
         if let Some(failed) = failed {
             tokio::time::sleep_until(failed + UNLOCK_RETRY_DELAY).await;
@@ -49,10 +49,10 @@ impl Daemon {
         opened
     }
 
-    /// Checks that there is a manager to unlock.
+    /// Checks that this node is a locked manager.
     ///
     /// # Errors
-    /// The state that it is in instead.
+    /// Returns an error that describes the node's actual state.
     pub(crate) fn check_locked(&self, control: &Control) -> Result<(), ClusterError> {
         match control {
             Control::Locked { .. } => Ok(()),
@@ -64,8 +64,7 @@ impl Daemon {
         }
     }
 
-    /// Unlocks the manager with the first of these keys that is right, unless it was unlocked
-    /// meanwhile.
+    /// Unlocks the manager with the first correct key, unless it has already been unlocked.
     pub(crate) async fn unlock_with_saved(
         self: &Arc<Daemon>,
         keys: &[UnlockKey],
@@ -88,8 +87,8 @@ impl Daemon {
         }
     }
 
-    /// Starts the locked member with a key. If that fails, it stays locked: another key or another
-    /// attempt may succeed.
+    /// Starts the locked member with a key. On failure, it stays locked, because another key or a
+    /// later attempt may succeed.
     pub(crate) async fn open_locked(
         self: &Arc<Daemon>,
         control: &mut Control,
@@ -131,7 +130,7 @@ impl Daemon {
         };
         let (disk, root) = (&*self.context.config.disk, self.context.root.path());
         if let Err(error) = self.context.unlocks.add(disk, root, entry) {
-            tracing::warn!(%error, "this unlock is not in the list after a restart");
+            tracing::warn!(%error, "failed to save this unlock to the history; it won't be listed after a restart");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Waits until managers can be restarted after a change to how they are unlocked.
+//! Waits until managers can be restarted safely after their unlock settings change.
 
 use std::time::Duration;
 
@@ -11,16 +11,16 @@ use waxseal_cluster::{
 
 use crate::{daemon::Daemon, unlock::stores::catch_up};
 
-/// Managers need a few log entries; older versions check for a new policy every 10 seconds.
+/// Long enough for a few log entries, and for older releases that poll the policy every 10 s.
 const TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 impl Daemon {
     /// Waits until a new manager, or every reachable manager, has stored the current unlock key and
-    /// enrolled for peer unlock. It doesn't wait for nodes that are offline.
+    /// enrolled for peer unlock. Doesn't wait for offline nodes.
     ///
     /// # Errors
-    /// [`ClusterError::Unavailable`] after a timeout, if peer unlock is on.
+    /// Returns [`ClusterError::Unavailable`] on timeout if peer unlock is enabled.
     pub(crate) async fn wait_until_unlockable(
         &self,
         new_manager: Option<&str>,
@@ -42,9 +42,9 @@ impl Daemon {
             }
             if is_late {
                 return Err(ClusterError::Unavailable(format!(
-                    "the change took effect, but the other managers can't unlock {} yet; check \
-                     `waxseal status` there, and don't restart a manager until `waxseal unlock-key \
-                     peers` lists it",
+                    "the change took effect, but the other managers can't unlock {} yet; run \
+                     `waxseal status` on each affected node, and don't restart a manager until \
+                     `waxseal unlock-key peers` lists it",
                     names.join(", ")
                 )));
             }
@@ -53,7 +53,7 @@ impl Daemon {
         }
     }
 
-    /// The same for this node, if it has just become a manager with autolock on.
+    /// Waits until this node is unlockable, if it just became a manager with autolock enabled.
     pub(crate) async fn wait_until_self_unlockable(&self) -> Result<(), ClusterError> {
         let view = self.view();
         let Some((local_manager, manager)) = view.local_manager.as_ref().zip(view.manager()) else {
@@ -68,7 +68,7 @@ impl Daemon {
     }
 }
 
-/// The names of the running managers that can't be restarted yet.
+/// Returns the names of running managers that can't be restarted safely yet.
 fn unready(state: &State, new_manager: Option<&str>) -> Vec<String> {
     let is_pending = |node: &Node| unlock_key::pending(state, node).is_some();
     let Some(id) = new_manager else {

@@ -1,4 +1,4 @@
-//! `waxseal unlock --share`: shares of the unlock key are collected until they give it.
+//! `waxseal unlock --share`: collects shares until the unlock key can be reconstructed.
 
 use std::sync::Arc;
 
@@ -9,8 +9,7 @@ use zeroize::Zeroizing;
 use crate::{daemon::Daemon, error::internal, files::keys::Keys, unlock::Way};
 
 impl Daemon {
-    /// Adds a share, and unlocks the manager once there are enough. They are kept in memory until
-    /// then.
+    /// Adds a share, which is kept in memory, and unlocks the manager once there are enough.
     pub(crate) async fn unlock_with_share(
         self: &Arc<Daemon>,
         text: Zeroizing<String>,
@@ -40,7 +39,7 @@ impl Daemon {
                     number,
                     collected_now,
                     threshold,
-                    "a share of the unlock key was entered"
+                    "received a share of the unlock key"
                 );
                 return Ok(ShareProgress {
                     number,
@@ -54,15 +53,16 @@ impl Daemon {
         };
         let ((key, false_ones), threshold) = found.ok_or_else(|| {
             ClusterError::InvalidArgument(
-                "these shares do not give the unlock key, so one of them is false; enter one more, \
-                 and the false one is named"
+                "these shares don't reconstruct the unlock key, so one of them is invalid; enter \
+                 one more share to find out which"
                     .to_owned(),
             )
         })?;
         for number in &false_ones {
             tracing::warn!(
                 number,
-                "a share of the unlock key is false; rotate the key and split the new one"
+                "a share of the unlock key is invalid; rotate the key and split the new key into \
+                 shares"
             );
         }
         let from = format!("{threshold} shares");

@@ -1,4 +1,4 @@
-//! Each change of the keys, interrupted at each operation of the disk.
+//! Interrupts every key change at every disk operation.
 
 use std::{
     fmt::Debug,
@@ -14,7 +14,7 @@ use waxseal_raft_store::{DiskFile, OpenMode, OsDisk};
 
 use super::*;
 
-/// The system's disk, with a power cut after a given number of operations.
+/// The real disk, with a simulated power failure after a given number of operations.
 #[derive(Debug)]
 struct PowerCut {
     left: Arc<AtomicUsize>,
@@ -32,7 +32,7 @@ fn spend(left: &AtomicUsize) -> io::Result<()> {
     });
     spent
         .map(drop)
-        .map_err(|_| io::Error::other("the power is gone"))
+        .map_err(|_| io::Error::other("simulated power failure"))
 }
 
 impl Disk for PowerCut {
@@ -70,7 +70,7 @@ impl DiskFile for PowerCutFile {
     }
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<usize> {
         spend(&self.left)?;
-        // Half of it is written when the power fails with the next operation.
+        // Write only half, so that a power failure at the next operation tears the write.
         let half = bytes.len().div_ceil(2);
         self.file.write_at(&bytes[..half], offset)
     }
@@ -95,7 +95,7 @@ struct Issued {
     key: NodeKey,
 }
 
-/// A root, and certificates of one node in either role.
+/// A root CA that issues certificates for one node in either role.
 struct World {
     authority: RootAuthority,
     now: OffsetDateTime,
@@ -135,7 +135,7 @@ impl World {
         }
     }
 
-    /// A node's files, written without a power cut.
+    /// Writes a node's files without a power failure.
     fn files(&self, swarm: &Path, role: Role, unlock_key: Option<UnlockKey>, epoch: u64) -> Keys {
         let issued = self.issue(role, 1);
         let header = KeyFileHeader {
@@ -152,8 +152,8 @@ impl World {
         keys
     }
 
-    /// The node as the next start finds it: its role by the certificate that fits its key, whether
-    /// it has keys of a log, and whether the file opens with this key.
+    /// Opens the node's files with `unlock_key` as the next start would, and returns the node's
+    /// role and keys. Checks that the key file has log keys only if the certificate is a manager's.
     fn found(
         &self,
         swarm: &Path,
@@ -189,8 +189,8 @@ fn unlock_state(byte: Option<u8>, epoch: u64) -> UnlockState {
     UnlockState { key, epoch }
 }
 
-/// Runs `change` with a power cut after 0, 1, 2 … operations until it completes; `look` checks the
-/// files after each run, and gets whether the change completed.
+/// Runs `change` with a power failure after 0, 1, 2, … operations until it completes. After each
+/// run, `look` checks the files; its second argument is whether the change completed.
 fn at_every_step(
     begin: impl Fn(&Path) -> Keys,
     change: impl Fn(&mut Keys) -> Result<(), KeysError>,
@@ -213,7 +213,7 @@ fn at_every_step(
     panic!("it is never done");
 }
 
-/// The content of all files in the directory.
+/// Returns the contents of all files in the certificates directory.
 fn bytes_on_disk(swarm: &Path) -> String {
     let mut all = String::new();
     for entry in std::fs::read_dir(swarm.join("certificates")).unwrap() {
@@ -244,7 +244,7 @@ fn issuer_rules_survive_a_restart_and_damage_is_an_error() {
     drop(keys);
     let (_, keys) = world.found(dir.path(), None).unwrap();
     assert_eq!(keys.issuers(&world.trust()).unwrap(), rules);
-    // A manager sends "no rules" explicitly; the rest of a damaged file does not mean that.
+    // A manager sends "no rules" explicitly, so a damaged file must not be read as "no rules".
     for text in ["", "format 2\nend\n", "format 1\nonly"] {
         std::fs::write(&path, text).unwrap();
         let refused = keys.issuers(&world.trust()).unwrap_err().to_string();
@@ -298,11 +298,11 @@ fn a_damaged_public_file_counts_as_lost() {
     std::fs::remove_file(certificates.join(CERTIFICATE)).unwrap();
     let lost = keys.credentials(&world.trust(), world.now).unwrap_err();
     assert!(lost.is_lost_public_file(), "{lost}");
-    // A file that is intact and outside its validity is not restored.
+    // An intact file is not restored just because it is outside its validity period.
     std::fs::write(&root, whole).unwrap();
     let early = keys.trust(world.now - Duration::days(9)).unwrap_err();
     assert!(!early.is_lost_public_file() && !early.is_loss(), "{early}");
-    // The key is not in any log.
+    // The private key can't be restored, because it is never in the log.
     std::fs::remove_file(certificates.join(KEY)).unwrap();
     let gone = world.found(dir.path(), None).err().unwrap();
     assert!(gone.is_loss() && !gone.is_lost_public_file(), "{gone}");
@@ -369,7 +369,7 @@ fn a_worker_has_no_log_keys_after_a_demotion() {
     assert!(as_worker > 1 && as_manager > 0, "{as_worker} {as_manager}");
 }
 
-/// The power fails before and after the rename of the key file.
+/// The power fails both before and after the key file is renamed.
 #[test]
 fn a_key_rotation_opens_with_the_old_or_the_new_key_and_keeps_every_dek() {
     let world = World::new();
@@ -391,7 +391,7 @@ fn a_key_rotation_opens_with_the_old_or_the_new_key_and_keeps_every_dek() {
                 assert!(!done);
                 let (_, mut keys) = world.found(swarm, Some(unlock_key(1))).unwrap();
                 assert!(keys.file().raft.as_ref().unwrap().retired.is_empty());
-                // It catches up: the state has the new key again.
+                // The manager catches up when it reads the new key from the cluster state again.
                 keys.follow(unlock_state(Some(2), 2)).unwrap();
                 world.found(swarm, Some(unlock_key(2))).unwrap();
                 old += 1;
@@ -425,8 +425,8 @@ fn turning_autolock_on_and_off_is_atomic() {
     }
 }
 
-/// The power fails after the snapshot under the new key, before the old one is forgotten, and after
-/// that.
+/// Once there is a snapshot under the new key, the power fails both before and after the old key is
+/// discarded.
 #[test]
 fn a_finished_rotation_forgets_old_keys_or_is_repeated() {
     let world = World::new();
@@ -447,7 +447,8 @@ fn a_finished_rotation_forgets_old_keys_or_is_repeated() {
     );
 }
 
-/// A rotation that ends after the next one began must not forget the key that still seals the log.
+/// A rotation that finishes after the next one has started must not discard the key that still
+/// encrypts the log.
 #[test]
 fn an_overtaken_rotation_keeps_all_keys() {
     let world = World::new();
@@ -466,8 +467,8 @@ fn an_overtaken_rotation_keeps_all_keys() {
     assert!(keys.unfinished_rotation().is_none());
 }
 
-/// A manager was away while autolock was turned off and on again. Its data key is replaced, too,
-/// which a Docker Engine does not always do.
+/// A manager was offline while autolock was turned off and on again. Its data key is replaced too,
+/// which Docker Engine doesn't always do.
 #[test]
 fn a_manager_that_missed_changes_applies_the_last_and_rotates() {
     let world = World::new();
@@ -478,7 +479,7 @@ fn a_manager_that_missed_changes_applies_the_last_and_rotates() {
     drop(keys);
     assert!(world.found(dir.path(), Some(unlock_key(1))).is_err());
     let (_, mut keys) = world.found(dir.path(), Some(unlock_key(9))).unwrap();
-    // An older epoch changes nothing; the same epoch with another key is an error.
+    // An older epoch changes nothing. The same epoch with a different key is an error.
     assert_eq!(
         keys.follow(unlock_state(None, 2)).unwrap(),
         KeyChange::Nothing

@@ -1,4 +1,4 @@
-//! Joins with limited tokens.
+//! Handles joins that use limited tokens.
 
 use std::net::IpAddr;
 
@@ -10,23 +10,23 @@ use waxseal_wire::refusal_status;
 use super::Ca;
 use crate::authorize::role_of;
 
-/// A limited token that a caller presented with the right secret.
+/// A limited token that a caller presented with the correct secret.
 pub(super) struct PresentedToken {
     pub(super) id: String,
     pub(super) role: Role,
 }
 
 impl Ca {
-    /// The limited token of a join, if it presents one.
+    /// Returns the limited token that a join presents, if any.
     ///
-    /// The reason for a refusal is given only to callers that know the secret. The limits are
+    /// The reason for a rejection is revealed only to callers that know the secret. The limits are
     /// checked again when the join is applied.
     pub(super) fn limited_token(
         &self,
         token: &[u8],
         address: IpAddr,
     ) -> Result<Option<PresentedToken>, Status> {
-        // Anything that is not a token is refused like a wrong token of the cluster.
+        // A malformed token is rejected later, just like an incorrect regular token.
         let text = std::str::from_utf8(token).unwrap_or_default();
         let Ok(presented) = JoinToken::parse(text) else {
             return Ok(None);
@@ -49,7 +49,7 @@ impl Ca {
     }
 }
 
-/// The name under which a record stores the cluster's own token that admitted a node.
+/// Returns the name that is recorded for a node admitted by one of the cluster's regular tokens.
 pub(super) fn cluster_token_name(node: &IssuedNode) -> &'static str {
     let (IssuedNode::New { role } | IssuedNode::Existing { role, .. }) = node;
     match role {

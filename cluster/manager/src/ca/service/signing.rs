@@ -1,5 +1,4 @@
-//! Signing of recorded requests: one task for each node, and a loop for requests that were left
-//! unsigned.
+//! Signs recorded requests, with one task per node and a loop that picks up unsigned requests.
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
@@ -11,17 +10,17 @@ use waxseal_cluster::objects::{IssuanceState, Node};
 use super::{Ca, issuance_state};
 use crate::ca::health::MAX_REQUESTS;
 
-/// Interval between checks for unsigned requests, as after a crash between recording and signing.
+/// Interval between checks for requests left unsigned, for example by a crash.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Nodes whose requests are being signed. The value is true if another request may have arrived
-/// meanwhile.
+/// Nodes whose requests are being signed. The value is true if another request may have arrived in
+/// the meantime.
 #[derive(Default)]
 pub(super) struct SigningNodes(Mutex<HashMap<String, bool>>);
 
 impl SigningNodes {
-    /// Acquires the right to sign for a node. If another task has it, returns `None`, and that task
-    /// checks once more.
+    /// Takes the signing lock for a node. If another task holds it, returns `None` and makes that
+    /// task check for a new request.
     fn take<'a>(&'a self, node_id: &'a str) -> Option<Turn<'a>> {
         let mut nodes = self.0.lock();
         if let Some(again) = nodes.get_mut(node_id) {
@@ -37,7 +36,7 @@ impl SigningNodes {
     }
 }
 
-/// The right to sign for a node.
+/// The exclusive right to sign a node's requests.
 struct Turn<'a> {
     nodes: &'a SigningNodes,
     node_id: &'a str,
@@ -45,7 +44,7 @@ struct Turn<'a> {
 }
 
 impl Turn<'_> {
-    /// Returns true if there may be a new request; otherwise the right is released.
+    /// Returns true if there may be a new request. Otherwise, releases the lock.
     fn continues(&mut self) -> bool {
         let mut nodes = self.nodes.0.lock();
         let again = nodes.get_mut(self.node_id).is_some_and(std::mem::take);
@@ -59,7 +58,7 @@ impl Turn<'_> {
 
 impl Drop for Turn<'_> {
     fn drop(&mut self) {
-        // After its end, another task may have the right.
+        // Once the lock is released, another task may hold it.
         if !self.has_ended {
             self.nodes.0.lock().remove(self.node_id);
         }
@@ -74,8 +73,8 @@ impl Ca {
             .spawn(async move { this.sign(&node_id, Some(csr)).await });
     }
 
-    /// Signs a node's recorded request and stores the certificate, unless a task does so already.
-    /// `checked` is the request if it was just parsed; if the record has another, that is parsed.
+    /// Signs a node's recorded request and stores the certificate, unless another task is already
+    /// doing so. `checked` is the already parsed CSR, which is used only if it matches the record.
     async fn sign(&self, node_id: &str, mut checked: Option<Csr>) {
         let Some(mut turn) = self.signing_nodes.take(node_id) else {
             return;
@@ -88,9 +87,9 @@ impl Ca {
         }
     }
 
-    /// Signs unsigned requests while this manager leads: those of an earlier leader, and those that
-    /// the external CA did not sign, once its pause is over. A CA that does not answer delays
-    /// nothing else.
+    /// Signs pending requests while this manager is the leader. These include requests left by a
+    /// previous leader and, after a backoff, requests that the external CA failed to sign. An
+    /// unresponsive CA doesn't delay anything else.
     pub(crate) async fn keep_signing(&self) {
         let signing = async {
             loop {
@@ -120,7 +119,7 @@ impl Ca {
     }
 }
 
-/// Returns true if a node waits for a certificate.
+/// Returns true if the node is waiting for a certificate.
 pub(super) fn is_pending(node: &Node) -> bool {
     matches!(
         issuance_state(node),

@@ -1,4 +1,4 @@
-//! Calls in which nodes wait for their certificate.
+//! Status calls, which nodes use to wait for their certificates.
 
 use std::{sync::Arc, time::Duration};
 
@@ -12,12 +12,12 @@ use waxseal_wire::{Peer, swarmkit::NodeCertificateStatusResponse};
 use super::{Ca, issuance_state};
 use crate::authorize;
 
-/// Time after the creation of its record during which a node without a session may ask for its
-/// status without a certificate.
+/// How long after its record is created a node may query its status without a certificate, provided
+/// that it has never had a session.
 const ANONYMOUS_STATUS_PERIOD: Duration = Duration::from_secs(10 * 60);
 
 impl Ca {
-    /// The certificate's status once it is final, or the current one after the timeout.
+    /// Waits up to `hold` for a final certificate status, then returns the current status.
     pub(crate) async fn wait_final(
         &self,
         node_id: &str,
@@ -71,7 +71,7 @@ impl Ca {
     }
 }
 
-/// An open status call; the last one of a node removes the entry.
+/// An open status call. Dropping a node's last call removes the node from the waiting map.
 struct Waiting<'a> {
     ca: &'a Ca,
     node_id: String,
@@ -81,7 +81,7 @@ struct Waiting<'a> {
 impl Drop for Waiting<'_> {
     fn drop(&mut self) {
         let mut waiting = self.ca.waiting.lock();
-        // Dropped while the lock is held, so that exactly one call sees itself as the last.
+        // Drop the signal under the lock, so that exactly one call sees itself as the last.
         drop(std::mem::take(&mut self.signal));
         let unused = |signal: &Arc<Notify>| Arc::strong_count(signal) == 1;
         if waiting.get(&self.node_id).is_some_and(unused) {
@@ -90,7 +90,7 @@ impl Drop for Waiting<'_> {
     }
 }
 
-/// Checks that the caller may ask for the status of a node's certificate.
+/// Checks that the caller may query the status of a node's certificate.
 pub(super) fn check_status_caller(
     state: &State,
     peer: &Peer,
@@ -100,11 +100,11 @@ pub(super) fn check_status_caller(
 ) -> Result<(), Status> {
     match &peer.identity {
         Some(identity) => {
-            // As in a renewal, the certificate may be of another role.
+            // As with a renewal, the certificate may have a different role.
             authorize::check_identity(state, cluster_id, now, identity)?;
             if identity.node_id != node_id && identity.role != Role::Manager {
                 return Err(Status::permission_denied(
-                    "Permission denied: another node's certificate",
+                    "Permission denied: the certificate belongs to another node",
                 ));
             }
         }
@@ -114,12 +114,13 @@ pub(super) fn check_status_caller(
                 .ok_or_else(|| Status::not_found("NotFound"))?;
             let made = node.meta.as_ref().and_then(|meta| meta.created_at);
             let age = made.map_or(i64::MAX, |made| now.unix_timestamp() - made.seconds);
-            // A record from the future is not recent either: the clock was set back.
+            // A record dated in the future isn't recent. It means that the clock was set back.
             let young =
                 u64::try_from(age).is_ok_and(|age| age <= ANONYMOUS_STATUS_PERIOD.as_secs());
             if node.first_session_at.is_some() || !young {
                 return Err(Status::permission_denied(
-                    "Permission denied: this node has a certificate; ask with it",
+                    "Permission denied: this node already has a certificate; use it to \
+                     authenticate",
                 ));
             }
         }

@@ -1,4 +1,4 @@
-//! Which managers may call this one: by their certificate, their record and the membership.
+//! Authorizes Raft calls based on the caller's certificate, node record, and membership.
 
 use tonic::{Code, Request, Status};
 use waxseal_ca::{NodeIdentity, Role};
@@ -11,42 +11,41 @@ use waxseal_wire::{
 use super::RaftService;
 use crate::{authorize, consensus::RaftId};
 
-/// Start of the refusal of a manager from an earlier incarnation. Its text has not changed since
+/// Prefix of the error sent to a manager from an earlier incarnation. The text hasn't changed since
 /// the first release.
 const FORMER_REFUSAL: &str = "this manager is of the swarm as it was before";
 
-/// Text of the refusal of a demoted manager.
+/// Error message sent to a demoted manager.
 const WORKER_REFUSAL: &str = "the certificate says manager, the node's record says worker";
 
-/// Returns true if a member refuses this manager as one of an earlier incarnation.
+/// Returns true if a member rejected this manager for belonging to an earlier incarnation.
 pub(crate) fn is_former_refusal(status: &Status) -> bool {
     status.code() == Code::FailedPrecondition && status.message().starts_with(FORMER_REFUSAL)
 }
 
-/// Returns true if a member refuses this manager for good. The refusal of a
-/// demoted manager is not for good: it learns its role from its next certificate.
+/// Returns true if a member rejected this manager permanently. Rejection of a demoted manager isn't
+/// permanent, because that manager learns its role from its next certificate.
 pub(crate) fn is_refusal(status: &Status) -> bool {
     status.code() == Code::PermissionDenied && !status.message().contains(WORKER_REFUSAL)
 }
 
-/// Type of call, for callers that the membership does not name.
+/// The kind of call, which determines how callers outside the membership are treated.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Call {
     /// From a leader, which may be newer than this manager's membership.
     Leader,
-    /// From a candidate, which may be newer too, but must not use another Raft id of a member's
-    /// node.
+    /// From a candidate, which may also be newer, but must not be a member under another Raft ID.
     Candidate,
-    /// From a manager that is not a member yet, or has a new address.
+    /// From a manager that isn't a member yet or has a new address.
     Newcomer,
 }
 
 impl RaftService {
-    /// Checks that the caller may make this type of call.
+    /// Checks that the caller may make this kind of call.
     ///
     /// # Errors
-    /// `PermissionDenied` if the caller is not a manager of this cluster now, `FailedPrecondition`
-    /// if it is of another incarnation or membership.
+    /// Returns `PermissionDenied` if the caller isn't currently a manager of this cluster, or
+    /// `FailedPrecondition` if it belongs to another incarnation or membership.
     pub(super) fn admit<T>(
         &self,
         request: &Request<T>,
@@ -56,19 +55,19 @@ impl RaftService {
         let header = header.ok_or_else(|| Status::invalid_argument("the header is missing"))?;
         let identity = Peer::of(request)?.member()?.clone();
         let me = &self.raft_node.me;
-        // 1. The certificate must be a manager's, of this cluster.
+        // 1. The certificate must belong to a manager of this cluster.
         if identity.role != Role::Manager {
-            return Err(denied("this call is for managers of the swarm"));
+            return Err(denied("only swarm managers can make this call"));
         }
         if identity.cluster_id != me.cluster_id {
-            return Err(denied("the certificate is of another cluster"));
+            return Err(denied("the certificate belongs to another cluster"));
         }
         if header.cluster_id != me.cluster_id {
             return Err(denied("the call is for another cluster"));
         }
-        // 2. The incarnation must match. This comes before the record: a former manager that was
-        //    removed here must learn it too, or it elects a leader with the other former ones. A
-        //    member whose state is not up to date is not a former manager.
+        // 2. The incarnation must match. Check this before the record, so that a removed manager
+        //    from an earlier incarnation also finds out. Otherwise, it would elect a leader with
+        //    the other leftover managers. A member whose state is merely stale is exempt.
         let (theirs, ours) = (header.incarnation, me.incarnation());
         if theirs != 0 && ours != 0 && theirs < ours && !self.is_member(header.from, &identity) {
             if call == Call::Leader {
@@ -77,23 +76,23 @@ impl RaftService {
                     .record_former_leader(&identity.node_id);
             }
             return Err(Status::failed_precondition(format!(
-                "{FORMER_REFUSAL} `docker swarm init --force-new-cluster`; run `docker swarm leave \
-                 --force` on it and join it again"
+                "{FORMER_REFUSAL} `docker swarm init --force-new-cluster`; run `docker swarm \
+                 leave --force` on it and join it again"
             )));
         }
-        // 3. The node's record must say manager. A node without a record may be newer than the
-        //    state that this manager has applied.
+        // 3. The node's record must have the manager role. A node without a record may be newer
+        //    than the state that this manager has applied.
         self.check_record(&identity)?;
         if theirs != 0 && ours != 0 && theirs > ours && call != Call::Leader {
             return Err(Status::failed_precondition(
-                "the manager that was called is of the swarm as it was before `docker swarm init \
-                 --force-new-cluster`",
+                "the manager that received the call belongs to the swarm from before `docker \
+                 swarm init --force-new-cluster`",
             ));
         }
-        // 4. The call must be for this Raft id, not for one on a disk that was wiped since.
+        // 4. The call must be for our current Raft ID, not for an ID from before a disk wipe.
         if header.to != me.raft_id && !(header.to == 0 && call == Call::Newcomer) {
             return Err(Status::failed_precondition(
-                "the call is for a former membership of this manager",
+                "the call is for a previous Raft membership of this manager",
             ));
         }
         // 5. The Raft id must belong to the caller's node.
@@ -131,7 +130,7 @@ impl RaftService {
         let metrics = self.raft_node.raft.server_metrics();
         let metrics = metrics.borrow();
         let membership = metrics.membership_config.membership();
-        let other = || Status::failed_precondition("the Raft id belongs to another node");
+        let other = || Status::failed_precondition("the Raft ID belongs to another node");
         match membership.get_node(&from) {
             Some(member) if member.node_id == node_id => Ok(()),
             Some(_) => Err(other()),
@@ -141,7 +140,7 @@ impl RaftService {
                     .find(|(_, member)| member.node_id == node_id)
                 {
                     Some(_) => Err(Status::failed_precondition(
-                        "this node is a member under another Raft id",
+                        "this node is already a member under a different Raft ID",
                     )),
                     None => Ok(()),
                 }
@@ -151,7 +150,7 @@ impl RaftService {
     }
 }
 
-/// Checks that candidates and leaders speak for themselves.
+/// Checks that the vote in a call from a candidate or leader names the caller itself.
 pub(super) fn check_speaker(
     header: Option<&RaftHeader>,
     vote: Option<&RaftVote>,
@@ -160,7 +159,7 @@ pub(super) fn check_speaker(
     if from == vote.map(|vote| vote.leader) {
         return Ok(());
     }
-    Err(denied("the caller votes for another manager"))
+    Err(denied("the caller's vote names another manager"))
 }
 
 fn denied(reason: &str) -> Status {

@@ -82,7 +82,7 @@ fn a_leader_is_ignored_while_another_is_elected() {
     assert!(!lease.record_heartbeat(&led(4, 1), &NONE, now));
     assert!(lease.record_heartbeat(&led(5, 3), &NONE, now));
     drop(considering);
-    // A leader of an earlier term is ignored too.
+    // A leader from an earlier term is ignored too.
     assert!(!lease.record_heartbeat(&led(4, 1), &NONE, now));
     assert!(!lease.record_heartbeat(&led(6, 1), &led(7, 3), now));
 }
@@ -117,7 +117,7 @@ fn a_candidate_ignores_former_leaders() {
     lease.forget_leader(&led(5, 3));
     let again = lease.campaign(Vote::new(5, 2), None, false, now);
     assert_eq!(again, Err(NoVote::IsCandidate));
-    // The engine's disk may take its time.
+    // The campaign doesn't time out, because Raft's disk may be slow.
     assert!(!lease.record_heartbeat(&led(4, 1), &NONE, now + PROMISE_DURATION * 5));
     lease.end_campaign(&Vote::new(4, 2));
     assert!(
@@ -135,7 +135,7 @@ fn a_candidate_whose_vote_is_saved_follows_the_winner() {
     lease.campaign(own, None, false, now).unwrap();
     assert!(!lease.record_heartbeat(&led(4, 1), &own, now));
     assert!(lease.record_heartbeat(&led(5, 3), &own, now));
-    // Its candidacy has ended.
+    // The campaign has ended.
     lease.forget_leader(&led(5, 3));
     assert!(lease.record_heartbeat(&led(4, 1), &NONE, now));
 }
@@ -222,7 +222,7 @@ fn a_clock_that_jumps_is_wrong_before_most_others_disagree() {
     lease.lead(Some(led(4, 1)));
     lease.clock(2, right, right, now);
     lease.clock(3, right, right, now);
-    // What the third manager reported before was about the clock as it was then.
+    // The third manager's earlier report applies only to the clock before the jump.
     lease.clock(2, right, right + time::Duration::HOUR, now);
     assert_eq!(lease.has_right_time(&quorum), Some(false));
     assert!(lease.clock_jumped(right + time::Duration::HOUR, now));

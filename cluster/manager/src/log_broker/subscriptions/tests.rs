@@ -14,7 +14,7 @@ struct Broker {
     stopped: CancellationToken,
 }
 
-/// A broker with one task of `svc1` running on each of `w1` and `w2`.
+/// Creates a broker with one task of `svc1` running on each of `w1` and `w2`.
 fn broker() -> Broker {
     let mut world = World::new();
     world.create_task("svc1", "t1", "w1", TaskState::Running);
@@ -120,7 +120,7 @@ async fn readers_do_not_wait_for_a_node_that_disconnected() {
     let mut lines = broker.subscribe(false);
     let id = asked(&mut first).unwrap().id;
     assert!(asked(&mut second).is_some());
-    // One call is cut off; the other node disconnects before it calls.
+    // One node's call is cut off, and the other node disconnects before it calls.
     drop(broker.publish(&id, "w1").unwrap());
     drop(listener);
     let (texts, missing) = rest(&mut lines).await;

@@ -1,5 +1,5 @@
-//! Random events on a small cluster. After each one the plans run until they return nothing, and
-//! the invariants below are checked.
+//! Runs random events on a small cluster. After each event, the plans run until they produce no
+//! changes, and the invariants below are checked.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -44,11 +44,11 @@ enum Event {
     Update(usize, u8),
     Rollback(usize),
     Remove(usize),
-    /// The n-th task that a node holds reports this state.
+    /// The nth task that is assigned to a node reports this state.
     Report(prop::sample::Index, TaskState),
-    /// An update, and a report of a task between its plans and their changes.
+    /// A service update in which a task's report arrives between planning and applying the changes.
     UpdateInRace(usize, u8, prop::sample::Index, TaskState),
-    /// All reachable nodes carry out their tasks' desired states.
+    /// All reachable nodes bring their tasks to the desired state.
     Obey,
     Pass(u32),
 }
@@ -73,7 +73,7 @@ struct Shape {
     failure_action: i32,
     constrained: bool,
     engine: bool,
-    /// Number of a generic resource.
+    /// Number of units of a generic resource to reserve.
     gpus: i64,
 }
 
@@ -189,10 +189,10 @@ fn spec_of(name: &str, shape: &Shape) -> ServiceSpec {
     spec
 }
 
-/// Odd nodes are native, even ones are engines.
+/// Adds a node. Odd-numbered nodes are native, and even-numbered nodes are engines.
 fn add_node(world: &mut World, index: usize) {
     let id = format!("n{index}");
-    // A removed node never returns with the same id.
+    // A removed node never comes back with the same ID.
     if world.state.node(&id).is_some() || world.state.is_banned(&id) {
         return;
     }
@@ -249,7 +249,7 @@ fn happen(world: &mut World, event: &Event) {
         Event::Report(index, state) => report(world, *index, *state),
         Event::UpdateInRace(service, version, index, state) => {
             service_event(world, &Event::Update(*service, *version));
-            // The first run starts the update, the second updates tasks.
+            // The first pass starts the update, and the second updates the tasks.
             for _ in 0..2 {
                 let planned = world.plan();
                 report(world, *index, *state);
@@ -315,7 +315,7 @@ fn report(world: &mut World, index: prop::sample::Index, state: TaskState) {
     }
 }
 
-/// The tasks of a service by place.
+/// Groups a service's tasks by slot, or by node if they don't have a slot.
 fn places(world: &World, service: &str) -> BTreeMap<String, Vec<Task>> {
     let mut places: BTreeMap<String, Vec<Task>> = BTreeMap::new();
     for task in world.state.tasks_of_service(service) {
@@ -328,7 +328,7 @@ fn places(world: &World, service: &str) -> BTreeMap<String, Vec<Task>> {
     places
 }
 
-/// Returns true if a task should run and is not the completed one of a job.
+/// Returns true if a task should be running and isn't a completed job task.
 fn is_to_run(task: &Task) -> bool {
     is_wanted(task) && !has_completed_its_job(task)
 }
@@ -395,8 +395,8 @@ fn as_many_places_as_asked_for(world: &World) {
 fn history_is_bounded(world: &World) {
     for service in world.state.services() {
         for (place, tasks) in places(world, &service.id) {
-            // The limit is five, without tasks that must not be removed yet: those that may still
-            // run, and the one that completed the place of a job.
+            // The limit is five. It excludes tasks that can't be removed yet: those that may still
+            // be running, and the task that completed a job's slot or node.
             let counts = |task: &&Task| is_final(task) && !is_completed_place(service, task);
             let ended = tasks.iter().filter(counts).count();
             assert!(ended <= 5, "{place}: {ended}");
@@ -404,7 +404,7 @@ fn history_is_bounded(world: &World) {
     }
 }
 
-/// Returns true for a task that completes the place of a job.
+/// Returns true if this task completed its slot or node in the job's current iteration.
 fn is_completed_place(service: &Service, task: &Task) -> bool {
     has_completed_its_job(task) && is_current(service, task, None)
 }
@@ -440,7 +440,7 @@ fn jobs_stay_within_bounds(world: &World) {
     }
 }
 
-/// Completes the running tasks of jobs.
+/// Completes all running job tasks.
 fn finish_jobs(world: &mut World) {
     let running: Vec<String> = world
         .state
@@ -467,8 +467,8 @@ fn only_running_tasks_remain_of_removed_services(world: &World) {
     }
 }
 
-/// Checks that the resources of live tasks are offered by their node and assigned once, and that
-/// each task has as many as it reserves.
+/// Checks that the resources of live tasks are offered by their node and assigned only once, and
+/// that each task has as many as it reserves.
 fn generic_resources_are_assigned_once(world: &World) {
     for node in world.state.nodes() {
         let mut stock = GenericStock::of(node);
@@ -518,7 +518,7 @@ fn check(world: &mut World) {
     only_running_tasks_remain_of_removed_services(world);
 }
 
-/// With all nodes ready and enough time, every service with unlimited restarts runs completely.
+/// Checks that every service with unlimited restarts converges, given ready nodes and enough time.
 fn converges(world: &mut World) {
     for index in 1..=NODES {
         let id = format!("n{index}");
@@ -528,7 +528,7 @@ fn converges(world: &mut World) {
         }
     }
     world.run_for(Duration::minutes(3));
-    // This covers the highest number of successive completions of a job.
+    // This is enough rounds for the most sequential completions that a job can need.
     for _ in 0..8 {
         finish_jobs(world);
         world.run_for(Duration::minutes(1));
@@ -559,7 +559,7 @@ fn converges(world: &mut World) {
         if restart.condition() != Condition::Any || restart.max_attempts > 0 {
             continue;
         }
-        // There may never be enough of the resources that these reserve.
+        // There may never be enough resources for these reservations.
         if task.resources.is_some() {
             continue;
         }
@@ -571,7 +571,7 @@ fn converges(world: &mut World) {
             Mode::GlobalJob(_) => (able, true),
         };
         let tasks = world.state.tasks_of_service(&service.id);
-        // A node that has since lost the label has also completed its part.
+        // A node that has since lost the label may also have completed its task.
         let is_replicated = matches!(spec.mode, Some(Mode::ReplicatedJob(_)));
         let done = |task: &Task| {
             let node = world.state.node(&task.node_id);

@@ -1,4 +1,4 @@
-//! Jobs: their iterations, and tasks that do not complete.
+//! Tests job iterations, and job tasks that don't complete.
 
 use time::Duration;
 
@@ -12,7 +12,7 @@ use crate::{
     plan::testing::{World, container, global_job, native_node, replicated_job, task_spec},
 };
 
-/// Tasks that run, oldest first.
+/// Returns the running tasks, oldest first.
 fn running(world: &World) -> Vec<Task> {
     let mut tasks: Vec<Task> = world
         .state
@@ -36,7 +36,7 @@ fn iteration(world: &World) -> u64 {
     status.job_iteration.unwrap().index
 }
 
-/// Completed tasks of the present iteration.
+/// Counts the completed tasks of the current iteration.
 fn completed(world: &World) -> usize {
     let now = iteration(world);
     let tasks = world.state.tasks_of_service("job");
@@ -116,7 +116,7 @@ fn failed_tasks_are_repeated_by_the_restart_policy() {
         // An exhausted slot does not prevent attempts in the next one.
         assert_eq!(tries, [expected; 2], "{condition:?}");
         assert!(running(&world).is_empty() && completed(&world) == 0);
-        // Attempts of the previous iteration do not count.
+        // Attempts from the previous iteration don't count toward the limit.
         update(&mut world);
         assert_eq!(running(&world).len(), 1);
     }
@@ -159,7 +159,7 @@ fn each_change_begins_an_iteration() {
     end_all(&mut world, TaskState::Complete);
     end_all(&mut world, TaskState::Complete);
     assert_eq!(completed(&world), 3);
-    // A rollback is a change, too.
+    // A rollback also starts a new iteration.
     world.apply(Op::UpdateService(UpdateService {
         service_id: "job".to_owned(),
         rollback: true,
@@ -178,7 +178,7 @@ fn a_task_that_fails_with_its_iteration_is_not_restarted() {
     world.run();
     let failed = running(&world).remove(0).id;
     world.change_service("job", |spec| task_spec(spec).force_update += 1);
-    // Its node reports between plan and change, so it is not told to stop.
+    // The node reports between planning and applying, so the change that stops the task is skipped.
     let planned = world.plan();
     assert!(world.report(&failed, TaskState::Failed));
     world.carry_out(planned);

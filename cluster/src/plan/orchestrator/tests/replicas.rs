@@ -1,4 +1,4 @@
-//! Number and placement of tasks, and the removal of their records.
+//! Tests the number and placement of tasks, and the removal of their records.
 
 use time::Duration;
 
@@ -123,7 +123,7 @@ fn a_drained_nodes_tasks_move_and_never_run_twice() {
     world.run();
     assert_eq!(world.spread("web")["n2"], 2);
     assert_eq!(world.running("web"), 2);
-    // Once active again, it only gets new tasks.
+    // Once the node is active again, it gets only newly created tasks.
     world.change_node("n1", |spec| spec.availability = Availability::Active as i32);
     world.run();
     assert_eq!(world.spread("web")["n2"], 2);
@@ -180,7 +180,7 @@ fn tasks_of_a_node_that_is_down_are_replaced_at_once() {
     world.run();
     assert_eq!(world.spread("web")["n2"], 2);
     assert_eq!(world.running("web"), 2);
-    // It comes back with the old task, which is told to stop.
+    // The node comes back with the old task, which is then stopped.
     world.set_node_state("n1", NodeState::Ready);
     world.run();
     assert_eq!(world.spread("web")["n2"], 2);
@@ -276,7 +276,7 @@ fn a_global_service_runs_on_every_node_that_can() {
     world.set_node_state("n3", NodeState::Ready);
     world.run();
     assert_eq!(world.spread("web").len(), 2);
-    // The node has one task, whatever happens to it.
+    // Each available node ends up with one task, even after being drained.
     world.change_node("n1", |spec| spec.availability = Availability::Drain as i32);
     world.run();
     assert_eq!(world.spread("web").into_keys().collect::<Vec<_>>(), ["n3"]);

@@ -1,4 +1,4 @@
-//! Restart policies.
+//! Tests restart policies.
 
 use time::Duration;
 
@@ -30,7 +30,7 @@ fn web(policy: RestartPolicy) -> ServiceSpec {
     spec
 }
 
-/// Ends the task of `web` with this state and waits long. Returns true if another one runs.
+/// Ends the task of `web` in this state and waits 30 s. Returns true if a replacement is running.
 fn restarts_after(world: &mut World, end: TaskState) -> bool {
     let task = world.only("web");
     assert!(world.report(&task.id, end));
@@ -68,7 +68,7 @@ fn conditions() {
 
 #[test]
 fn a_restart_waits_for_the_delay() {
-    // A stop that was not requested is an end like others.
+    // A shutdown that wasn't requested is treated like any other exit.
     let ends = [TaskState::Failed, TaskState::Shutdown, TaskState::Orphaned];
     let delays = [(None, 5), (seconds(0), 0), (seconds(90), 90)];
     for (end, (given, waits)) in ends
@@ -136,7 +136,7 @@ fn only_ends_in_the_window_count() {
         assert!(restarts_after(&mut world, TaskState::Failed));
         world.pass(Duration::seconds(200));
     }
-    // The end before it was 230 seconds ago.
+    // The previous exit was 230 seconds ago.
     assert!(restarts_after(&mut world, TaskState::Failed));
     assert!(
         !restarts_after(&mut world, TaskState::Failed),

@@ -1,4 +1,4 @@
-//! Rolling updates and their status.
+//! Tests rolling updates and their status.
 
 use time::Duration;
 
@@ -31,7 +31,7 @@ fn config(change: impl FnOnce(&mut UpdateConfig)) -> Option<UpdateConfig> {
     Some(config)
 }
 
-/// Three running replicas with this update configuration.
+/// Creates three running replicas with this update configuration.
 fn world(update: Option<UpdateConfig>) -> World {
     let mut world = World::with_nodes(3);
     let spec = ServiceSpec {
@@ -53,7 +53,7 @@ fn env(task: &Task) -> &str {
     container.env.first().map_or("", String::as_str)
 }
 
-/// Number of desired tasks of this version.
+/// Counts the desired tasks of this version.
 fn count(world: &World, wanted: &str) -> usize {
     let tasks = world.wanted("web").into_iter();
     tasks.filter(|task| env(task) == wanted).count()
@@ -67,7 +67,7 @@ fn state(world: &World) -> (State, String) {
     (status.state(), status.message.clone())
 }
 
-/// The only task of this version that does not run yet.
+/// Returns the only task of this version that isn't running yet.
 fn newcomer(world: &World, wanted: &str) -> Task {
     let tasks = world.wanted("web").into_iter();
     let mut tasks =
@@ -77,7 +77,7 @@ fn newcomer(world: &World, wanted: &str) -> Task {
     one
 }
 
-/// Lets the old task stop and the newcomer run.
+/// Lets the old task stop and the new task start running.
 fn let_one_run(world: &mut World, wanted: &str) {
     let stopping: Vec<String> = world
         .state
@@ -94,15 +94,15 @@ fn let_one_run(world: &mut World, wanted: &str) {
     assert!(world.report(&one.id, TaskState::Running));
 }
 
-/// Its node reports between plan and change, so the change to it is skipped, and that to its
-/// successor is not.
+/// The old task's node reports between planning and applying, so the change to that task is
+/// skipped, but the change to its successor is applied.
 #[test]
 fn a_skipped_stop_is_repeated() {
     for reported in [TaskState::Running, TaskState::Ready] {
         let mut world = world(None);
         update(&mut world, "v2");
         if reported == TaskState::Ready {
-            // Another version follows while the first of these has yet to start.
+            // Another update arrives before the first v2 task has started.
             world.settle();
             assert!(world.report(&newcomer(&world, "v2").id, TaskState::Preparing));
         }
@@ -218,7 +218,7 @@ fn a_failure_pauses() {
     world.run_for(Duration::minutes(5));
     assert_eq!(count(&world, ""), 2, "nothing more is rolled");
     assert_eq!(state(&world), (State::Paused, text));
-    // The next spec starts without failures.
+    // The next spec starts with no recorded failures.
     update(&mut world, "v3");
     world.run_for(Duration::minutes(1));
     assert_eq!(state(&world).0, State::Completed);
@@ -418,7 +418,7 @@ fn a_start_first_newcomer_that_failed_is_remembered_without_history() {
     assert_eq!(world.settle(), Some(due), "not at once, over and over");
 }
 
-/// One slot whose new task failed beside the old one and was rolled back; the old task still runs.
+/// Creates one slot whose new task failed and was rolled back while the old task kept running.
 fn rolled_back_beside(restart: RestartPolicy, history: i64) -> (World, Task) {
     let mut world = World::with_nodes(1);
     world.keep_history(history);

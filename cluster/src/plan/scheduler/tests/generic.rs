@@ -1,4 +1,4 @@
-//! Assignment of generic resources to tasks.
+//! Tests the assignment of generic resources to tasks.
 
 use std::sync::Arc;
 
@@ -106,7 +106,8 @@ fn a_plan_of_large_resources_fits_into_a_command() {
     assert_eq!(world.running("web"), 40);
 }
 
-/// After a write of unknown outcome and a change of leader, a plan for an older state arrives late.
+/// After a write with an unknown outcome and a leader change, a plan for an older state arrives
+/// late.
 #[test]
 fn a_late_plan_assigns_nothing_twice() {
     let mut world = World::new();
@@ -119,7 +120,7 @@ fn a_late_plan_assigns_nothing_twice() {
     };
     let late = placed(&mut world, "one");
     let mut other = placed(&mut world, "two");
-    // This plan does not know of the first plan's task.
+    // This plan was made without knowing about the first plan's task.
     let two = world.only("two").id;
     other.retain_mut(|change| match &mut change.change {
         Some(Change::Update(update)) if update.task_id == two => {
@@ -134,7 +135,7 @@ fn a_late_plan_assigns_nothing_twice() {
     };
     assert_eq!(apply(other), (1, 0));
     assert_eq!(apply(late), (0, 1));
-    // The next leader knows the assignments from a snapshot.
+    // The next leader loads the assignments from a snapshot.
     world.state = State::restore(world.state.snapshot(), Arc::new(PlainVault)).unwrap();
     world.settle();
     let given = |service: &str| world.only(service).assigned_generic_resources;
@@ -153,7 +154,7 @@ fn an_updated_task_gets_the_resources_of_its_predecessor() {
     });
     world.run_for(Duration::minutes(1));
     assert_eq!(world.running("one"), 2);
-    // A failed task releases its resources, too.
+    // A failed task also releases its resources.
     let failed = world.wanted("one")[0].clone();
     world.report(&failed.id, TaskState::Failed);
     world.run_for(Duration::minutes(1));

@@ -1,5 +1,5 @@
-//! Simulated nodes. They use the same order logic as the real agent, and record what is really in
-//! each task's files.
+//! Simulated nodes. They handle content orders with the real agent's logic, and record the actual
+//! contents of each task's files.
 
 use std::collections::BTreeMap;
 
@@ -19,9 +19,9 @@ pub(super) type Files = BTreeMap<String, String>;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Ability {
     ChangesFiles,
-    /// It offers in-place changes, but every attempt fails.
+    /// The node supports in-place changes, but every attempt fails.
     AlwaysFails,
-    /// A Docker Engine that joined by itself.
+    /// A stock Docker Engine that joined as a node of its own.
     StockEngine,
 }
 
@@ -36,7 +36,7 @@ pub(super) struct Process {
     pub(super) stops_at: Option<OffsetDateTime>,
 }
 
-/// Something that happened to a task's files.
+/// A write to a task's files.
 pub(super) struct Written {
     pub(super) task: Task,
     /// Empty if the task has just started.
@@ -84,8 +84,8 @@ impl Host {
         }
     }
 
-    /// Advances each task by one step. `crashes` is told of all new data, and decides whether the
-    /// program exits. Returns true if anything happened.
+    /// Advances each task by one step. `crashes` is called with all new data and decides whether
+    /// the program exits. Returns true if anything happened.
     pub(super) fn work(
         &mut self,
         now: OffsetDateTime,

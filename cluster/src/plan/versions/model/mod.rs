@@ -1,17 +1,17 @@
 //! Runs random sequences of events against the real state machine and plans, with simulated nodes,
 //! and compares the results with an independent record of what really happened.
 //!
-//! The invariants, which the assertions refer to by number:
+//! The assertions refer to these invariants by number:
 //!
 //! 1. A rollback returns to the last version that was current and not rejected. The leader rejects
 //!    a version if, and only if, a task failed soon after receiving it.
-//! 2. A version number never stands for two different values, even across restores.
+//! 2. A version number never refers to two different values, even across restores.
 //! 3. The status reports what tasks really hold.
 //! 4. Every running task gets the current versions, unless its service or an operator prevents it.
 //! 5. A completed task doesn't run again because a secret changed.
 //! 6. An idle cluster proposes nothing, and its nodes have nothing to do.
 //! 7. Pruning keeps the requested number of versions and those in use, and erases the rest.
-//! 8. A command either takes effect and says so, or is rejected and changes nothing.
+//! 8. A command either takes effect and reports success, or is rejected and changes nothing.
 //! 9. After a restore, a task keeps newer data until an operator decides.
 //! 10. Deploying a changed file creates a version. Deploying an unchanged file changes nothing.
 
@@ -28,7 +28,7 @@ use self::cluster::Simulation;
 const OBJECTS: [(Kind, &str); 2] = [(Kind::Secret, "pw"), (Kind::Config, "conf")];
 const SERVICES: [&str; 2] = ["a", "b"];
 
-/// The settings of a service. The texts are label values; an empty one omits the label.
+/// The settings of a service. The strings are label values, and an empty string omits the label.
 #[derive(Clone, Debug)]
 struct Rules {
     mode: &'static str,
@@ -79,7 +79,7 @@ enum Event {
     SlowStop {
         task: usize,
     },
-    /// One node receives its assignments, advances its tasks, or reports, or several of those.
+    /// One node does any combination of receiving assignments, advancing its tasks, and reporting.
     Host {
         host: usize,
         receives: bool,
@@ -98,7 +98,7 @@ enum Event {
     Backup,
     Restore,
     Approve,
-    /// Everything proceeds until nothing is left to do.
+    /// Everything runs until nothing is left to do.
     Settle,
 }
 

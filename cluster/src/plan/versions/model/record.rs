@@ -12,7 +12,7 @@ pub(super) struct Record {
     pub(super) rejected: BTreeSet<u64>,
     /// Versions that were accepted again, and haven't been in a failed task's files since.
     pub(super) accepted: BTreeSet<u64>,
-    /// The file that was deployed last.
+    /// The most recently deployed file.
     pub(super) deployed: String,
     /// False from a restore until an operator chooses the current version.
     pub(super) is_decided: bool,
@@ -46,7 +46,7 @@ impl Record {
         self.timeline.push(version);
     }
 
-    /// An operator makes a version current again.
+    /// Records that an operator made a version current again.
     pub(super) fn choose(&mut self, version: u64, rejects_current: bool) {
         if rejects_current {
             self.rejected.insert(self.current());

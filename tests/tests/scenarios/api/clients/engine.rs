@@ -1,4 +1,4 @@
-//! Clients that need a whole engine, at the one socket of a host that is in a swarm.
+//! Tests clients that need a full engine, using the single socket of a host that is in a swarm.
 
 use std::fs;
 
@@ -50,7 +50,7 @@ fn clients_of_a_whole_engine_find_it_at_our_socket() -> Result<()> {
     })
 }
 
-/// A project with a build, a volume, a network of its own and one of the swarm.
+/// Runs a Compose project with a build, a volume, a local network, and a swarm network.
 fn compose(scene: &Scene, swarm: &EngineSwarm) -> Result<()> {
     let dir = scene.dir().join("shop");
     fs::create_dir(&dir)?;

@@ -1,4 +1,4 @@
-//! Public clients at our daemon: the libraries `docker` for Python and `bollard` for Rust, and Compose.
+//! Tests third-party clients: the `docker` library for Python, `bollard` for Rust, and Compose.
 
 mod engine;
 mod rust;
@@ -24,7 +24,7 @@ fn the_library_for_python_finds_what_it_expects() -> Result<()> {
     })
 }
 
-/// What a script with the library says that runs at a socket.
+/// Runs a Python script that uses the library against a socket, and returns its output.
 fn python(scene: &Scene, script: &str, socket: &Path, words: &[&str]) -> Result<String> {
     let program = installed("clients/bin/python", "tests/clients/install")?;
     let scripts = Path::new(env!("CARGO_MANIFEST_DIR")).join("clients");

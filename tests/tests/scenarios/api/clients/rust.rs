@@ -1,4 +1,4 @@
-//! `bollard`, the client library for Rust: what it gets is read into its types whole.
+//! Tests that `bollard`, the Rust client library, can fully parse every response into its types.
 
 use std::{collections::HashMap, net::Ipv4Addr, path::Path, time::Duration};
 
@@ -31,11 +31,11 @@ use tokio::runtime::{Builder, Runtime};
 use waxseal_ca::{Clock, SystemClock};
 use waxseal_tests::{eventually, scenario};
 
-/// Seconds that a call may take.
+/// Timeout for one call, in seconds.
 const CALL: u64 = 60;
-/// Until tasks are as they should be.
+/// Timeout for tasks to reach the expected state.
 const LIMIT: Duration = Duration::from_secs(60);
-/// Shows all that the task was given, then stays.
+/// Prints everything that the task received, and then keeps running.
 const SCRIPT: &str = "cat /run/secrets/a_secret /cfg; echo to stderr >&2; exec sleep 1000";
 
 #[test]
@@ -62,7 +62,7 @@ fn the_library_for_rust_reads_all_answers() -> Result<()> {
     })
 }
 
-/// The library, awaited.
+/// A blocking wrapper around the library.
 struct Client {
     docker: Docker,
     runtime: Runtime,
@@ -81,7 +81,7 @@ impl Client {
         Ok(self.runtime.block_on(call)?)
     }
 
-    /// What the daemon says when it refuses with that status.
+    /// Expects a call to fail with this status, and returns the daemon's message.
     fn refused<T>(
         &self,
         status: u16,
@@ -104,7 +104,7 @@ impl Client {
         )
     }
 
-    /// Changes the service's specification.
+    /// Updates the service's spec.
     fn update(&self, change: impl FnOnce(&mut ServiceSpec)) -> Result<()> {
         let service = self.service()?;
         let mut spec = service.spec.context("a specification")?;
@@ -121,13 +121,13 @@ fn index(version: Option<&ObjectVersion>) -> Result<i64> {
     Ok(i64::try_from(index.context("a version")?)?)
 }
 
-/// The second number of an API version, as `1.44`.
+/// Returns the minor number of an API version such as `1.44`.
 fn minor(version: &str) -> Result<u32> {
     let minor = version.strip_prefix("1.").context("another API")?;
     Ok(minor.parse()?)
 }
 
-/// Times are texts to the library as it is built here.
+/// Checks that these are valid timestamps. As built here, the library treats them as strings.
 fn are_times(texts: [&Option<String>; 2]) -> Result<()> {
     for text in texts {
         let text = text.as_deref().context("a time")?;
@@ -188,7 +188,7 @@ fn swarm(client: &Client, address: Ipv4Addr) -> Result<String> {
     let (before, after) = (before.join_tokens, after.join_tokens);
     let (before, after) = (before.context("tokens")?, after.context("tokens")?);
     ensure!(before.worker != after.worker && before.manager == after.manager);
-    // The library has no call for the unlock key.
+    // The library has no method for the unlock key.
     for wanted in [true, false] {
         eventually("autolock is switched", LIMIT, || autolock(client, wanted))?;
     }
@@ -288,7 +288,7 @@ fn configs(client: &Client) -> Result<String> {
     Ok(id)
 }
 
-/// Two tasks with a secret and a config, one at a time when they change.
+/// Returns a spec for two tasks with a secret and a config, which are updated one at a time.
 fn wanted(secret: &str, config: &str) -> ServiceSpec {
     let text = |text: &str| Some(text.to_owned());
     let container = TaskSpecContainerSpec {
@@ -419,7 +419,7 @@ fn running(client: &Client, node_id: &str, count: usize) -> Result<()> {
     Ok(())
 }
 
-/// What both tasks were given came out of them.
+/// Checks that both tasks printed what they received.
 fn printed(client: &Client) -> Result<()> {
     let options = LogsOptionsBuilder::new()
         .stdout(true)

@@ -1,4 +1,4 @@
-//! Standalone containers in the cluster's attachable networks.
+//! Tests standalone containers on the cluster's attachable networks.
 
 use anyhow::{Result, ensure};
 use waxseal_tests::{EngineSwarm, eventually, scenario};

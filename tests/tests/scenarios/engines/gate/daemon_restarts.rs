@@ -1,4 +1,4 @@
-//! A daemon that is away, stopped or locked, while its engine runs on.
+//! Tests a daemon that is stopped, paused, or locked while its engine keeps running.
 
 use std::time::{Duration, Instant};
 
@@ -8,13 +8,13 @@ use waxseal_tests::{EngineSwarm, eventually, holds_for, scenario};
 use super::{SOON, WAIT, create, pids, tasks_are};
 use crate::daemon::pauses::pause;
 
-/// An engine finds the gate again within some seconds.
+/// Time for an engine to reconnect to the gate.
 const RECONNECT: Duration = Duration::from_secs(8);
-/// An engine without a gate answers after 20 s.
+/// Time limit for an engine to start. An engine that can't reach its gate takes 20 s.
 const PROMPT: Duration = Duration::from_secs(12);
-/// Longer than an engine may be silent.
+/// Longer than an engine is allowed to be silent.
 const PAUSE: Duration = Duration::from_secs(17);
-/// Ends with 7 once somebody says so.
+/// A command that exits with code 7 once `/end` exists.
 const UNTIL_TOLD: [&str; 4] = [
     "bb:1",
     "sh",
@@ -22,7 +22,7 @@ const UNTIL_TOLD: [&str; 4] = [
     "until [ -e /end ]; do sleep 0.1; done; exit 7",
 ];
 
-/// Ends the task of a service in the engine alone.
+/// Makes a service's task exit, using only the engine.
 fn end_task(swarm: &EngineSwarm, service: &str) -> Result<()> {
     let engine = &swarm.engines[0].docker;
     let label = format!("label=com.docker.swarm.service.name={service}");
@@ -56,7 +56,7 @@ fn containers_outlive_restarts_and_locks_of_the_daemon() -> Result<()> {
             ensure!(now == before, "{now:?}, not {before:?}");
             Ok(())
         };
-        // 1. Tasks that ended meanwhile have their own status afterwards.
+        // 1. Tasks that exited while the daemon was down report their real status afterward.
         let has_failed = |service: &str| {
             let format = "{{.DesiredState}} {{.CurrentState}} {{.Error}}";
             eventually(format!("{service} has failed"), SOON, || {
@@ -80,11 +80,11 @@ fn containers_outlive_restarts_and_locks_of_the_daemon() -> Result<()> {
         swarm.managers.nodes[0].up()?;
         has_failed("killed")?;
         same_processes()?;
-        // 2. A daemon that stood still does not take its own silence for the engine's.
+        // 2. A paused daemon doesn't mistake its own pause for silence from the engine.
         pause(&swarm.managers.nodes[0], PAUSE)?;
         holds_for("containers live", RECONNECT, same_processes)?;
         tasks_are(&docker, "web", "{{.DesiredState}}", &["Running"; 2])?;
-        // 3. A locked manager.
+        // 3. Containers keep running while the manager is locked.
         docker.ok(&["swarm", "update", "--autolock=true"])?;
         let key = swarm.managers.nodes[0].unlock_key()?;
         swarm.managers.nodes[0].restart()?;
@@ -97,7 +97,7 @@ fn containers_outlive_restarts_and_locks_of_the_daemon() -> Result<()> {
         docker.ok(&["service", "scale", "--detach", "web=3"])?;
         swarm.containers("web", 3)?;
         same_processes()?;
-        // 4. An engine that starts while the manager is locked.
+        // 4. An engine starts while the manager is locked.
         swarm.managers.nodes[0].restart()?;
         swarm.managers.nodes[0].reaches("locked")?;
         swarm.engines[0].stop()?;

@@ -1,4 +1,4 @@
-//! Engines that are restarted, killed, and stopped for good.
+//! Tests engines that are restarted, killed, or stopped permanently.
 
 use std::{fs, path::Path, time::Instant};
 
@@ -8,10 +8,10 @@ use waxseal_tests::{Container, EngineSwarm, eventually, node_id, scenario};
 
 use super::{SOON, WAIT, create, say, tasks_are};
 
-/// Seconds from the end of an engine until its tasks run elsewhere.
+/// Seconds allowed from when an engine stops until its tasks run elsewhere.
 const REPLACED: f64 = 30.0;
 
-/// The engines on which the jobs have run, one for each run.
+/// Returns the engines on which the jobs have run, with one entry per run.
 fn runs(dir: &Path) -> Result<Vec<String>> {
     let text = fs::read_to_string(dir.join("runs"))?;
     let mut runs: Vec<String> = text.lines().map(str::to_owned).collect();
@@ -43,7 +43,7 @@ fn the_tasks_of_an_engine_come_back_or_move_and_finished_ones_stay_so() -> Resul
         is_done()?;
         let former = swarm.containers("web", 2)?;
         let once = ["e0", "e1"];
-        // 1. Stopped and killed, and there again.
+        // 1. The engine comes back after being stopped, and after being killed.
         for kill in [false, true] {
             match kill {
                 false => swarm.engines[1].stop()?,
@@ -60,7 +60,7 @@ fn the_tasks_of_an_engine_come_back_or_move_and_finished_ones_stay_so() -> Resul
             is_done()?;
             ensure!(runs(scene.dir())? == once, "a finished job ran again");
         }
-        // 2. It hangs, as on a disk that does not answer, and is there again.
+        // 2. The engine hangs, as it would on an unresponsive disk, and then recovers.
         say(
             &docker,
             "service update --detach --replicas-max-per-node 0 web",
@@ -80,7 +80,7 @@ fn the_tasks_of_an_engine_come_back_or_move_and_finished_ones_stay_so() -> Resul
         let took = begin.elapsed().as_secs_f64();
         println!("tasks run elsewhere {took:.1} s after their engine was heard last");
         ensure!(took < REPLACED, "the tasks were replaced after {took} s");
-        // Nobody waits for its output, and the reader learns that it is missing.
+        // The log reader doesn't wait for that engine, and is told that output is missing.
         let said = docker.fails(&["service", "logs", "web"])?;
         ensure!(said.contains("incomplete log stream"), "{said}");
         let on_worker = [

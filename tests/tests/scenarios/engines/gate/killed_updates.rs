@@ -1,4 +1,4 @@
-//! SIGKILL in the middle of `waxseal secret update`: of a daemon, of the leading manager, of an engine.
+//! Tests killing a daemon, the leader, or an engine with SIGKILL during `waxseal secret update`.
 
 use std::{collections::BTreeMap, fs, thread, time::Duration};
 
@@ -15,7 +15,8 @@ const HOSTS: u8 = 3;
 const SERVICES: [(&str, &str, &str); 2] = [("containers", "bb:1", READ), ("native", "host", READ)];
 const READ: &str =
     "trap 'exit 0' TERM; while :; do cat /run/secrets/key >/dev/null; sleep 0.05; done";
-/// Keeps the file open, which then changes in several steps that take seconds.
+/// A service that keeps the file open, which makes the change take several steps over a few
+/// seconds.
 const HOLDERS: (&str, &str, &str) = ("holders", "bb:1", HOLD);
 const HOLD: &str = "trap 'exit 0' TERM; exec 3</run/secrets/key; sleep 1000 & wait";
 
@@ -26,25 +27,25 @@ enum Victim {
     Engine,
 }
 
-/// Who is killed, so many milliseconds after the update began.
+/// The process to kill, and the number of milliseconds after the update starts.
 const KILLS: [(Victim, u64); 3] = [
     (Victim::Engine, 60),
     (Victim::Leader, 100),
     (Victim::Follower, 150),
 ];
-/// Number of times that a long run kills them.
+/// Number of rounds of kills in a long run.
 const LONG_ROUNDS: u64 = 10;
-/// Milliseconds by which each round kills them later.
+/// Milliseconds that each round adds to the delay before the kill.
 const LATER: u64 = 35;
-/// While a second file is mounted over one that a task keeps open.
+/// A kill that happens while a second file is mounted over the file that a task has open.
 const COVERED: (Victim, u64) = (Victim::Leader, 3_000);
 
-/// The data of an update, which says from which one it is. Each has another size.
+/// Returns the data for an update. It identifies the update, and each update has a different size.
 fn data(update: usize) -> Vec<u8> {
     lines(&format!("update-{update}"), 10 + update * 7_919 % 20_000)
 }
 
-/// Which update a file has; it must be whole.
+/// Returns the update that a file contains, and checks that the file is intact.
 fn update_of(content: &[u8]) -> Result<usize> {
     let first = content.split(|byte| *byte == b'\n').next();
     let first = str::from_utf8(first.context("an empty file")?)?;
@@ -60,18 +61,19 @@ fn update_of(content: &[u8]) -> Result<usize> {
     Ok(update)
 }
 
-/// With its containerd, on which the next engine would wait in vain for 15 s.
+/// Kills an engine and its containerd. Otherwise, the next engine would wait 15 s for that
+/// containerd.
 fn kill_engine(engine: &mut Dockerd) -> Result<()> {
     engine.kill()?;
     let file = engine.dir().join("exec/containerd/containerd.pid");
     let containerd = Pid::from_raw(fs::read_to_string(&file)?.trim().parse()?);
     kill_process(containerd.context("no process")?, Signal::KILL)?;
-    // Its number counts as a process until somebody has asked for its end.
+    // Remove the PID file, because the PID looks alive until the process is reaped.
     fs::remove_file(file)?;
     Ok(())
 }
 
-/// Updates the secret and kills somebody meanwhile, who then starts again.
+/// Updates the secret, kills the victim during the update, and then restarts the victim.
 fn kill_during_update(
     swarm: &mut EngineSwarm,
     update: usize,
@@ -105,13 +107,14 @@ fn kill_during_update(
     Ok(said)
 }
 
-/// The rows of `waxseal secret history` or `ps`.
+/// Returns the rows of `waxseal secret history` or `waxseal secret ps`.
 fn listed(node: &Waxseal, verb: &str) -> Result<Vec<Value>> {
     let said = node.cli.ok(&["secret", verb, "--format", "json", "key"])?;
     Ok(serde_json::from_str(&said)?)
 }
 
-/// Waits until all tasks have the newest version on record, in their files too; that version and its update.
+/// Waits until every task has the newest version, both as recorded and in its files. Returns that
+/// version and its update.
 fn one_version(node: &Waxseal, services: usize) -> Result<(u64, usize)> {
     eventually("all tasks have one version", SOON, || {
         let history = listed(node, "history")?;
@@ -137,7 +140,8 @@ fn one_version(node: &Waxseal, services: usize) -> Result<(u64, usize)> {
     })
 }
 
-/// A task sees its file through one mount, and no engine's file system is left writable.
+/// Checks that a task sees its file through one mount, and that no engine file system is left
+/// writable.
 fn nothing_left(pid: &Value) -> Result<()> {
     let mounts = fs::read_to_string(format!("/proc/{pid}/mountinfo"))?;
     let file = mounts
@@ -154,8 +158,8 @@ fn serve(docker: &Cli, (name, image, script): (&str, &str, &str)) -> Result<()> 
     create(docker, name, words, &[image, "sh", "-c", script])
 }
 
-/// An update during which somebody is killed ends with one version everywhere, which is added to those that
-/// are known.
+/// Checks that an update that is interrupted by a kill still ends with one version everywhere, and
+/// adds that version to `known`.
 fn survives(
     swarm: &mut EngineSwarm,
     known: &mut BTreeMap<u64, usize>,

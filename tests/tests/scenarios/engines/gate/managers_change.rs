@@ -1,4 +1,4 @@
-//! Changes of the cluster that an engine must not notice.
+//! Tests cluster changes that an engine must not notice.
 
 use std::{collections::BTreeMap, fs, path::PathBuf};
 
@@ -7,7 +7,7 @@ use waxseal_tests::{EngineSwarm, eventually, leader, node_id, scenario, settled}
 
 use super::{SOON, WAIT, create, pids};
 
-/// The files of every engine's identity.
+/// Returns the identity files of every engine.
 fn certificates(swarm: &EngineSwarm) -> Result<BTreeMap<PathBuf, Vec<u8>>> {
     let mut found = BTreeMap::new();
     for engine in &swarm.engines {
@@ -45,16 +45,16 @@ fn containers_live_through_new_roots_leaders_and_roles() -> Result<()> {
                 Ok(())
             })
         };
-        // 1. Another root.
+        // 1. Rotate the root.
         docker.ok(&["swarm", "ca", "--rotate", "--quiet"])?;
-        unchanged(&swarm, "a rotation of the root")?;
-        // 2. A manager more.
+        unchanged(&swarm, "rotating the root CA")?;
+        // 2. Add a manager.
         let worker = node_id(&swarm.managers.nodes[2].engine)?;
         docker.ok(&["node", "promote", &worker])?;
         swarm.managers.settled()?;
         unchanged(&swarm, "a promotion")?;
         ping_says(&swarm, "active/manager")?;
-        // 3. Another leader.
+        // 3. Change the leader.
         let former = swarm.managers.leader(0)?;
         let others = swarm.managers.followers()?;
         swarm.managers.nodes[former].kill()?;
@@ -63,12 +63,12 @@ fn containers_live_through_new_roots_leaders_and_roles() -> Result<()> {
         swarm.managers.nodes[former].up()?;
         swarm.managers.settled()?;
         unchanged(&swarm, "its return")?;
-        // 4. A manager less.
+        // 4. Remove a manager.
         docker.ok(&["node", "demote", &worker])?;
         settled(&swarm.managers.engines(0..2))?;
         unchanged(&swarm, "a demotion")?;
         ping_says(&swarm, "active/worker")?;
-        // 5. What asks for their end ends them, on that host alone.
+        // 5. A drain does stop containers, but only on that host.
         let availability = |to: &str| docker.ok(&["node", "update", "--availability", to, &worker]);
         availability("drain")?;
         eventually("the host is drained", SOON, || {
@@ -83,7 +83,7 @@ fn containers_live_through_new_roots_leaders_and_roles() -> Result<()> {
         availability("active")?;
         swarm.containers("web", 3)?;
         ensure!(certificates(&swarm)? == identities, "another certificate");
-        // 6. A node that was removed keeps none, if its daemon is told so.
+        // 6. A removed node stops its containers once its daemon learns of the removal.
         docker.ok(&["node", "rm", "--force", &worker])?;
         eventually("the removed node has no containers", SOON, || {
             let left = swarm.engines[2].containers()?;

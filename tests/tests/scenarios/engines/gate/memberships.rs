@@ -1,5 +1,5 @@
-//! Engines follow their node from cluster to cluster, unless they have a swarm of their own, and move
-//! from a node of their own to that of their host.
+//! Tests that an engine follows its node from cluster to cluster unless it has its own swarm, and
+//! that an engine that joined as its own node can move to its host's node.
 
 use std::{fs, time::Duration};
 
@@ -23,7 +23,8 @@ fn an_engine_follows_its_node_and_leaves_no_swarm_of_its_own() -> Result<()> {
         let join = || daemon.join(&manager.worker_token()?, &manager.remote());
         create(swarm.docker(), "web", "--mode global --network host", &WAIT)?;
         swarm.containers("web", 2)?;
-        // 1. Into a cluster of its own, at once, with an address for the traffic of containers.
+        // 1. The node moves straight to its own cluster, with a data path address for container
+        //    traffic.
         daemon.docker.ok(&["swarm", "leave"])?;
         let data_path = engine.address.to_string();
         daemon.init(&["--data-path-addr", &data_path])?;
@@ -44,7 +45,7 @@ fn an_engine_follows_its_node_and_leaves_no_swarm_of_its_own() -> Result<()> {
         );
         daemon.docker.ok(&["swarm", "leave", "--force"])?;
         nothing_runs(engine)?;
-        // 2. An engine with a swarm of its own is left alone.
+        // 2. An engine that has its own swarm is left alone.
         engine.docker.ok(&[
             "swarm",
             "init",
@@ -57,7 +58,7 @@ fn an_engine_follows_its_node_and_leaves_no_swarm_of_its_own() -> Result<()> {
         join()?;
         warns(
             daemon,
-            &["manages a swarm of its own", "swarm leave --force"],
+            &["is a manager of another swarm", "swarm leave --force"],
         )?;
         daemon.docker.ok(&["swarm", "leave"])?;
         is_content(daemon)?;
@@ -67,7 +68,7 @@ fn an_engine_follows_its_node_and_leaves_no_swarm_of_its_own() -> Result<()> {
         swarm.containers("web", 2)?;
         daemon.docker.ok(&["swarm", "leave"])?;
         nothing_runs(engine)?;
-        // 3. One that keeps containers over its restarts cannot be in a swarm.
+        // 3. An engine with live restore enabled can't be in a swarm.
         live_restore(true)?;
         engine.signal(Signal::HUP)?;
         eventually("live-restore is on", SOON, || {
@@ -111,12 +112,12 @@ fn an_engine_that_is_a_node_moves_to_its_hosts_node_with_its_containers() -> Res
         let engine = &swarm.engines[1];
         daemon.docker.ok(&["swarm", "leave"])?;
         nothing_runs(engine)?;
-        // 1. As a node of its own.
+        // 1. The engine joins as its own node.
         engine.join(&manager.worker_token()?, &manager.remote())?;
         create(swarm.docker(), "web", "--mode global --network host", &WAIT)?;
         let before = pids(&swarm.containers("web", 2)?)?;
         let own = engine.node_id()?;
-        // 2. Behind the daemon, which has joined too.
+        // 2. The daemon joins too, and adopts the engine.
         daemon.join(&manager.worker_token()?, &manager.remote())?;
         warns(daemon, &["waxseal engine adopt", &own])?;
         let said = manager.cli.ok(&["engine", "adopt", &own])?;
@@ -134,7 +135,7 @@ fn an_engine_that_is_a_node_moves_to_its_hosts_node_with_its_containers() -> Res
             tasks.starts_with("Running") && tasks.lines().count() == 1,
             "{tasks}"
         );
-        // 3. A new container shows that it takes orders there.
+        // 3. A new container shows that the engine now runs tasks for the host's node.
         create(
             swarm.docker(),
             "new",
@@ -142,7 +143,8 @@ fn an_engine_that_is_a_node_moves_to_its_hosts_node_with_its_containers() -> Res
             &WAIT,
         )?;
         swarm.containers("new", 1)?;
-        // 4. Its host moves, which it follows as if it had joined the daemon from the start.
+        // 4. The host's address changes, and the engine follows as if it had always been behind the
+        //    daemon.
         swarm.switch.renumber(1, 77)?;
         warns(&swarm.managers.nodes[1], &["uses the former address"])?;
         swarm.engines[1].stop()?;

@@ -1,4 +1,4 @@
-//! Hosts whose own Docker Engine runs the containers of their node, behind the daemon's gate.
+//! Tests hosts whose Docker Engine runs the node's containers behind the daemon's gate.
 
 mod attachments;
 mod daemon_restarts;
@@ -16,13 +16,14 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use waxseal_tests::{Cli, Container, Dockerd, EngineSwarm, Waxseal, eventually};
 
-/// A container's work that ends at SIGTERM.
+/// A container command that exits on SIGTERM.
 const WAIT: [&str; 4] = ["bb:1", "sh", "-c", "trap 'exit 0' TERM; sleep 1000 & wait"];
 
-/// What happens by itself has happened by then, on a busy machine too.
+/// Timeout for anything that happens automatically, even on a busy machine.
 const SOON: Duration = Duration::from_secs(40);
 
-/// `docker service create` without waiting, of the image on every engine or a native one.
+/// Runs `docker service create --detach`, with the image that every engine has or as a native
+/// service.
 fn create(docker: &Cli, name: &str, words: &str, command: &[&str]) -> Result<()> {
     let start = "service create --detach --no-resolve-image --name";
     let words = start.split(' ').chain([name]).chain(words.split(' '));
@@ -30,12 +31,12 @@ fn create(docker: &Cli, name: &str, words: &str, command: &[&str]) -> Result<()>
     docker.ok(&words).map(drop)
 }
 
-/// A command whose words have no spaces; what it says.
+/// Runs a command whose arguments are separated by spaces, and returns its output.
 fn say(docker: &Cli, words: &str) -> Result<String> {
     docker.ok(&words.split(' ').collect::<Vec<_>>())
 }
 
-/// Waits until `docker service ps` has these rows, in any order; with what it says otherwise.
+/// Waits until `docker service ps` shows these rows in any order. Fails with the actual output.
 fn tasks_are(docker: &Cli, service: &str, format: &str, expected: &[&str]) -> Result<()> {
     eventually(format!("{service}: {expected:?}"), SOON, || {
         let list = ["service", "ps", "--no-trunc", "--format", format, service];
@@ -47,7 +48,7 @@ fn tasks_are(docker: &Cli, service: &str, format: &str, expected: &[&str]) -> Re
     })
 }
 
-/// Waits until an engine is in no swarm and has no container of one.
+/// Waits until an engine isn't in a swarm and has no containers.
 fn nothing_runs(engine: &Dockerd) -> Result<()> {
     eventually("the engine has left", SOON, || {
         let state = "{{.Swarm.LocalNodeState}} {{.Containers}}";
@@ -57,12 +58,12 @@ fn nothing_runs(engine: &Dockerd) -> Result<()> {
     })
 }
 
-/// The first process of each container.
+/// Returns the PID of each container's first process.
 fn pids(containers: &[Container]) -> Result<Vec<String>> {
     containers.iter().map(Container::pid).collect()
 }
 
-/// Waits for a warning of `docker info` with these words.
+/// Waits until `docker info` shows a warning that contains these words.
 fn warns(daemon: &Waxseal, words: &[&str]) -> Result<()> {
     eventually(format!("a warning with {words:?}"), SOON, || {
         let info = daemon.docker.run(&["info"])?;
@@ -83,7 +84,7 @@ fn is_content(daemon: &Waxseal) -> Result<()> {
     })
 }
 
-/// Waits until the engine of a host has that host's present address.
+/// Waits until a host's engine uses the host's current address.
 fn has_address(swarm: &EngineSwarm, host: u8) -> Result<()> {
     let address = swarm.switch.address(host).to_string();
     eventually(format!("the engine has {address}"), SOON, || {

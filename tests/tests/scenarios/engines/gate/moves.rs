@@ -1,4 +1,4 @@
-//! Hosts that get another address while their engine runs.
+//! Tests hosts whose address changes while their engine is running.
 
 use anyhow::{Result, ensure};
 use waxseal_tests::{EngineSwarm, scenario};
@@ -13,12 +13,13 @@ fn an_engine_follows_the_address_of_its_host() -> Result<()> {
         let mut swarm = EngineSwarm::gated(scene, 1, 1, &[], &[])?;
         let network = ["network", "create", "-d", "overlay", "front"];
         swarm.docker().ok(&network)?;
-        // 1. Without tasks it joins again by itself.
+        // 1. An engine without tasks joins again automatically.
         swarm.switch.renumber(1, 77)?;
         has_address(&swarm, 1)?;
         let tasks = create_with(&swarm, "all", "8081", &["--mode", "global"], 2)?;
         meet(&tasks, "all")?;
-        // 2. With tasks it takes the address at its next start, and they run on until then.
+        // 2. An engine with tasks switches at its next start, and the tasks keep running until
+        //    then.
         let before = pids(&tasks)?;
         swarm.switch.renumber(1, 78)?;
         warns(&swarm.managers.nodes[1], &["10.99.0.77", "swarm leave"])?;

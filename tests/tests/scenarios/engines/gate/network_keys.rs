@@ -1,4 +1,4 @@
-//! The keys of overlay networks, of which an engine follows one change at a time.
+//! Tests overlay network keys, which an engine can follow only one rotation at a time.
 
 use anyhow::{Result, ensure};
 use waxseal_tests::{EngineSwarm, scenario};

@@ -1,4 +1,4 @@
-//! One node per host, which runs containers and native tasks.
+//! Tests that each host is a single node that runs both containers and native tasks.
 
 use std::{
     io::{Read, Write},
@@ -32,7 +32,7 @@ fn a_host_is_one_node_with_containers_and_native_tasks() -> Result<()> {
         logs(&swarm)?;
         long_log(&swarm)?;
         new_address(&mut swarm)?;
-        // Native tasks end with their node, containers too.
+        // Leaving the swarm stops both native tasks and containers.
         for (daemon, engine) in swarm.managers.nodes.iter().zip(&swarm.engines).rev() {
             daemon.docker.ok(&["swarm", "leave", "--force"])?;
             nothing_runs(engine)?;
@@ -47,7 +47,7 @@ fn one_node_per_host(swarm: &EngineSwarm) -> Result<()> {
     let mut nodes: Vec<&str> = nodes.lines().map(str::trim).collect();
     nodes.sort_unstable();
     ensure!(nodes == ["Ready", "Ready Leader"], "{nodes:?}");
-    // What both the daemon and the engine name counts once.
+    // A resource that both the daemon and the engine declare is counted once.
     for daemon in &swarm.managers.nodes {
         let id = node_id(&daemon.engine)?;
         let node = swarm.managers.nodes[0]
@@ -79,7 +79,7 @@ fn secret_on_the_manager(swarm: &EngineSwarm) -> Result<()> {
     })
 }
 
-/// Between two hosts, and with containers of a user's own.
+/// Checks overlay networking between two hosts, including standalone containers.
 fn networks(swarm: &EngineSwarm) -> Result<()> {
     let network = [
         "network",
@@ -100,7 +100,7 @@ fn networks(swarm: &EngineSwarm) -> Result<()> {
     Ok(())
 }
 
-/// A worker's host starts again with another address.
+/// Restarts a worker's host with a different address.
 fn new_address(swarm: &mut EngineSwarm) -> Result<()> {
     swarm.engines[1].stop()?;
     swarm.managers.nodes[1].stop()?;
@@ -111,7 +111,7 @@ fn new_address(swarm: &mut EngineSwarm) -> Result<()> {
     meet(&tasks, "all")
 }
 
-/// The output of containers and of native tasks, of both hosts.
+/// Checks the logs of containers and native tasks on both hosts.
 fn logs(swarm: &EngineSwarm) -> Result<()> {
     let docker = swarm.docker();
     for (name, image) in [("contained", "bb:1"), ("native", "host")] {
@@ -143,7 +143,8 @@ fn logs(swarm: &EngineSwarm) -> Result<()> {
     })
 }
 
-/// A reader that starts late gets every line of a long log, with the log driver's attributes.
+/// Checks that a reader that starts late gets every line of a long log, with the log driver's
+/// attributes.
 fn long_log(swarm: &EngineSwarm) -> Result<()> {
     const LINES: usize = 30_000;
     let docker = swarm.docker();
@@ -159,7 +160,7 @@ fn long_log(swarm: &EngineSwarm) -> Result<()> {
     let mut socket = UnixStream::connect(swarm.managers.nodes[0].engine.socket())?;
     socket.set_read_timeout(Some(SOON))?;
     socket.write_all(b"GET /services/long/logs?stdout=1&details=1 HTTP/1.0\r\n\r\n")?;
-    // All buffers between the engine and the reader fill up.
+    // Let all buffers between the engine and the reader fill up.
     thread::sleep(Duration::from_secs(2));
     let mut response = Vec::new();
     socket.read_to_end(&mut response)?;

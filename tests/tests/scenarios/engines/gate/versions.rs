@@ -1,4 +1,4 @@
-//! New versions of a secret in containers of the host's Docker Engine.
+//! Tests new versions of a secret in containers that the host's Docker Engine runs.
 
 use std::{fs, os::unix::fs::PermissionsExt};
 
@@ -23,19 +23,19 @@ fn containers_see_new_versions_of_a_secret() -> Result<()> {
         let (tasks, container) = (running(docker, "web")?, &swarm.containers("web", 1)?[0]);
         let pid = container.pid()?;
         let mounts = say(engine, &format!("exec {} cat /proc/mounts", container.id))?;
-        // 1. New content in the same process, with a signal.
+        // 1. The same process gets the new content and a signal.
         let said = update(&node.cli, "key", &lines("two", 9000))?;
         ensure!(said.contains("version 2 (HUP sent)"), "{said}");
         has_said(docker, "web", &["hup", "one", "two"])?;
         ensure!(container.pid()? == pid && running(docker, "web")? == tasks);
-        // 2. A frozen container gets it later.
+        // 2. A paused container gets the new content later.
         say(engine, &format!("pause {}", container.id))?;
         let told = ["secret", "update", "--wait", "--timeout=3s", "key", "-"];
         let said = node.cli.fails_with_input(&told, &lines("three", 10))?;
         ensure!(said.contains("paused"), "{said}");
         say(engine, &format!("unpause {}", container.id))?;
         has_said(docker, "web", &["hup", "hup", "one", "three", "two"])?;
-        // 3. The engine has left nothing behind, and gives the new content to a container that starts again.
+        // 3. No mounts are left behind, and a restarted container gets the new content.
         let now = say(engine, &format!("exec {} cat /proc/mounts", container.id))?;
         ensure!(now == mounts, "{mounts}\nand now\n{now}");
         docker.ok(&["service", "update", "-d", "--force", "web"])?;
@@ -44,7 +44,8 @@ fn containers_see_new_versions_of_a_secret() -> Result<()> {
             "web",
             &["hup", "hup", "one", "three", "three", "two"],
         )?;
-        // 4. A container that waits for its first successful health check gets the data that it needs.
+        // 4. A container that is waiting for its first successful health check gets the data that
+        //    it needs.
         docker.ok_with_input(&["secret", "create", "pw", "-"], b"wrong")?;
         let flags = "--secret pw --network host --stop-signal KILL --health-interval 500ms \
                      --health-start-period 10m";
@@ -68,12 +69,13 @@ fn containers_see_new_versions_of_a_secret() -> Result<()> {
     })
 }
 
-/// Root in such a container is nobody outside, also to the engine's file system with the secrets.
+/// Root in such a container is `nobody` outside it, including on the engine's file system for
+/// secrets.
 #[test]
 #[ignore = "needs root and Docker Engine; run tests/run"]
 fn containers_in_user_namespaces_see_new_versions() -> Result<()> {
     scenario("gate-userns", |scene| {
-        // The engine's data is below it.
+        // The remapped user must be able to reach the engine's data under this directory.
         fs::set_permissions(scene.dir(), fs::Permissions::from_mode(0o711))?;
         let swarm = EngineSwarm::gated(scene, 1, 0, &[], &["--userns-remap=nobody:nogroup"])?;
         let (node, docker) = (&swarm.managers.nodes[0], swarm.docker());

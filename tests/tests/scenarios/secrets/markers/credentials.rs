@@ -1,4 +1,4 @@
-//! Credentials of registries.
+//! Tests that registry credentials don't leak.
 
 use std::{
     io::{Read, Write},
@@ -12,7 +12,7 @@ use waxseal_tests::{Markers, eventually, scenario};
 
 use super::{LIMIT, SOON, answers, clean, disk, memory};
 
-/// While services hold them, and after an engine was given them.
+/// Checks while services hold the credentials, and after an engine has received them.
 #[test]
 #[ignore = "needs root and Docker Engine; run tests/run"]
 fn credentials_of_registries_are_in_no_answer_memory_or_file() -> Result<()> {
@@ -30,7 +30,7 @@ fn credentials_of_registries_are_in_no_answer_memory_or_file() -> Result<()> {
         let engine = scene.dockerd("engine")?;
         engine.join(&manager.worker_token()?, &manager.remote())?;
         let call = |call: &str, number: u64, spec: &Value| {
-            // No user and password inside: nobody looks at that but the engine.
+            // The value doesn't need a username and password, because only the engine parses it.
             let auth = URL_SAFE.encode(markers.secret(number));
             let body = spec.to_string();
             let request = format!(
@@ -51,7 +51,7 @@ fn credentials_of_registries_are_in_no_answer_memory_or_file() -> Result<()> {
             ensure!(is_expected, "{answer}");
             clean(call, answer.as_bytes(), &markers)
         };
-        // Nobody answers there.
+        // Nothing listens on that port.
         let spec = |name: &str, image: &str| {
             json!({"Name": name, "Mode": {"Replicated": {"Replicas": 2}}, "TaskTemplate": {
                 "ContainerSpec": {"Image": format!("127.0.0.1:9/{image}")},
@@ -73,7 +73,7 @@ fn credentials_of_registries_are_in_no_answer_memory_or_file() -> Result<()> {
             ensure!(tasks.matches("No such image").count() >= 20, "{tasks}");
             Ok(())
         })?;
-        // The engine was given them: it keeps the specs of its tasks in a file.
+        // The engine did receive the credentials, and it stores its task specs in a file.
         let given = markers.below(&engine.dir().join("data/swarm/worker"))?;
         ensure!(!given.is_empty(), "the engine got no credentials");
         answers(&manager, &markers)?;

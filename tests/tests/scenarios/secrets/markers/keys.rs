@@ -1,4 +1,4 @@
-//! Keys that pass through a manager's memory: they are gone from it after their use.
+//! Tests that keys that pass through a manager's memory are erased after use.
 
 use std::{fs, path::Path, process::Command};
 
@@ -12,17 +12,17 @@ use waxseal_tests::{Markers, Scene, Waxseal, require, run, scenario};
 use super::{SOON, core_file};
 
 const PASSPHRASE: &str = "correct horse battery staple";
-/// Characters of a share in the order of their values.
+/// The characters of a share, ordered by value.
 const ALPHABET: &str = "0123456789ABCDEFGHJKMNPQRSTVWXYZ";
-/// Where the values are in a share's 50 bytes.
+/// The position of the secret values within a share's 50 bytes.
 const VALUES: std::ops::Range<usize> = 14..46;
-/// Characters before the first that tells of values alone.
+/// Number of characters before the first character that encodes only secret values.
 const BEFORE_VALUES: usize = 27;
 
-/// What may not be found, with its name.
+/// Named byte strings that must not be found.
 type Wanted = Vec<(&'static str, Vec<u8>)>;
 
-/// A share as people keep it, and the values in it.
+/// Returns a share's text and the secret values in it.
 fn of_share(text: &str) -> Result<Wanted> {
     let digits = text.strip_prefix("WXSHARE-1-").context("no share")?;
     let (mut bits, mut held, mut bytes) = (0, 0, Vec::new());
@@ -40,7 +40,7 @@ fn of_share(text: &str) -> Result<Wanted> {
     ])
 }
 
-/// The key in a backup's header, and the one that is made of it for the content.
+/// Returns the key in a backup's header, and the content key derived from it.
 fn of_backup(backup: &Path, identity: &Identity) -> Result<Wanted> {
     let bytes = fs::read(backup)?;
     let (header, length) = Header::parse(&bytes)?.context("no header")?;
@@ -93,7 +93,7 @@ fn keys_are_gone_from_memory_after_their_use() -> Result<()> {
             ("the unlock key's text", text.into()),
             ("the passphrase", PASSPHRASE.into()),
         ];
-        // 1. Shares and a backup are made.
+        // 1. Create shares and a backup.
         let split = ["unlock-key", "split", "-q", "--shares=2", "--threshold=2"];
         let shares = node.cli.ok(&split)?;
         let shares: Vec<&str> = shares.lines().collect();
@@ -109,7 +109,7 @@ fn keys_are_gone_from_memory_after_their_use() -> Result<()> {
         let opens = Identity::Passphrase(PASSPHRASE.to_owned().into());
         wanted.extend(of_backup(&backup, &opens)?);
         are_gone(scene, &node, &wanted, "after they were made")?;
-        // 2. Shares unlock the manager. Before that it has no key.
+        // 2. Unlock the manager with the shares. Until then, it must not have the key.
         let bytes = *UnlockKey::parse(&key)?.expose_bytes();
         wanted.push(("the unlock key", bytes.to_vec()));
         node.restart()?;
@@ -121,14 +121,14 @@ fn keys_are_gone_from_memory_after_their_use() -> Result<()> {
                 .ok_with_input(&["unlock", "--share"], share.as_bytes())?;
         }
         node.reaches("active")?;
-        // While it is unlocked it can print its key.
+        // An unlocked manager needs its key in order to print it.
         let key = wanted.pop().context("the key")?;
         are_gone(scene, &node, &wanted, "after shares were entered")?;
-        // 3. Nothing stays of a cluster that the node has left.
+        // 3. Nothing remains after the node leaves the cluster.
         wanted.push(key);
         node.docker.ok(&["swarm", "leave", "--force"])?;
         are_gone(scene, &node, &wanted, "after the cluster was left")?;
-        // 4. The backup is restored, which makes another unlock key.
+        // 4. Restore the backup, which generates a new unlock key.
         let remote = node.remote();
         let there = ["--advertise-addr", &remote, "--listen-addr", &remote];
         node.cli

@@ -1,5 +1,4 @@
-//! No secret outside of where it must be: not on disk, in logs, in answers, in a core file,
-//! nor open to another user.
+//! Tests that secrets never leak to disk, logs, responses, core files, or other users.
 
 mod credentials;
 mod keys;
@@ -24,10 +23,10 @@ use waxseal_tests::{
 };
 
 const SECRETS: u64 = 1000;
-/// From the last call to the look at the memory.
+/// Pause between the last call and the memory scan.
 const REST: Duration = Duration::from_secs(2);
 const LIMIT: Duration = Duration::from_secs(120);
-/// Between the parts of a request, so that each is read by itself.
+/// Pause between the parts of a request, so that each part is read separately.
 const PAUSE: Duration = Duration::from_millis(30);
 const SOON: Duration = Duration::from_secs(30);
 /// `nobody` on Debian.
@@ -54,12 +53,12 @@ fn search(scene: &Scene, init: &[&str]) -> Result<()> {
     } else {
         Some(node.unlock_key()?)
     };
-    // 1. As it is after 1,000 creations.
+    // 1. Check after creating 1,000 secrets.
     create(&node, &markers)?;
     answers(&node, &markers)?;
     memory(scene, &node, &markers, "after creation")?;
     disk(&node, &markers)?;
-    // 2. After a restart, which reads them from the log.
+    // 2. Check after a restart, which reads the secrets from the log.
     node.restart()?;
     if let Some(key) = key {
         node.reaches("locked")?;
@@ -69,7 +68,8 @@ fn search(scene: &Scene, init: &[&str]) -> Result<()> {
     answers(&node, &markers)?;
     memory(scene, &node, &markers, "after a restart")?;
     disk(&node, &markers)?;
-    // 3. While a task has some of them: nothing on a disk, in an answer, or in /proc.
+    // 3. While a task uses some of the secrets, nothing appears on disk, in a response, or in
+    //    /proc.
     use_some(&node)?;
     answers(&node, &markers)?;
     in_proc(&markers)?;
@@ -91,7 +91,7 @@ fn nothing_stays_in_memory_after_a_task() -> Result<()> {
         worker.join(&manager.worker_token()?, &manager.remote())?;
         create(&manager, &markers)?;
         large(&manager, &markers)?;
-        // Expanded on the nodes, with others in it.
+        // This template is expanded on the nodes, and includes other secrets.
         let template = [
             &markers.secret(7)[..],
             b"{{secret \"m0\"}}{{secret \"large\" | len}}",
@@ -105,7 +105,8 @@ fn nothing_stays_in_memory_after_a_task() -> Result<()> {
             "-",
         ];
         manager.docker.ok_with_input(&words, &template.concat())?;
-        // A manager's session with itself lasts, and what went over it stays in its buffers.
+        // Run on the worker, because a manager's session with itself stays open and its buffers
+        // keep what was sent.
         run_with(
             &manager.docker,
             &["m0", "m1", "large", "made"],
@@ -114,7 +115,7 @@ fn nothing_stays_in_memory_after_a_task() -> Result<()> {
         )?;
         manager.docker.ok(&["service", "rm", "user"])?;
         gone(&worker)?;
-        // The buffers of the session go with it.
+        // The session's buffers are released when it closes.
         worker.docker.ok(&["swarm", "leave"])?;
         memory(scene, &worker, &markers, "of the worker")?;
         memory(scene, &manager, &markers, "of the manager")?;
@@ -123,7 +124,7 @@ fn nothing_stays_in_memory_after_a_task() -> Result<()> {
     })
 }
 
-/// Connections between managers last: what is replicated over them lies sealed in their buffers.
+/// Connections between managers stay open, so the replicated data in their buffers must be sealed.
 #[test]
 #[ignore = "needs root and Docker Engine; run tests/run"]
 fn nothing_stays_in_memory_of_several_managers() -> Result<()> {
@@ -140,7 +141,7 @@ fn nothing_stays_in_memory_of_several_managers() -> Result<()> {
         let worker = scene.waxseal("worker")?;
         let (asked, leading) = (&group.nodes[relaying], &group.nodes[leader]);
         worker.join(&leading.worker_token()?, &leading.remote())?;
-        // 1. Through a follower, and so from manager to manager twice.
+        // 1. Write through a follower, so that the data passes between managers twice.
         create(asked, &markers)?;
         large(asked, &markers)?;
         run_with(
@@ -160,7 +161,7 @@ fn nothing_stays_in_memory_of_several_managers() -> Result<()> {
             };
             memory(scene, node, &markers, what)?;
         }
-        // 2. A manager that comes later gets them as a snapshot, or as a long log.
+        // 2. A manager that joins later receives the secrets in a snapshot or a long log.
         let token = manager_token(&group.nodes[leader])?;
         let late = scene.waxseal("late")?;
         late.join(&token, &group.nodes[leader].remote())?;
@@ -204,7 +205,7 @@ fn nothing_stays_in_memory_after_a_task_of_an_engine() -> Result<()> {
 fn nothing_stays_in_memory_of_an_engines_worker() -> Result<()> {
     scenario("marker-stock", |scene| {
         let markers = Markers::new()?;
-        // A stock manager makes bridges and tunnels: it gets a network of its own.
+        // A stock manager creates bridges and tunnels, so give it its own network namespace.
         let namespace = NetworkNamespace::new(scene)?;
         let manager = Dockerd::start(scene, "manager", Some(&namespace))?;
         let options = DaemonOptions {
@@ -239,7 +240,8 @@ fn nothing_stays_in_memory_of_an_engines_worker() -> Result<()> {
     })
 }
 
-/// A live connection keeps what was sent last in its buffers; all of it goes with the connection.
+/// An open connection keeps the most recent data in its buffers. All of it must be gone once the
+/// connection closes.
 #[test]
 #[ignore = "needs root and Docker Engine; run tests/run"]
 fn nothing_stays_in_memory_after_clients_have_left() -> Result<()> {
@@ -259,8 +261,8 @@ fn nothing_stays_in_memory_after_clients_have_left() -> Result<()> {
     })
 }
 
-/// What a client sends, in parts that the daemon reads one by one, and how many answers
-/// it waits for.
+/// Returns client conversations. Each has the number of expected responses, and the request data in
+/// parts that the daemon reads separately.
 fn conversations(markers: &Markers) -> Vec<(&'static str, usize, Vec<Vec<u8>>)> {
     let small = |name: &str| {
         let data = STANDARD.encode(markers.secret(1));
@@ -370,7 +372,7 @@ fn conversations(markers: &Markers) -> Vec<(&'static str, usize, Vec<Vec<u8>>)> 
     ]
 }
 
-/// Sends parts one after the other, reads the answers, and stays connected.
+/// Sends the parts one at a time, reads the responses, and stays connected.
 fn converse(node: &Waxseal, parts: &[Vec<u8>], answers: usize) -> Result<UnixStream> {
     let mut client = UnixStream::connect(node.engine.socket())?;
     client.set_read_timeout(Some(SOON))?;
@@ -388,7 +390,7 @@ fn converse(node: &Waxseal, parts: &[Vec<u8>], answers: usize) -> Result<UnixStr
     Ok(client)
 }
 
-/// A secret that passes no buffer in one piece.
+/// Returns a secret that is too large to fit in any single buffer.
 fn repeated(markers: &Markers) -> Vec<u8> {
     (0..1_500).flat_map(|n| markers.secret(n)).collect()
 }
@@ -410,7 +412,7 @@ fn create(node: &Waxseal, markers: &Markers) -> Result<()> {
             .expect(201)?;
         clean("the answer of create", &answer.body, markers)?;
     }
-    // Refusals and updates carry content too.
+    // Rejected requests and updates also carry secret data.
     let body = json!({"Name": "m1", "Data": STANDARD.encode(markers.secret(1))});
     let answer = connection
         .call("POST", "/secrets/create", Some(&body))?
@@ -421,7 +423,7 @@ fn create(node: &Waxseal, markers: &Markers) -> Result<()> {
     let body = json!({"Name": "m2", "Labels": {"a": "b"}, "Data": data});
     let path = format!("/secrets/m2/update?version={}", secret["Version"]["Index"]);
     connection.call("POST", &path, Some(&body))?.expect(200)?;
-    // JSON that breaks off behind the content, and content in the place of a number.
+    // Try JSON that is truncated after the data, and data in a position that expects another type.
     for text in [
         format!(r#"{{"Name":"m2","Data":"{data}""#),
         format!(r#"{{"Name":"m2","Labels":"{data}"}}"#),
@@ -473,7 +475,7 @@ fn answers(node: &Waxseal, markers: &Markers) -> Result<()> {
         let ids = objects.as_array().context("no list")?.iter();
         paths.extend(ids.filter_map(|object| Some(format!("{list}/{}", object["ID"].as_str()?))));
     }
-    // Replays what was kept and ends.
+    // With `until`, the request replays the stored events and then ends.
     let now = node.engine.get("/info")?["SystemTime"]
         .as_str()
         .map(str::to_owned);
@@ -501,7 +503,7 @@ fn seconds(time: &str) -> Result<i64> {
     Ok(output.out().parse()?)
 }
 
-/// Looks through the daemon's memory.
+/// Searches the daemon's memory for markers.
 fn memory(scene: &Scene, node: &Waxseal, markers: &Markers, when: &str) -> Result<()> {
     let path = core_file(scene, node)?;
     let found = markers.in_file(&path)?;
@@ -513,13 +515,13 @@ fn memory(scene: &Scene, node: &Waxseal, markers: &Markers, when: &str) -> Resul
     Ok(())
 }
 
-/// Every byte of the daemon's memory that a debugger can take, 2 s after the last call.
+/// Dumps all of the daemon's memory that a debugger can read, 2 s after the last call.
 fn core_file(scene: &Scene, node: &Waxseal) -> Result<PathBuf> {
     sleep(REST);
     let core = scene.dir().join("core");
     let pid = node.pid()?.to_string();
     let gcore = require("gcore", "gdb")?;
-    // For whoever finds something: registers are in the core too, by thread.
+    // Save the thread names for debugging, because the core also contains each thread's registers.
     fs::write(scene.dir().join("threads"), threads(&pid)?)?;
     let output = run(
         Command::new(gcore).arg("-a").arg("-o").arg(&core).arg(&pid),
@@ -532,7 +534,7 @@ fn core_file(scene: &Scene, node: &Waxseal) -> Result<PathBuf> {
     Ok(path)
 }
 
-/// Number and name of each thread.
+/// Returns the ID and name of each thread.
 fn threads(pid: &str) -> Result<String> {
     let mut text = String::new();
     for entry in fs::read_dir(format!("/proc/{pid}/task"))? {
@@ -544,7 +546,7 @@ fn threads(pid: &str) -> Result<String> {
 }
 
 fn disk(node: &Waxseal, markers: &Markers) -> Result<()> {
-    // Data root, exec root, pid file and the log at trace.
+    // This covers the data root, the exec root, the PID file, and the trace log.
     let found = markers.below(node.dir())?;
     ensure!(found.is_empty(), "markers on disk: {found:?}");
     let log = fs::metadata(node.log())?.len();
@@ -556,7 +558,7 @@ fn use_some(node: &Waxseal) -> Result<()> {
     run_with(&node.docker, &["m0", "m1"], &[], 1)
 }
 
-/// Runs a service with secrets until its tasks have read them.
+/// Runs a service with secrets, and waits until its tasks have read them.
 fn run_with(docker: &Cli, secrets: &[&str], words: &[&str], tasks: usize) -> Result<()> {
     let words = [words, &["--stop-signal", "KILL"]].concat();
     run_image(docker, secrets, &words, "host", tasks)
@@ -591,7 +593,7 @@ fn gone(node: &Waxseal) -> Result<()> {
     })
 }
 
-/// Environment, command line and open names of every process.
+/// Searches the environment, command line, and other public names of every process.
 fn in_proc(markers: &Markers) -> Result<()> {
     for entry in fs::read_dir("/proc")? {
         let path = entry?.path();
@@ -603,13 +605,13 @@ fn in_proc(markers: &Markers) -> Result<()> {
     Ok(())
 }
 
-/// Aborted with all limits off, it leaves no core.
+/// Checks that an aborted daemon leaves no core file, even with the limit raised.
 fn no_core(node: &mut Waxseal) -> Result<()> {
     let pid = node.pid()?.to_string();
     let prlimit = require("prlimit", "util-linux")?;
     let mut raise = Command::new(prlimit);
     if run(raise.args(["--pid", &pid, "--core=unlimited"]), SOON)?.code != 0 {
-        // Even root may not raise what the daemon has set to nothing for good.
+        // The daemon set the hard limit to zero, and even root may be unable to raise it.
         let limits = fs::read_to_string(format!("/proc/{pid}/limits"))?;
         let line = limits
             .lines()
@@ -629,7 +631,7 @@ fn no_core(node: &mut Waxseal) -> Result<()> {
     Ok(())
 }
 
-/// What another user may read of a process.
+/// Checks that another user can't read a process's memory, environment, or files.
 fn refused(pid: u32, user: u32) -> Result<()> {
     let user = user.to_string();
     let path = |name: &str| format!("/proc/{pid}/{name}");
@@ -693,7 +695,7 @@ fn another_user_learns_nothing_of_daemon_shim_and_task() -> Result<()> {
     })
 }
 
-/// A task has its three streams and nothing of the daemon's.
+/// Checks that a task has only its three standard streams, and none of the daemon's descriptors.
 fn no_descriptor_is_inherited(node: &Waxseal, task: u32) -> Result<()> {
     let mut open = Vec::new();
     for entry in fs::read_dir(format!("/proc/{task}/fd"))? {
@@ -709,7 +711,7 @@ fn no_descriptor_is_inherited(node: &Waxseal, task: u32) -> Result<()> {
     Ok(())
 }
 
-/// A daemon of another user is closed to that user's other processes: it is not dumpable.
+/// A non-root daemon isn't dumpable, so other processes of the same user can't inspect it.
 #[test]
 #[ignore = "needs root and Docker Engine; run tests/run"]
 fn a_daemon_without_root_is_not_dumpable() -> Result<()> {

@@ -1,4 +1,4 @@
-//! `docker stack deploy` with changed and unchanged files.
+//! Tests `docker stack deploy` with changed and unchanged files.
 
 use std::fs;
 

@@ -1,4 +1,5 @@
-//! Secrets and configs that get new data under the same name, which running tasks see without a restart.
+//! Tests giving secrets and configs new data under the same name, which running tasks see without a
+//! restart.
 
 mod deploy;
 mod nginx;
@@ -9,16 +10,16 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use waxseal_tests::{Cli, Waxseal, eventually, scenario};
 
-/// What happens by itself has happened by then, on a busy machine too.
+/// Timeout for anything that happens automatically, even on a busy machine.
 const SOON: Duration = Duration::from_secs(40);
 
-/// Reads a secret again and again. It has lines that are all alike, so a torn one has two kinds or none.
-/// Says what it reads when that is new, and when it gets the signal.
+/// A script that reads a secret in a loop, and prints each new value and each SIGHUP. All lines of
+/// the secret are identical, so a torn read shows up as two different lines or none.
 pub(crate) const READ: &str = "trap 'echo hup' HUP; while :; do now=$(busybox uniq /run/secrets/key); \
                                case $now in ''|*' '*|*'\n'*) echo torn;; esac; \
                                test \"$now\" = \"$last\" || echo \"$now\"; last=$now; busybox usleep 30000; done";
 
-/// Data of more than one page for a reader.
+/// Returns data for the reader script, repeating `word` so that it can span several pages.
 pub(crate) fn lines(word: &str, count: usize) -> Vec<u8> {
     format!("{word}\n").repeat(count).into_bytes()
 }
@@ -42,7 +43,7 @@ fn native_tasks_see_new_versions_of_a_secret() -> Result<()> {
         has_said(&node.docker, "web", &["one", "one"])?;
         let tasks = running(&node.docker, "web")?;
         changes(&node)?;
-        // Tasks of an earlier daemon, and the versions in its log.
+        // Check tasks that an earlier daemon started, and the versions in its log.
         node.restart()?;
         node.reaches("active")?;
         update(&node.cli, "key", &lines("three", 5000))?;
@@ -82,11 +83,11 @@ fn refusals(node: &Waxseal) -> Result<()> {
     let said = node
         .docker
         .fails(&[&start[..], &label, &["host", "true"]].concat())?;
-    ensure!(said.contains("pin, inplace or rolling"), "{said}");
+    ensure!(said.contains("pin, inplace, or rolling"), "{said}");
     Ok(())
 }
 
-/// Gives a secret new data and waits until all tasks have it.
+/// Updates a secret and waits until all tasks have the new data.
 pub(crate) fn update(cli: &Cli, name: &str, data: &[u8]) -> Result<String> {
     cli.ok_with_input(&["secret", "update", "--wait", name, "-"], data)
 }
@@ -95,7 +96,7 @@ fn changes(node: &Waxseal) -> Result<()> {
     let said = update(&node.cli, "key", &lines("two", 100))?;
     ensure!(said.starts_with("key: version 2\n"), "{said}");
     ensure!(said.matches("version 2 (HUP sent)").count() == 2, "{said}");
-    // The same data again is no new version.
+    // Sending the same data again doesn't create a new version.
     let said = update(&node.cli, "key", &lines("two", 100))?;
     ensure!(said.starts_with("key: version 2"), "{said}");
     let label = "{{index .Spec.Labels \"waxseal.version\"}}";
@@ -129,7 +130,7 @@ fn goes_back(node: &Waxseal) -> Result<()> {
         history.lines().count() == 2 && history.contains("present"),
         "{history}"
     );
-    // Several at once, and what a template makes of them.
+    // Update several secrets together, and check a template that uses them.
     node.docker
         .ok_with_input(&["secret", "create", "user", "-"], b"ann")?;
     let template = [
@@ -167,7 +168,7 @@ fn goes_back(node: &Waxseal) -> Result<()> {
     has_said(&node.docker, "url", &[&first, "bob:four"])
 }
 
-/// One service keeps what it has, the tasks of the other one are replaced.
+/// Checks that a pinned service keeps its data, while a rolling service's tasks are replaced.
 fn pinned_and_rolling(node: &Waxseal) -> Result<()> {
     for mode in ["pin", "rolling"] {
         let label = format!("waxseal.secrets={mode}");
@@ -231,7 +232,7 @@ fn bad_data_is_rolled_back(node: &Waxseal) -> Result<()> {
     Ok(())
 }
 
-/// A service whose tasks run this script, with the secret `key` unless others are named.
+/// Creates a service whose tasks run this script, with the secret `key` unless others are given.
 fn create(docker: &Cli, name: &str, words: &[&str], script: &str) -> Result<()> {
     let start = "service create --detach --network host --stop-signal KILL --name";
     let mut all: Vec<&str> = start.split(' ').chain([name]).collect();
@@ -243,7 +244,7 @@ fn create(docker: &Cli, name: &str, words: &[&str], script: &str) -> Result<()> 
     docker.ok(&all).map(drop)
 }
 
-/// Waits until the tasks of a service have said these lines, in any order.
+/// Waits until a service's tasks have printed these lines, in any order.
 pub(crate) fn has_said(docker: &Cli, service: &str, expected: &[&str]) -> Result<()> {
     eventually(format!("{service} says {expected:?}"), SOON, || {
         let said = docker.ok(&["service", "logs", "--raw", service])?;
@@ -254,7 +255,7 @@ pub(crate) fn has_said(docker: &Cli, service: &str, expected: &[&str]) -> Result
     })
 }
 
-/// The ids of the tasks that run.
+/// Returns the IDs of the running tasks.
 pub(crate) fn running(docker: &Cli, service: &str) -> Result<Vec<String>> {
     let filter = "desired-state=running";
     let said = docker.ok(&[

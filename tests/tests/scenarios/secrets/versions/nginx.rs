@@ -1,4 +1,4 @@
-//! nginx gets a new certificate with its key while clients connect.
+//! Tests giving nginx a new certificate and key while clients are connecting.
 
 use std::{
     fs,
@@ -27,12 +27,12 @@ use crate::{api::tcp::Authority, installed::installed};
 const PORT: u16 = 8443;
 const RENEWALS: usize = 20;
 const CLIENTS: usize = 4;
-/// From the command until the new certificate is served.
+/// Time limit from the command until the new certificate is served.
 const SERVED: Duration = Duration::from_secs(2);
-/// One exchange.
+/// Timeout for one request.
 const EXCHANGE: Duration = Duration::from_secs(10);
 
-/// What nginx reads. Its own folders are elsewhere than the package's.
+/// Returns the nginx configuration, which uses its own directories instead of the package's.
 fn settings(dir: &Path, address: Ipv4Addr) -> String {
     let dir = dir.display();
     let kinds = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"];
@@ -54,7 +54,7 @@ fn settings(dir: &Path, address: Ipv4Addr) -> String {
     )
 }
 
-/// A client that trusts the authority alone.
+/// A client that trusts only the test CA.
 struct Client {
     config: Arc<ClientConfig>,
     address: Ipv4Addr,
@@ -76,7 +76,7 @@ impl Client {
         })
     }
 
-    /// One request on a connection of its own; the certificate that the server showed.
+    /// Sends one request on a new connection, and returns the server's certificate.
     fn fetch(&self) -> Result<CertificateDer<'static>> {
         let name = ServerName::from(std::net::IpAddr::from(self.address));
         let connection = ClientConnection::new(Arc::clone(&self.config), name)?;
@@ -141,7 +141,8 @@ fn nginx_serves_each_new_certificate_and_fails_no_handshake() -> Result<()> {
     })
 }
 
-/// Certificate and key of this number, as pairs for `waxseal secret update`.
+/// Issues a numbered certificate and key, and returns them as arguments for `waxseal secret
+/// update`.
 fn issue(authority: &Authority, address: Ipv4Addr, number: usize) -> Result<[String; 2]> {
     let extensions = format!("subjectAltName=IP:{address}\nextendedKeyUsage=serverAuth");
     let dir = authority.issue(&format!("n{number}"), &extensions, 10)?;
@@ -175,7 +176,7 @@ fn start(
     create(&node.docker, "web", &words, &start)
 }
 
-/// Gives nginx another certificate and key; the time until it is served.
+/// Gives nginx a new certificate and key, and returns the time until it is served.
 fn renew(
     node: &Waxseal,
     authority: &Authority,

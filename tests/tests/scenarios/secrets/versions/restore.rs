@@ -1,4 +1,4 @@
-//! Tasks that hold newer data than a restored backup.
+//! Tests tasks that hold newer data than a restored backup.
 
 use std::fs;
 
@@ -68,13 +68,13 @@ fn a_task_keeps_data_that_is_newer_than_the_backup() -> Result<()> {
             shown.out().contains("unknown") && shown.err().contains("rollback key --to 2"),
             "{shown:?}"
         );
-        // 2. A change of another secret doesn't overwrite it.
+        // 2. Changing another secret doesn't overwrite that data.
         let said = new
             .cli
             .fails_with_input(&["secret", "update", "--wait", "other", "-"], b"x")?;
         ensure!(said.contains("newer data for secret key"), "{said}");
         has_said(&new.docker, "db", &["one", "three", "two"])?;
-        // 3. The operator's decision does, and the lost version's number isn't used again.
+        // 3. The operator's decision does overwrite it, and the lost version's number isn't reused.
         new.cli
             .ok(&["secret", "rollback", "--wait", "key", "--to", "2"])?;
         has_said(&new.docker, "db", &["one", "three", "two", "two"])?;

@@ -1,4 +1,4 @@
-//! The unlock key from a program, as of a KMS.
+//! Tests getting the unlock key from a program, such as a KMS client.
 
 use std::fs;
 
@@ -16,7 +16,7 @@ fn a_manager_unlocks_itself_with_a_command() -> Result<()> {
         let (vault, fetch, store) = (path("vault"), path("fetch"), path("store"));
         let fetched = format!("#!/bin/sh\nexec cat {}\n", vault.display());
         write(&fetch, &fetched, 0o700)?;
-        // Stored as a whole, as a KMS does.
+        // Store the key atomically, as a KMS does.
         let stored = format!(
             "#!/bin/sh\ncat >{0}.new && mv {0}.new {0}\n",
             vault.display()
@@ -31,7 +31,7 @@ fn a_manager_unlocks_itself_with_a_command() -> Result<()> {
         ];
         let mut node = Waxseal::start(scene, "node", &options(&words))?;
         node.init(&["--autolock"])?;
-        // 1. The first key is stored without a human, and so is the next.
+        // 1. The first key is stored automatically, and so is the next.
         works(&node)?;
         node.restart()?;
         node.reaches("active")?;
@@ -41,7 +41,7 @@ fn a_manager_unlocks_itself_with_a_command() -> Result<()> {
         node.kill()?;
         node.up()?;
         node.reaches("active")?;
-        // 2. It fails: what it says is shown, without keys, and it is asked again.
+        // 2. If the command fails, its output is shown with keys redacted, and it is retried.
         node.stop()?;
         let failing = format!("#!/bin/sh\necho 'no route to the vault, {key}' >&2\nexit 7\n");
         write(&fetch, &failing, 0o700)?;
@@ -81,7 +81,7 @@ fn a_shared_store_holds_exactly_the_keys_that_managers_need() -> Result<()> {
         };
         let mut group = Managers::with(scene, (0..3).map(with_vault).collect(), &["--autolock"])?;
         let first = group.nodes[0].unlock_key()?;
-        // 1. The key of an offline manager survives two rotations.
+        // 1. An offline manager's key survives two rotations.
         group.nodes[2].stop()?;
         for _ in 0..2 {
             eventually("the key is rotated", SOON, || {
@@ -93,7 +93,8 @@ fn a_shared_store_holds_exactly_the_keys_that_managers_need() -> Result<()> {
         let current = group.nodes[0].unlock_key()?;
         let keys = fs::read_to_string(&vault)?;
         ensure!(keys.starts_with(&current) && keys.contains(&first));
-        // 2. While it is cut off, it leaves the store alone, even if its key is missing there.
+        // 2. While that manager is cut off, it leaves the store alone, even if its key is missing
+        //    from it.
         switch.isolate(2)?;
         fs::write(&vault, &current)?;
         group.nodes[2].up()?;

@@ -1,4 +1,4 @@
-//! SIGKILL at every step of a rotation of the unlock key: the next start needs nobody.
+//! Sends SIGKILL at every step of an unlock key rotation. The next start must still be unattended.
 
 use std::{thread, time::Duration};
 
@@ -11,10 +11,11 @@ use waxseal_tests::{
 
 use super::{SOON, options, peers, works, write};
 
-/// Longer than the test: the step is held until the daemon is killed.
+/// Longer than the test, so that the step is blocked until the daemon is killed.
 const HELD: Duration = Duration::from_secs(600);
 
-/// Steps on the disk, in their order: the saved key, the manager's key file, the log under a new key.
+/// The disk operations in order: the saved key, the manager's key file, and the log under a new
+/// key.
 const STEPS: [(&str, Op); 8] = [
     ("saved.tmp", Op::Write),
     ("/saved", Op::Rename),
@@ -76,7 +77,7 @@ fn a_rotation_that_is_killed_locks_nobody_out_with_other_managers() -> Result<()
     })
 }
 
-/// The steps of the only manager.
+/// Runs the steps on a cluster's only manager.
 fn alone(scene: &Scene, options: &DaemonOptions, steps: &[(&str, Op)]) -> Result<()> {
     let options = DaemonOptions {
         faults: true,
@@ -91,13 +92,13 @@ fn alone(scene: &Scene, options: &DaemonOptions, steps: &[(&str, Op)]) -> Result
     Ok(())
 }
 
-/// Rotates the key once for each step, and kills the daemon while it is at that step.
+/// Rotates the key once for each step, and kills the daemon at that step.
 fn killed_at_each_step(node: &mut Waxseal, cli: &Cli, steps: &[(&str, Op)]) -> Result<()> {
     for (part, op) in steps {
         let fault = Fault::on(node);
         fault.delay(part, *op, HELD)?;
         thread::scope(|scope| {
-            // It is cut off by the kill.
+            // The kill interrupts this command.
             let rotating = scope.spawn(move || drop(cli.run(&["swarm", "unlock-key", "--rotate"])));
             let reached = eventually(format!("{op:?} of {part}"), SOON, || {
                 ensure!(fault.hits()? > 0, "the rotation is not there yet");

@@ -1,4 +1,4 @@
-//! The unlock key in a file and in a systemd credential.
+//! Tests reading the unlock key from a file and from a systemd credential.
 
 use std::{fs, os::unix::fs::PermissionsExt};
 
@@ -15,7 +15,8 @@ fn a_manager_unlocks_itself_with_a_file() -> Result<()> {
         let mut node = Waxseal::start(scene, "node", &options(&["--unlock-key-file", &shown]))?;
         node.init(&["--autolock"])?;
         let first = node.unlock_key()?;
-        // 1. Missing: said before it matters, and after a restart; a human can unlock.
+        // 1. A missing file causes a warning both before and after a restart. A manual unlock still
+        //    works.
         warns(&node, "unlock key is missing")?;
         node.restart()?;
         node.reaches("locked")?;
@@ -23,7 +24,7 @@ fn a_manager_unlocks_itself_with_a_file() -> Result<()> {
         let said = node.cli.run(&["status"])?.out();
         ensure!(said.contains("Opens with"), "{said}");
         node.unlock(&first)?;
-        // 2. An empty file is filled, and opens the manager.
+        // 2. The daemon fills an empty file, which then unlocks the manager.
         write(&file, "", 0o600)?;
         works(&node)?;
         ensure!(fs::read_to_string(&file)?.trim() == first);
@@ -31,14 +32,14 @@ fn a_manager_unlocks_itself_with_a_file() -> Result<()> {
         node.reaches("active")?;
         let info = node.engine.get("/info")?.to_string();
         ensure!(!info.contains(&first), "a key in docker info");
-        // 3. A rotation is followed at once.
+        // 3. The file is updated immediately after a rotation.
         node.cli.ok(&["swarm", "unlock-key", "--rotate"])?;
         let second = node.unlock_key()?;
         ensure!(fs::read_to_string(&file)?.starts_with(&second));
         node.kill()?;
         node.up()?;
         node.reaches("active")?;
-        // 4. Others can read it: refused with the remedy, which needs no restart.
+        // 4. A file that others can read is rejected with a fix that doesn't need a restart.
         node.stop()?;
         fs::set_permissions(&file, fs::Permissions::from_mode(0o640))?;
         node.up()?;
@@ -46,7 +47,7 @@ fn a_manager_unlocks_itself_with_a_file() -> Result<()> {
         warns(&node, &format!("chmod 600 '{shown}'"))?;
         fs::set_permissions(&file, fs::Permissions::from_mode(0o600))?;
         eventually("it unlocks itself", SOON, || node.reaches("active"))?;
-        // 5. A file that the daemon leaves alone is outdated after a rotation.
+        // 5. A file that the daemon doesn't manage is outdated after a rotation.
         write(&file, &format!("\u{feff}KEY = \"{second}\"\r\n"), 0o600)?;
         works(&node)?;
         node.cli.ok(&["swarm", "unlock-key", "--rotate"])?;
@@ -58,7 +59,7 @@ fn a_manager_unlocks_itself_with_a_file() -> Result<()> {
         node.unlock(&third)?;
         write(&file, &third, 0o600)?;
         works(&node)?;
-        // 6. With autolock off there is nothing to unlock.
+        // 6. With autolock off, there is nothing to unlock.
         node.cli.ok(&["swarm", "update", "--autolock=false"])?;
         eventually("nothing is shown", SOON, || {
             let status = node.engine.get("/waxseal/v1/status")?;
@@ -94,7 +95,7 @@ fn a_manager_unlocks_itself_with_a_credential() -> Result<()> {
         works(&node)?;
         node.restart()?;
         node.reaches("active")?;
-        // systemd passes a copy: the daemon says how the original is made again.
+        // systemd passes a copy, so the daemon explains how to recreate the original.
         node.cli.ok(&["swarm", "unlock-key", "--rotate"])?;
         warns(&node, "systemd-creds encrypt --name=key")?;
         ensure!(fs::read_to_string(&credential)? == key);

@@ -1,4 +1,4 @@
-//! Managers that are unlocked without a human: from a file, from a command, by shares, by others.
+//! Tests unlocking managers from a file, from a command, with shares, and through other managers.
 
 mod command;
 mod interrupted;
@@ -12,10 +12,10 @@ use anyhow::{Result, ensure};
 use serde_json::Value;
 use waxseal_tests::{DaemonOptions, Waxseal, eventually};
 
-/// Until a daemon has looked at its saved keys again.
+/// Timeout for a daemon to recheck its saved keys.
 const SOON: Duration = Duration::from_secs(60);
 
-/// Options with these words for the command line.
+/// Returns daemon options with these command-line arguments.
 fn options(words: &[&str]) -> DaemonOptions {
     DaemonOptions {
         arguments: words.iter().map(|word| (*word).to_owned()).collect(),
@@ -42,7 +42,7 @@ fn warns(node: &Waxseal, part: &str) -> Result<()> {
     Ok(())
 }
 
-/// Waits until each way works.
+/// Waits until every unlock method is reported as working.
 fn works(node: &Waxseal) -> Result<()> {
     eventually("each way works", SOON, || {
         let status = node.engine.get("/waxseal/v1/status")?;

@@ -1,4 +1,4 @@
-//! Managers that unlock each other.
+//! Tests managers that unlock each other.
 
 use std::{fs, path::Path, process::Command};
 
@@ -13,12 +13,12 @@ use super::{SOON, warns, works};
 
 const CLIENTS: usize = 2;
 
-/// Three managers on hosts of their own, which unlock each other, and a free host.
+/// Starts three managers that unlock each other, each on its own host, plus a spare host.
 pub(super) fn helpful(scene: &Scene) -> Result<(Switch, Managers)> {
     helpful_with(scene, &[])
 }
 
-/// The same, with words that start the third one.
+/// Like `helpful`, with a command prefix for the third manager.
 fn helpful_with(scene: &Scene, third: &[String]) -> Result<(Switch, Managers)> {
     let switch = Switch::new(scene, 4)?;
     let mut options: Vec<DaemonOptions> = (0..3).map(|host| quiet(&switch, host)).collect();
@@ -50,7 +50,7 @@ fn quiet(switch: &Switch, host: u8) -> DaemonOptions {
     }
 }
 
-/// Words that start a program on hardware whose id stands in a file.
+/// Returns a command prefix that runs a program with the hardware ID in the file `id`.
 fn on_hardware(id: &Path) -> [String; 7] {
     let script = format!(
         "mount -t tmpfs class /sys/class && mkdir -p /sys/class/dmi/id && \
@@ -119,7 +119,7 @@ fn a_copied_disk_stays_shut_and_a_full_outage_needs_somebody() -> Result<()> {
         let plain = STANDARD_NO_PAD.decode(key.trim_start_matches("SWMKEY-1-"))?;
         let is_open = sealed.windows(plain.len()).any(|part| part == plain);
         ensure!(!is_open, "the unlock key lies open on the disk");
-        // 1. The disk of a manager is started on another host.
+        // 1. A manager's disk is started on another host.
         group.nodes[2].stop()?;
         let mut copy = Waxseal::prepare(scene, "copy", &quiet(&switch, 3))?;
         let mut cp = Command::new("cp");
@@ -129,14 +129,14 @@ fn a_copied_disk_stays_shut_and_a_full_outage_needs_somebody() -> Result<()> {
         copy.up()?;
         copy.reaches("locked")?;
         warns(&copy, "is not an address from which it is unlocked")?;
-        // 2. The manager itself runs again, and its copy is told apart.
+        // 2. The original manager starts again, and is distinguished from its copy.
         group.nodes[2].up()?;
         unlocks_itself(&group.nodes[2])?;
         copy.restart()?;
         copy.reaches("locked")?;
         warns(&copy, "runs elsewhere")?;
         copy.kill()?;
-        // 3. All are down: none is unlocked before a majority is.
+        // 3. If all managers are down, none unlocks automatically until a majority is unlocked.
         for node in &mut group.nodes {
             node.kill()?;
         }
@@ -164,12 +164,12 @@ fn a_disk_in_other_hardware_stays_shut() -> Result<()> {
         group.nodes[2].up()?;
         group.nodes[2].reaches("locked")?;
         warns(&group.nodes[2], "this is other hardware")?;
-        // Back in its own.
+        // Move the disk back to its own hardware.
         group.nodes[2].stop()?;
         fs::write(&id, "4c4c4544-0042\n")?;
         group.nodes[2].up()?;
         unlocks_itself(&group.nodes[2])?;
-        // A human can open it on new hardware, which is then on record.
+        // An operator can unlock the manager on new hardware, which is then recorded.
         let key = group.nodes[0].unlock_key()?;
         group.nodes[2].stop()?;
         fs::write(&id, "4c4c4544-0043\n")?;

@@ -1,4 +1,4 @@
-//! Shares of the unlock key, entered one by one.
+//! Tests entering shares of the unlock key one at a time.
 
 use anyhow::{Result, ensure};
 use waxseal_tests::{Waxseal, local_scenario};

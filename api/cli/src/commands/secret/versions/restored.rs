@@ -1,4 +1,4 @@
-//! Names the tasks that may hold newer data than a restored backup, and explains what to do.
+//! Lists the tasks that may hold newer data than a restored backup, and explains what to do.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -17,10 +17,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Maximum number of files in a list.
 const MAX_LISTED: usize = 20;
 
-/// Prints the tasks whose files are protected. With `waits`, approved nodes first get time to
-/// check them.
+/// Prints the tasks whose files are protected. With `waits`, first gives approved nodes time to
+/// check those files.
 ///
-/// The caller's change has taken effect, so a failed request is only a note.
+/// The caller's change has already taken effect, so a failed request only prints a note.
 pub(crate) async fn report(client: &Client, waits: bool) -> Result<(), Failure> {
     let started = Instant::now();
     let mut has_announced = false;
@@ -29,7 +29,8 @@ pub(crate) async fn report(client: &Client, waits: bool) -> Result<(), Failure> 
             Ok(tasks) => tasks,
             Err(error) => {
                 output::note(format!(
-                    "can't list tasks with newer data than the backup: {}; run `waxseal secret ps NAME` later",
+                    "can't list tasks with newer data than the backup: {}; run `waxseal secret ps \
+                     NAME` later",
                     Failure::from(error).message
                 ));
                 return Ok(());

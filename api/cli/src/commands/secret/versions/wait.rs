@@ -13,7 +13,6 @@ use crate::{
     output::{self, shown, typed},
 };
 
-/// Interval between requests.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Waits until every task has these versions.
@@ -58,7 +57,7 @@ pub(super) async fn for_tasks(
     Ok(())
 }
 
-/// Prints each task that has settled, unless its line has been printed already.
+/// Prints each task that is no longer pending, unless the same line was already printed.
 fn print_progress(
     tasks: &[TaskVersion],
     printed: &mut BTreeMap<String, String>,
@@ -85,7 +84,7 @@ fn progress_line(task: &TaskVersion) -> String {
     ))
 }
 
-/// The result of waiting for one object; `None` means that the wait continues.
+/// Returns the result of waiting for one object, or `None` to keep waiting.
 fn verdict(wanted: &CurrentVersion, found: &Versions, is_late: bool) -> Option<Result<(), String>> {
     let (version, name, current) = (wanted.version, shown(&wanted.name), found.version);
     let kept = found.versions.iter().find(|kept| kept.version == version);
@@ -133,7 +132,7 @@ mod tests {
         })
     }
 
-    /// The verdict for version 2.
+    /// Returns the outcome of waiting for version 2.
     fn judge(
         current: u64,
         rejected: u64,
@@ -181,7 +180,7 @@ mod tests {
             "replaced by version 3",
         );
         assert_eq!(judge(2, 0, &[pending], false), None);
-        // A rollback succeeds although the version that it left was rejected.
+        // A rollback succeeds even though the version it rolled back from was rejected.
         assert_eq!(judge(2, 3, &[done], false), Some(Ok(())));
     }
 

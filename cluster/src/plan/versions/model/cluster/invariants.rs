@@ -25,7 +25,7 @@ impl Simulation {
             .find(|task| change.problem.contains(&task.id))
             .unwrap();
         let data = &record.kept[&version];
-        // A task that a node has lost fails without ever having had files there.
+        // A task that its node has lost fails without ever having had files on that node.
         let seen = self.truth.seen.get(&task.id);
         assert!(
             seen.is_none_or(|seen| seen.contains(data)),
@@ -95,7 +95,7 @@ impl Simulation {
         }
     }
 
-    /// Checks that no task is ever reported as current while it has other data.
+    /// Checks that a task is never reported as current while it holds different data.
     pub(super) fn check_status(&self) {
         for task in self.world.state.tasks().filter(|task| !is_final(task)) {
             let process = self
@@ -236,7 +236,7 @@ impl Truth {
             let old = old.or_else(|| self.replaced.get(&task.id)?.get(id));
             let (old, new) = (old.and_then(version_of), version_of(data));
             let is_watched = rules.on_failure != "continue" && rules.mode != "pin";
-            // The managers may not have heard yet that the task had started with other data.
+            // The managers may not know yet that the task had started with different data.
             let is_traceable = before.is_empty()
                 || task
                     .contents

@@ -42,9 +42,9 @@ use crate::{
     wanted_version,
 };
 
-/// Rounds after which a cluster that hasn't settled is considered to loop.
+/// Number of rounds after which an unsettled cluster is assumed to be looping.
 const MAX_ROUNDS: usize = 400;
-/// How often programs crash with the same bad data, so that crash loops end.
+/// Maximum number of crashes per bad value, so that crash loops terminate.
 const CRASHES_PER_VALUE: usize = 2;
 
 type Records = BTreeMap<&'static str, Record>;
@@ -64,10 +64,10 @@ pub(super) struct Simulation {
     values: usize,
 }
 
-/// What really happened. A restore doesn't undo any of it.
+/// The ground truth of the simulation. A restore doesn't undo any of it.
 #[derive(Default)]
 struct Truth {
-    /// The data that each version number has stood for.
+    /// The data that each version number has referred to.
     versions: BTreeMap<(&'static str, u64), String>,
     /// The remaining crashes for each bad value.
     bad: BTreeMap<String, usize>,
@@ -75,9 +75,9 @@ struct Truth {
     seen: BTreeMap<String, BTreeSet<String>>,
     /// The files of the running task that each new task was created to replace.
     replaced: BTreeMap<String, Files>,
-    /// All data that tasks in each slot have had or were created with, by object.
+    /// All data that the tasks in each slot have held or were created with, by object.
     slots: BTreeMap<(Slot, String), BTreeSet<String>>,
-    /// Slots of one-off services whose task the managers know to be complete.
+    /// Slots of one-off services whose task the managers have recorded as complete.
     completed: BTreeSet<Slot>,
 }
 
@@ -375,7 +375,8 @@ impl Simulation {
         }
     }
 
-    /// Adopts the state's choice of versions to keep, which [`Simulation::prune`] checks.
+    /// Drops the versions that the state has pruned. [`Simulation::prune`] checks the state's
+    /// choice.
     fn forget_pruned(&mut self, (kind, id): (Kind, &str)) {
         let history = self.world.state.full_history(kind, id).unwrap();
         self.record(id)
@@ -459,7 +460,7 @@ impl Simulation {
         has_changed
     }
 
-    /// One round of the leader's plans. Returns true if it proposed anything.
+    /// Runs one round of the leader's plans. Returns true if the leader proposed anything.
     fn plan(&mut self) -> bool {
         let ops = plan_versions(&self.world.state, self.world.now).ops;
         let mut has_proposed = !ops.is_empty();
@@ -519,7 +520,7 @@ impl Simulation {
         has_proposed
     }
 
-    /// The files of each slot's running task, if the managers are up to date about them.
+    /// Returns the files of each slot's running task, if the managers' view of them is up to date.
     fn running_files(&self) -> BTreeMap<Slot, Files> {
         let tasks = self
             .world
@@ -561,7 +562,7 @@ impl Simulation {
             self.commit(ops);
         }
         self.world.state = load(self.world.state.snapshot());
-        // Nodes start new sessions, and send all their statuses again.
+        // Nodes start new sessions and resend all their statuses.
         for host in 0..self.hosts.len() {
             self.run_host(host, true, false, true);
         }
@@ -622,8 +623,8 @@ impl Simulation {
             if idle_rounds > 2 {
                 return self.check_settled();
             }
-            // Only time can cause anything now. A short wait comes first, so that tasks can still
-            // fail within their monitoring period.
+            // Now only the passage of time can cause changes. Wait briefly first, so that tasks can
+            // still fail within their monitoring period.
             self.world.pass(Duration::seconds([0, 2, 120][idle_rounds]));
         }
         panic!(
