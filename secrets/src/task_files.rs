@@ -26,9 +26,10 @@ pub fn check_task_files(sizes: impl IntoIterator<Item = usize>) -> Result<(), Ta
         let size = u64::try_from(size).unwrap_or(u64::MAX);
         (files + 1, bytes.saturating_add(size))
     });
-    match bytes > MAX_TASK_BYTES {
-        true => Err(TaskFilesError { files, bytes }),
-        false => Ok(()),
+    if bytes > MAX_TASK_BYTES {
+        Err(TaskFilesError { files, bytes })
+    } else {
+        Ok(())
     }
 }
 

@@ -129,9 +129,10 @@ impl From<Error> for Failure {
 }
 
 fn unreachable(socket: &Socket, error: &io::Error) -> Failure {
-    let start = match socket.is_default() {
-        true => "waxseal daemon".to_owned(),
-        false => format!("waxseal daemon -H {socket}"),
+    let start = if socket.is_default() {
+        "waxseal daemon".to_owned()
+    } else {
+        format!("waxseal daemon -H {socket}")
     };
     let (message, hint) = match error.kind() {
         io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused => (

@@ -243,9 +243,10 @@ pub(crate) fn until(time: &str) -> String {
         return time.to_owned();
     };
     let left = time - now();
-    match left.is_negative() {
-        true => format!("{}, expired {} ago", second(time), span(-left)),
-        false => format!("{}, in {}", second(time), span(left)),
+    if left.is_negative() {
+        format!("{}, expired {} ago", second(time), span(-left))
+    } else {
+        format!("{}, in {}", second(time), span(left))
     }
 }
 

@@ -159,9 +159,10 @@ impl Client {
 
     async fn body_of(&self, response: http::Response<Incoming>) -> Result<Incoming, Error> {
         let status = response.status();
-        match status.is_success() {
-            true => Ok(response.into_body()),
-            false => Err(refusal(status, &self.whole(response.into_body()).await?)),
+        if status.is_success() {
+            Ok(response.into_body())
+        } else {
+            Err(refusal(status, &self.whole(response.into_body()).await?))
         }
     }
 
@@ -175,9 +176,10 @@ impl Client {
         let response = self.send_request(request, path, body).await?;
         let status = response.status();
         let answer = self.whole(response.into_body()).await?;
-        match status.is_success() {
-            true => parse(path, &answer),
-            false => Err(self.rejection(path, status, &answer)),
+        if status.is_success() {
+            parse(path, &answer)
+        } else {
+            Err(self.rejection(path, status, &answer))
         }
     }
 

@@ -132,9 +132,12 @@ pub(crate) fn of_answer(status: StatusCode, content: &[u8]) -> RegistryError {
         [one] => one.clone(),
         several => format!("errors: {}", several.join("; ")),
     };
-    let or = |fallback: &str| match said.is_empty() {
-        true => fallback.to_owned(),
-        false => said.clone(),
+    let or = |fallback: &str| {
+        if said.is_empty() {
+            fallback.to_owned()
+        } else {
+            said.clone()
+        }
     };
     match status {
         StatusCode::UNAUTHORIZED => {

@@ -63,9 +63,10 @@ pub(crate) async fn describe(
             "failed to parse the manifest of {repository}:{reference}: {error}"
         ))
     })?;
-    let media_type = match manifest.media_type.is_empty() {
-        true => served_as,
-        false => manifest.media_type.clone(),
+    let media_type = if manifest.media_type.is_empty() {
+        served_as
+    } else {
+        manifest.media_type.clone()
     };
     if ![MANIFEST, MANIFEST_LIST, OCI_MANIFEST, OCI_INDEX].contains(&media_type.as_str()) {
         let shown: String = media_type

@@ -40,9 +40,10 @@ pub(crate) fn client_config(
     is_insecure: bool,
 ) -> Result<ClientConfig, String> {
     let provider = Arc::new(ring::default_provider());
-    let authorities = match is_insecure {
-        true => None,
-        false => Some(authorities(&own, &provider)?),
+    let authorities = if is_insecure {
+        None
+    } else {
+        Some(authorities(&own, &provider)?)
     };
     let verifier = Arc::new(Verifier {
         provider: Arc::clone(&provider),

@@ -147,9 +147,10 @@ fn check_reference(image: &str) -> Result<(), ApiError> {
         return Err(ApiError::internal("no manifest found for full image ID"));
     }
     let has_upper = ImageReference::parse(&image.to_ascii_lowercase()).is_some();
-    Err(ApiError::bad_request(match has_upper {
-        true => "invalid reference format: repository name must be lowercase",
-        false => "invalid reference format",
+    Err(ApiError::bad_request(if has_upper {
+        "invalid reference format: repository name must be lowercase"
+    } else {
+        "invalid reference format"
     }))
 }
 

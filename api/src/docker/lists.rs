@@ -116,9 +116,10 @@ fn disk_usage_schema(_: &mut SchemaGenerator) -> Schema {
 }
 
 async fn disk_usage(version: ApiVersion, params: Params) -> Result<Response, ApiError> {
-    let types: Vec<&str> = match version >= TYPES_SINCE {
-        true => params.all("type").collect(),
-        false => Vec::new(),
+    let types: Vec<&str> = if version >= TYPES_SINCE {
+        params.all("type").collect()
+    } else {
+        Vec::new()
     };
     if let Some(unknown) = types
         .iter()

@@ -199,9 +199,10 @@ impl LineSender {
                 continue;
             }
             let putting = self.sender.send(frames.freeze());
-            let is_read = match is_live {
-                true => tokio::time::timeout(READ_TIMEOUT, putting).await,
-                false => Ok(putting.await),
+            let is_read = if is_live {
+                tokio::time::timeout(READ_TIMEOUT, putting).await
+            } else {
+                Ok(putting.await)
             };
             match is_read {
                 Ok(true) if !is_over => {}

@@ -57,13 +57,15 @@ pub(super) async fn events(
     let asks_for = |key: &str| !params.text(key).is_empty();
     let (has_past, has_end) = (asks_for("since") || asks_for("until"), asks_for("until"));
     let events = async move {
-        let past = match has_past {
-            true => past(&mut swarm, &mut engine).await,
-            false => Vec::new(),
+        let past = if has_past {
+            past(&mut swarm, &mut engine).await
+        } else {
+            Vec::new()
         };
-        let live = match has_end && has_engine {
-            true => stream::select(swarm, engine).boxed(),
-            false => until_one_ends(swarm, engine),
+        let live = if has_end && has_engine {
+            stream::select(swarm, engine).boxed()
+        } else {
+            until_one_ends(swarm, engine)
         };
         stream::iter(past).chain(live).map(Ok::<_, io::Error>)
     };

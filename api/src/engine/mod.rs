@@ -149,8 +149,9 @@ async fn distribution(
     Path(path): Path<String>,
     request: Request,
 ) -> Response {
-    match path.strip_suffix("/json").is_some_and(is_host_image) {
-        true => api.swarm.answer(Sent::restore(request)).await,
-        false => engine(State(api), request).await,
+    if path.strip_suffix("/json").is_some_and(is_host_image) {
+        api.swarm.answer(Sent::restore(request)).await
+    } else {
+        engine(State(api), request).await
     }
 }

@@ -266,9 +266,10 @@ pub(super) async fn create(
     // Only the engine can determine whether a plugin driver's networks span hosts.
     let (head, text) = answer.into_parts();
     let text = to_bytes(text, MAX_BODY_BYTES).await.unwrap_or_default();
-    match String::from_utf8_lossy(&text).contains(MULTI_HOST) {
-        true => Ok(api.swarm.answer(question.with_body(body)).await),
-        false => Ok(Response::from_parts(head, text.into())),
+    if String::from_utf8_lossy(&text).contains(MULTI_HOST) {
+        Ok(api.swarm.answer(question.with_body(body)).await)
+    } else {
+        Ok(Response::from_parts(head, text.into()))
     }
 }
 

@@ -20,13 +20,12 @@ impl WholeApi {
     /// Forwards a request and its response, streaming both.
     pub(super) async fn pass(&self, mut request: Request<Body>) -> Result<Response, ApiError> {
         let after_upgrade = request.extensions_mut().remove::<AfterUpgrade>();
-        let client = match request.headers().contains_key(header::UPGRADE) {
-            true => Some(hyper::upgrade::on(&mut request)),
+        let client = if request.headers().contains_key(header::UPGRADE) {
+            Some(hyper::upgrade::on(&mut request))
+        } else {
             // `Connection` is a hop-by-hop header.
-            false => {
-                request.headers_mut().remove(header::CONNECTION);
-                None
-            }
+            request.headers_mut().remove(header::CONNECTION);
+            None
         };
         let (mut answer, connection) = self.facts.send(&self.engine, request, IfDown::Wait).await?;
         if answer.status() == StatusCode::SWITCHING_PROTOCOLS {

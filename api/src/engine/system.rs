@@ -40,9 +40,10 @@ impl WholeApi {
     /// Sends the engine a request that the swarm also handles. Fails immediately if the engine is
     /// not running.
     pub(super) async fn ask_engine(&self, question: &Question) -> Result<Response, NoAnswer> {
-        let limit = match self.is_hung.load(Ordering::Relaxed) {
-            true => HUNG_TIMEOUT,
-            false => ANSWER_TIMEOUT,
+        let limit = if self.is_hung.load(Ordering::Relaxed) {
+            HUNG_TIMEOUT
+        } else {
+            ANSWER_TIMEOUT
         };
         let (engine, request) = (self.engine.clone(), question.request());
         let facts = Arc::clone(&self.facts);

@@ -495,12 +495,15 @@ async fn networks_of_both_are_under_one_path() {
     ]));
     let shown = Arc::clone(&networks);
     let list = async move || Json(shown.lock().clone());
-    let create = async |body: String| match body.contains("\"weave\"") {
-        true => (
-            StatusCode::FORBIDDEN,
-            Json(json!({"message": "Cannot create a multi-host network from a worker node."})),
-        ),
-        false => (StatusCode::CREATED, Json(json!({"Id": "by the engine"}))),
+    let create = async |body: String| {
+        if body.contains("\"weave\"") {
+            (
+                StatusCode::FORBIDDEN,
+                Json(json!({"message": "Cannot create a multi-host network from a worker node."})),
+            )
+        } else {
+            (StatusCode::CREATED, Json(json!({"Id": "by the engine"})))
+        }
     };
     let prune = async || Json(json!({"NetworksDeleted": ["own"]}));
     let described = async |Path(id): Path<String>| Json(json!({"Id": id, "Containers": {}}));

@@ -116,9 +116,10 @@ fn describe(operation: &Operation, generator: &mut SchemaGenerator) -> Value {
         }
         success["content"] = json!({media_type: content});
     }
-    let error = match operation.path.starts_with(WAXSEAL_PREFIX) {
-        true => "#/components/responses/Problem",
-        false => "#/components/responses/Error",
+    let error = if operation.path.starts_with(WAXSEAL_PREFIX) {
+        "#/components/responses/Problem"
+    } else {
+        "#/components/responses/Error"
     };
     let mut described = json!({
         "summary": doc.summary,

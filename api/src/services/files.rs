@@ -23,9 +23,10 @@ pub(super) fn check_files(
     };
     let before = before.and_then(native_task);
     let before = before.and_then(|task| check_task_files(sizes(state, task)).err());
-    match before.is_some_and(|before| error.bytes <= before.bytes) {
-        true => Ok(()),
-        false => Err(Refusal::invalid(format!("ContainerSpec: {error}"))),
+    if before.is_some_and(|before| error.bytes <= before.bytes) {
+        Ok(())
+    } else {
+        Err(Refusal::invalid(format!("ContainerSpec: {error}")))
     }
 }
 

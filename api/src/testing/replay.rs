@@ -198,9 +198,10 @@ impl Client {
                 }
             });
         }
-        match pairs.is_empty() {
-            true => segments.join("/"),
-            false => format!("{}?{}", segments.join("/"), pairs.join("&")),
+        if pairs.is_empty() {
+            segments.join("/")
+        } else {
+            format!("{}?{}", segments.join("/"), pairs.join("&"))
         }
     }
 
@@ -213,14 +214,14 @@ impl Client {
 
     /// Replaces the recorded IDs in `text` with this run's IDs.
     fn our_text(&self, text: &str) -> String {
-        match text.contains(' ') {
-            true => self
-                .ids
+        if text.contains(' ') {
+            self.ids
                 .iter()
                 .fold(text.to_owned(), |text, (stock, ours)| {
                     text.replace(stock.as_str(), ours)
-                }),
-            false => self.our_id(text).to_owned(),
+                })
+        } else {
+            self.our_id(text).to_owned()
         }
     }
 

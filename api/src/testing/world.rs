@@ -137,9 +137,10 @@ fn node(shown: &Value) -> objects::Node {
         manager_status: shown.get("ManagerStatus").map(manager_status),
         ..objects::Node::default()
     };
-    node.set_role(match node.manager_status.is_some() {
-        true => NodeRole::Manager,
-        false => NodeRole::Worker,
+    node.set_role(if node.manager_status.is_some() {
+        NodeRole::Manager
+    } else {
+        NodeRole::Worker
     });
     node
 }

@@ -226,9 +226,10 @@ impl<'a> Wanted<'a> {
         }
         let named = state.nodes().filter(|node| hostname(node) == wanted);
         let ids: Vec<_> = named.map(|node| node.id.as_str()).collect();
-        match ids.is_empty() || wanted.is_empty() {
-            true => Wanted::Start(wanted),
-            false => Wanted::Ids(ids),
+        if ids.is_empty() || wanted.is_empty() {
+            Wanted::Start(wanted)
+        } else {
+            Wanted::Ids(ids)
         }
     }
 

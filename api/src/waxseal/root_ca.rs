@@ -206,9 +206,10 @@ fn signer(cluster: &ClusterObject, root: &RootCa) -> &'static str {
     if key.is_empty() || !signer_urls(cas, cert, &root.ca_cert).is_empty() {
         return "external CA";
     }
-    match root.root_rotation.is_none() && !cluster.signing_way.is_empty() {
-        true => "intermediate",
-        false => "root",
+    if root.root_rotation.is_none() && !cluster.signing_way.is_empty() {
+        "intermediate"
+    } else {
+        "root"
     }
 }
 
@@ -397,13 +398,14 @@ async fn rotate(
     Json(body): Json<RotateRequest>,
 ) -> Result<Response, Problem> {
     let options = options(&body, api.node.now())?;
-    let edit = match body.running {
-        true => Edit::End(options),
-        false => Edit::Rotate {
+    let edit = if body.running {
+        Edit::End(options)
+    } else {
+        Edit::Rotate {
             cert: body.cert,
             key: body.key,
             options,
-        },
+        }
     };
     change(&api, actor, &edit).await?;
     Ok(respond::empty(StatusCode::ACCEPTED))
@@ -439,9 +441,10 @@ async fn make(api: &Shared, cluster: &mut ClusterObject, edit: &Edit) -> Result<
             let root = cluster.root_ca.as_ref();
             let forced = root.map_or(0, |root| root.last_forced_rotation);
             let given = !cert.is_empty() || !key.0.is_empty();
-            let forced = match given {
-                true => forced,
-                false => forced.wrapping_add(1),
+            let forced = if given {
+                forced
+            } else {
+                forced.wrapping_add(1)
             };
             let wanted = wanted(cert, key, forced)?;
             change_root(api, cluster, &wanted, *options).await?;

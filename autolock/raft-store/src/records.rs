@@ -157,9 +157,10 @@ impl From<Vote<u64>> for DiskVote {
 
 impl From<DiskVote> for Vote<u64> {
     fn from(vote: DiskVote) -> Self {
-        match vote.committed {
-            true => Self::new_committed(vote.term, vote.leader),
-            false => Self::new(vote.term, vote.leader),
+        if vote.committed {
+            Self::new_committed(vote.term, vote.leader)
+        } else {
+            Self::new(vote.term, vote.leader)
         }
     }
 }

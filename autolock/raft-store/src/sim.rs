@@ -430,11 +430,12 @@ impl SimFile {
     fn lock(&self) -> io::Result<MutexGuard<'_, Sim>> {
         let mut sim = self.disk.0.lock();
         sim.operate()?;
-        match sim.generation == self.generation {
-            true => Ok(sim),
-            false => Err(io::Error::other(
+        if sim.generation == self.generation {
+            Ok(sim)
+        } else {
+            Err(io::Error::other(
                 "the file was opened by a process that has exited",
-            )),
+            ))
         }
     }
 }
@@ -464,9 +465,10 @@ impl DiskFile for SimFile {
                 rustix::io::Errno::IO.raw_os_error(),
             ));
         }
-        let written = match sim.faulty(&self.path, Fault::ShortWrites) {
-            true => bytes.len().div_ceil(2),
-            false => bytes.len(),
+        let written = if sim.faulty(&self.path, Fault::ShortWrites) {
+            bytes.len().div_ceil(2)
+        } else {
+            bytes.len()
         };
         let (offset, bytes) = (offset as usize, &bytes[..written]);
         let len = sim.inodes[self.inode].content.len();

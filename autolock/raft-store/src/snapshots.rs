@@ -256,9 +256,10 @@ impl SnapshotStore {
                 let same = self
                     .latest()
                     .is_some_and(|latest| Arc::ptr_eq(&latest.0, &stored.0));
-                match same && stored.meta() == meta {
-                    true => Ok(stored),
-                    false => self.copy(meta, &stored),
+                if same && stored.meta() == meta {
+                    Ok(stored)
+                } else {
+                    self.copy(meta, &stored)
                 }
             }
         }
@@ -641,13 +642,14 @@ fn read_chunk_header(
         .map_err(|err| StoreError::io(path, "read", err))?;
     let chunk = ChunkHeader::decode(&bytes[..read], &cipher.header().snapshot_id)
         .map_err(|err| StoreError::format(path, offset, err))?;
-    match chunk.number == number {
-        true => Ok(chunk),
-        false => Err(StoreError::corrupt(
+    if chunk.number == number {
+        Ok(chunk)
+    } else {
+        Err(StoreError::corrupt(
             path,
             offset,
             format!("chunk {number} is missing"),
-        )),
+        ))
     }
 }
 

@@ -228,9 +228,10 @@ impl Header {
                 return Err(HeaderError::NoBackup);
             }
             let Some(length) = rest.iter().position(|byte| *byte == b'\n') else {
-                return match bytes.len() > MAX_HEADER_BYTES {
-                    true => Err(HeaderError::TooLong),
-                    false => Ok(None),
+                return if bytes.len() > MAX_HEADER_BYTES {
+                    Err(HeaderError::TooLong)
+                } else {
+                    Ok(None)
                 };
             };
             number += 1;
@@ -299,9 +300,10 @@ impl Header {
             .filter(|(kind, _)| is_there(kind))
             .map(|(_, text)| text)
             .collect();
-        match found.is_empty() {
-            true => "a type of key that this version does not support".to_owned(),
-            false => found.join(", or "),
+        if found.is_empty() {
+            "a type of key that this version does not support".to_owned()
+        } else {
+            found.join(", or ")
         }
     }
 
@@ -364,9 +366,10 @@ impl Header {
             };
             if let Some(key) = stanza.open(&secret) {
                 let is_whole = key.mac(&self.covered).ct_eq(&self.mac);
-                return match bool::from(is_whole) {
-                    true => Ok(key),
-                    false => Err(HeaderError::Changed),
+                return if bool::from(is_whole) {
+                    Ok(key)
+                } else {
+                    Err(HeaderError::Changed)
                 };
             }
         }

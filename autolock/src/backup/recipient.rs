@@ -166,9 +166,10 @@ impl Recipient {
         let is_word = |word: &String| {
             (1..=64).contains(&word.len()) && word.bytes().all(|byte| byte.is_ascii_graphic())
         };
-        match known && words.len() <= 4 && words.iter().all(is_word) {
-            true => Ok(Recipient { words, key }),
-            false => Err(ParseKeyError::Stanza),
+        if known && words.len() <= 4 && words.iter().all(is_word) {
+            Ok(Recipient { words, key })
+        } else {
+            Err(ParseKeyError::Stanza)
         }
     }
 

@@ -209,9 +209,10 @@ impl Share {
                 next += 1;
             }
         }
-        match checksum(share.bytes()) == share.bytes()[CHECKED_LEN..] {
-            true => Ok(share),
-            false => Err(ParseShareError::Checksum),
+        if checksum(share.bytes()) == share.bytes()[CHECKED_LEN..] {
+            Ok(share)
+        } else {
+            Err(ParseShareError::Checksum)
         }
     }
 

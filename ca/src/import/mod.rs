@@ -146,9 +146,10 @@ pub fn certificates(file: &[u8]) -> Result<Vec<CertificateDer<'static>>, ImportE
             found.push(certificate);
         }
     }
-    match found.is_empty() {
-        true => Err(no_certificate(&blocks)),
-        false => Ok(found),
+    if found.is_empty() {
+        Err(no_certificate(&blocks))
+    } else {
+        Ok(found)
     }
 }
 
@@ -197,9 +198,10 @@ pub fn signing_pair(cert_file: &[u8], key_file: &[u8]) -> Result<SigningPair, Si
     let given = certificates(cert_file).map_err(SigningPairError::Certificate)?;
     let (key, chain) = key_and_chain(key_file, &given).map_err(SigningPairError::Key)?;
     // Certificates that don't form a chain are returned unchanged for the caller to reject.
-    let certificates = match chain.len() == given.len() {
-        true => chain,
-        false => given,
+    let certificates = if chain.len() == given.len() {
+        chain
+    } else {
+        given
     };
     Ok(SigningPair {
         cert_pem: chain_to_pem(&certificates),

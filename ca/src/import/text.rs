@@ -160,9 +160,10 @@ impl<'t> Open<'t> {
 
     fn close(self) -> Result<Block, ImportError> {
         let mut der = Zeroizing::new(Vec::with_capacity(self.base64.len()));
-        let label = match self.encrypted {
-            true => ENCRYPTED.to_owned(),
-            false => String::from_utf8_lossy(self.label).into_owned(),
+        let label = if self.encrypted {
+            ENCRYPTED.to_owned()
+        } else {
+            String::from_utf8_lossy(self.label).into_owned()
         };
         STANDARD
             .decode_vec(self.base64.as_slice(), &mut der)

@@ -106,9 +106,10 @@ pub fn follow_root_path(
     }
     let present = TrustBundle::from_pem(present, now).map_err(RootPathError::Present)?;
     if steps.is_empty() {
-        return match present.digest() == held.digest() {
-            true => Ok(present),
-            false => Err(RootPathError::Elsewhere),
+        return if present.digest() == held.digest() {
+            Ok(present)
+        } else {
+            Err(RootPathError::Elsewhere)
         };
     }
     if present.only_root().is_none() {
@@ -125,9 +126,10 @@ pub fn follow_root_path(
         from = vec![next];
     }
     // 3. The last step must match the current, self-signed root.
-    match from.first() == Some(present.issuer_info()) {
-        true => Ok(present),
-        false => Err(RootPathError::Elsewhere),
+    if from.first() == Some(present.issuer_info()) {
+        Ok(present)
+    } else {
+        Err(RootPathError::Elsewhere)
     }
 }
 

@@ -185,15 +185,16 @@ impl AgentContext {
     ) -> Result<ManagerChannel, DialError> {
         let address = &manager.address;
         let dialling = ManagerChannel::dial(address, Credentials::Member(&self.tls));
-        let dialled = match is_another {
-            false => dialling.await,
-            true => match timer::timeout(FAILOVER_TIMEOUT, dialling).await {
+        let dialled = if is_another {
+            match timer::timeout(FAILOVER_TIMEOUT, dialling).await {
                 Ok(dialled) => dialled,
                 Err(_) => Err(DialError {
                     address: address.clone(),
                     cause: Unreachable::Timeout,
                 }),
-            },
+            }
+        } else {
+            dialling.await
         };
         if dialled.is_err() {
             self.recent_failures().failed(address);

@@ -109,9 +109,10 @@ pub(crate) fn correct_addresses(root: &Path, own: &str, gate: &str) -> io::Resul
     let path = root.join("swarm/docker-state.json");
     let former: Value = serde_json::from_slice(&fs::read(&path)?)?;
     let mut state = former.clone();
-    let own = match own.contains(':') {
-        true => format!("[{own}]:2377"),
-        false => format!("{own}:2377"),
+    let own = if own.contains(':') {
+        format!("[{own}]:2377")
+    } else {
+        format!("{own}:2377")
     };
     state["RemoteAddr"] = Value::from(gate);
     state["ListenAddr"] = Value::from(own.as_str());

@@ -95,10 +95,11 @@ async fn step(context: &GateContext, docker: &DockerSocket) -> Result<Place, Str
     };
     context.set_authorization_plugins(info.plugins.authorization.clone().unwrap_or_default());
     let known_id = context.node_id();
-    let next = match context.former_roots().is_empty() {
-        true => next_step(&info.swarm, &wanted, &context.manager_address(), &known_id),
+    let next = if context.former_roots().is_empty() {
+        next_step(&info.swarm, &wanted, &context.manager_address(), &known_id)
+    } else {
         // During a takeover, the managers redirect the engine to this gate.
-        false => Step::Wait,
+        Step::Wait
     };
     match next {
         Step::Stay => {
@@ -131,13 +132,14 @@ async fn step(context: &GateContext, docker: &DockerSocket) -> Result<Place, Str
         Step::Join(membership) => join(context, docker, membership).await?,
         Step::Leave => leave(context, docker).await?,
         Step::Foreign { is_manager } => {
-            let what = match is_manager {
-                true => "is a manager of another swarm".to_owned(),
-                false => format!(
+            let what = if is_manager {
+                "is a manager of another swarm".to_owned()
+            } else {
+                format!(
                     "is already a swarm worker on its own. If it is in this cluster, run `waxseal \
                      engine adopt {}` on a manager to move it and its containers to this node",
                     info.swarm.node_id
-                ),
+                )
             };
             return Err(format!(
                 "this host's Docker Engine {what}. To remove it from its swarm, run `docker -H \

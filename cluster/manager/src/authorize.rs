@@ -106,9 +106,10 @@ pub(crate) fn retain(
         && state
             .node(&identity.node_id)
             .is_some_and(|node| is_manager(node));
-    match still_relays {
-        true => Retain::Drain,
-        false => Retain::Close,
+    if still_relays {
+        Retain::Drain
+    } else {
+        Retain::Close
     }
 }
 
@@ -170,9 +171,10 @@ pub(crate) fn check_certificate(
     };
     let Some(record) = state.certificate(identity.serial.as_bytes()) else {
         let doubtful = |key| signs_on_record_only(cluster, key);
-        return match identity.chain_keys.iter().any(doubtful) {
-            true => over(),
-            false => Ok(()),
+        return if identity.chain_keys.iter().any(doubtful) {
+            over()
+        } else {
+            Ok(())
         };
     };
     if is_over(state, record) {

@@ -291,9 +291,10 @@ impl ShimTask {
         if let Some(group) = &self.cgroup {
             let _ = cgroup::remove(group);
         }
-        let lost = ExitRecord::lost(match self.dirs.state.exists() {
-            true => SHIM_KILLED,
-            false => UNKNOWN_END,
+        let lost = ExitRecord::lost(if self.dirs.state.exists() {
+            SHIM_KILLED
+        } else {
+            UNKNOWN_END
         });
         match records::write_exit(&self.dirs.state, &lost) {
             Ok(()) => self.recorded().unwrap_or(lost),

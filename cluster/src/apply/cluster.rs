@@ -24,9 +24,10 @@ impl State {
         let node = self.prepare_node(node, stamp)?;
         cluster.meta = stamp.created();
         cluster.spec_changed = 0;
-        cluster.specs_recorded = match cluster.feature_level >= SPEC_CHANGES_LEVEL {
-            true => stamp.version,
-            false => 0,
+        cluster.specs_recorded = if cluster.feature_level >= SPEC_CHANGES_LEVEL {
+            stamp.version
+        } else {
+            0
         };
         let founding = node.clone();
         let id = node.id.clone();
@@ -65,9 +66,10 @@ impl State {
         new.unlock_shares = old.unlock_shares;
         new.peer_unlock.clone_from(&old.peer_unlock);
         new.meta = stamp.updated(old.meta.as_ref());
-        new.spec_changed = match new.spec == old.spec {
-            true => old.spec_changed,
-            false => self.version_of_spec(stamp),
+        new.spec_changed = if new.spec == old.spec {
+            old.spec_changed
+        } else {
+            self.version_of_spec(stamp)
         };
         new.specs_recorded = match old.specs_recorded {
             0 if new.feature_level >= SPEC_CHANGES_LEVEL => stamp.version,

@@ -35,14 +35,15 @@ impl State {
         let here = address(engine);
         let is_host = |node: &&Arc<Node>| is_ours(node) && address(node) == here;
         // A host that left and joined again also has an old node at this address, which is down.
-        let found = match here.is_empty() {
-            true => None,
-            false => self.nodes.values().filter(is_host).max_by_key(|node| {
+        let found = if here.is_empty() {
+            None
+        } else {
+            self.nodes.values().filter(is_host).max_by_key(|node| {
                 let state = node.status.as_ref().map(|status| status.state());
                 let created = node.meta.as_ref().and_then(|meta| meta.created_at);
                 let created = created.map(|time| (time.seconds, time.nanos));
                 (state == Some(NodeState::Ready), created)
-            }),
+            })
         };
         found.map(Arc::clone).ok_or_else(|| {
             Refusal::precondition(format!(
@@ -122,12 +123,13 @@ impl State {
     fn moving_engine(&self, engine: &str, host: &str) -> Result<Arc<Node>, Refusal> {
         let engine = self.existing_node(engine)?;
         let planned = engine.engine_move.as_ref();
-        match planned.is_some_and(|planned| planned.host_node_id == host) {
-            true => Ok(engine),
-            false => Err(Refusal::precondition(format!(
+        if planned.is_some_and(|planned| planned.host_node_id == host) {
+            Ok(engine)
+        } else {
+            Err(Refusal::precondition(format!(
                 "node {} is not being moved to node {host}",
                 engine.id
-            ))),
+            )))
         }
     }
 }

@@ -109,9 +109,10 @@ impl State {
         let id = op.network_id.as_str();
         let network = self.check_network_removal(id)?;
         let mut removed = Network::clone(&network);
-        let mut changes = match is_ingress(&removed) {
-            true => self.disconnect_all(id),
-            false => Vec::new(),
+        let mut changes = if is_ingress(&removed) {
+            self.disconnect_all(id)
+        } else {
+            Vec::new()
         };
         removed.is_removed = true;
         changes.extend(self.set_network(id, Some(removed)));
@@ -126,12 +127,13 @@ impl State {
         let network = self.network(id);
         let network = network.ok_or_else(|| Refusal::not_found("network", id))?;
         if let Some(service) = self.service_in_network(id) {
-            return Err(Refusal::precondition(match is_ingress(network) {
-                true => format!(
+            return Err(Refusal::precondition(if is_ingress(network) {
+                format!(
                     "ingress network cannot be removed because service {} depends on it",
                     service.id
-                ),
-                false => format!("network {id} is in use by service {}", service.id),
+                )
+            } else {
+                format!("network {id} is in use by service {}", service.id)
             }));
         }
         let uses = |task: &&Arc<Task>| {

@@ -88,9 +88,10 @@ impl State {
     fn connect_if_assigned(&mut self, task: &mut Task) -> Option<Option<Change>> {
         let observed = references::observed_state(task);
         let is_assigned = (TaskState::Assigned..=TaskState::Running).contains(&observed);
-        match is_assigned && !task.node_id.is_empty() {
-            true => self.connect(task),
-            false => Some(None),
+        if is_assigned && !task.node_id.is_empty() {
+            self.connect(task)
+        } else {
+            Some(None)
         }
     }
 
@@ -114,9 +115,10 @@ impl State {
         let is_over = self
             .task(&old.id)
             .is_none_or(|task| references::is_final(task));
-        match is_over && !references::is_final(old) && !old.addresses.is_empty() {
-            true => self.release_virtual_ips(&old.service_id),
-            false => None,
+        if is_over && !references::is_final(old) && !old.addresses.is_empty() {
+            self.release_virtual_ips(&old.service_id)
+        } else {
+            None
         }
     }
 
@@ -176,9 +178,10 @@ impl State {
         let on_a_node = (TaskState::Assigned..=TaskState::Running)
             .contains(&references::observed_state(&task))
             && !task.node_id.is_empty();
-        match on_a_node {
-            true => Vec::new(),
-            false => self.delete_task(&task),
+        if on_a_node {
+            Vec::new()
+        } else {
+            self.delete_task(&task)
         }
     }
 

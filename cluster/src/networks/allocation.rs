@@ -288,13 +288,15 @@ fn complete(asked: IpamConfig, net: Ipv4Net) -> IpamConfig {
     let first = Ipv4Addr::from_bits(net.network().to_bits().saturating_add(1));
     IpamConfig {
         family: AddressFamily::Ipv4.into(),
-        subnet: match asked.subnet.is_empty() {
-            true => net.to_string(),
-            false => asked.subnet,
+        subnet: if asked.subnet.is_empty() {
+            net.to_string()
+        } else {
+            asked.subnet
         },
-        gateway: match asked.gateway.is_empty() {
-            true => first.to_string(),
-            false => asked.gateway,
+        gateway: if asked.gateway.is_empty() {
+            first.to_string()
+        } else {
+            asked.gateway
         },
         range: asked.range,
         reserved: asked.reserved,

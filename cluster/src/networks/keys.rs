@@ -74,9 +74,10 @@ impl NetworkKeys {
             time == Some(next.lamport_time)
         });
         let is_whole = [&self.gossip, &self.ipsec].map(Vec::len) == [KEYS_IN_USE; 2];
-        match is_whole && is_rising && all().all(|key| key.key.len() == KEY_BYTES) {
-            true => Ok(()),
-            false => Err(Refusal::invalid("malformed command: network keys")),
+        if is_whole && is_rising && all().all(|key| key.key.len() == KEY_BYTES) {
+            Ok(())
+        } else {
+            Err(Refusal::invalid("malformed command: network keys"))
         }
     }
 

@@ -109,14 +109,15 @@ impl State {
                 port.target_port, alone.target
             )));
         }
-        match self
+        if self
             .ingress_network()
             .is_some_and(|network| is_overlay(network))
         {
-            true => Ok(()),
-            false => Err(Refusal::precondition(
+            Ok(())
+        } else {
+            Err(Refusal::precondition(
                 "service needs ingress network, but no ingress network is present",
-            )),
+            ))
         }
     }
 }

@@ -305,15 +305,16 @@ pub fn is_refused_join(node: &Node) -> bool {
 /// soon after a rejection, or otherwise after a day, so that such records don't pile up.
 fn join_has_failed(node: &Node, now: OffsetDateTime, plan: &mut NodesPlan) -> bool {
     let meta = node.meta.as_ref();
-    let (since, kept_for) = match is_refused_join(node) {
-        true => (
+    let (since, kept_for) = if is_refused_join(node) {
+        (
             meta.and_then(|meta| meta.updated_at.as_ref()),
             REFUSED_JOIN_RETENTION,
-        ),
-        false => (
+        )
+    } else {
+        (
             meta.and_then(|meta| meta.created_at.as_ref()),
             ABANDONED_AFTER,
-        ),
+        )
     };
     let Some(since) = moment(since) else {
         return false;

@@ -115,9 +115,10 @@ fn check_network(index: usize, attachment: &NetworkAttachment) -> Result<(), Out
             return Err(missing("IPAM driver"));
         }
     }
-    match is_overlay(network) {
-        true => check_overlay(network, &attachment.addresses).map_err(missing),
-        false => Ok(()),
+    if is_overlay(network) {
+        check_overlay(network, &attachment.addresses).map_err(missing)
+    } else {
+        Ok(())
     }
 }
 
@@ -140,9 +141,10 @@ fn check_overlay(network: &Shared<Network>, addresses: &[String]) -> Result<(), 
         let subnet = subnets.iter().find(|subnet| subnet.is_host(address))?;
         (length == subnet.net.prefix_len().to_string()).then_some(())
     };
-    match !addresses.is_empty() && addresses.iter().all(|text| is_within(text).is_some()) {
-        true => Ok(()),
-        false => Err("address in its subnet"),
+    if !addresses.is_empty() && addresses.iter().all(|text| is_within(text).is_some()) {
+        Ok(())
+    } else {
+        Err("address in its subnet")
     }
 }
 

@@ -70,9 +70,10 @@ pub(super) fn trim_history(tasks: &[&Task], retention: u64, changes: &mut Change
         let never_began = !is_wanted(task) && observed_state(task) < TaskState::Assigned;
         is_final(task) || never_began
     };
-    let last_to_end = match tasks.iter().all(|task| is_over(task)) {
-        true => tasks.iter().max_by_key(|task| status_time(task)),
-        false => None,
+    let last_to_end = if tasks.iter().all(|task| is_over(task)) {
+        tasks.iter().max_by_key(|task| status_time(task))
+    } else {
+        None
     };
     let is_last = |task: &Task| last_to_end.is_some_and(|last| last.id == task.id);
     let surplus = newest_first

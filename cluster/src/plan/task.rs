@@ -99,13 +99,12 @@ pub fn build_task(
         Place::Slot(slot) => (*slot, String::new()),
         Place::Node(node) => (0, node.clone()),
     };
-    let (desired_state, job_iteration) = match is_job(service) {
-        true => {
-            let status = service.job_status.as_ref();
-            let iteration = status.and_then(|status| status.job_iteration);
-            (TaskState::Complete, iteration)
-        }
-        false => (TaskState::Running, None),
+    let (desired_state, job_iteration) = if is_job(service) {
+        let status = service.job_status.as_ref();
+        let iteration = status.and_then(|status| status.job_iteration);
+        (TaskState::Complete, iteration)
+    } else {
+        (TaskState::Running, None)
     };
     Ok(Task {
         id,

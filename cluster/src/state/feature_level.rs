@@ -190,9 +190,10 @@ impl State {
         Err(Refusal::precondition(format!(
             "{what} requires feature level {level}, but this cluster is at level {reached}; \
              upgrade waxseal on {}",
-            match behind.is_empty() {
-                true => "all managers and wait for them to report the new level".to_owned(),
-                false => behind.join(", "),
+            if behind.is_empty() {
+                "all managers and wait for them to report the new level".to_owned()
+            } else {
+                behind.join(", ")
             }
         )))
     }

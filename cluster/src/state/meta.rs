@@ -102,9 +102,10 @@ impl State {
 
     /// Returns the `spec_changed` value for a new spec. Older managers don't record it.
     pub(crate) fn version_of_spec(&self, stamp: &Stamp) -> u64 {
-        match self.feature_level() >= SPEC_CHANGES_LEVEL {
-            true => stamp.version,
-            false => 0,
+        if self.feature_level() >= SPEC_CHANGES_LEVEL {
+            stamp.version
+        } else {
+            0
         }
     }
 }

@@ -197,9 +197,10 @@ pub fn check(
     if unlocks >= usize::try_from(policy.per_day).unwrap_or(usize::MAX) {
         return Err(PeerUnlockRefusal::TooOften(policy.per_day));
     }
-    match is_allowed_address(policy, node, addr) {
-        true => Ok(()),
-        false => Err(PeerUnlockRefusal::Address(addr)),
+    if is_allowed_address(policy, node, addr) {
+        Ok(())
+    } else {
+        Err(PeerUnlockRefusal::Address(addr))
     }
 }
 

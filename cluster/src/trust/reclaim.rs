@@ -112,9 +112,10 @@ pub fn may_return_with(node: &Node, serial: &[u8]) -> bool {
 pub fn standing(node: &Node, cluster: &Cluster, now: &Timestamp) -> Option<String> {
     let copied = possible_clone(node, now).map(|clone| {
         let addr = &clone.addr;
-        let what = match may_return_with(node, &clone.serial) {
-            true => "its current certificate was presented by another host at",
-            false => "one of its previous certificates was presented from",
+        let what = if may_return_with(node, &clone.serial) {
+            "its current certificate was presented by another host at"
+        } else {
+            "one of its previous certificates was presented from"
         };
         format!("{what} {addr}, so the node may have been cloned; see `waxseal node returns`")
     });

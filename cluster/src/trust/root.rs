@@ -174,9 +174,10 @@ fn past_issuer(cert_pem: &[u8], now: Timestamp) -> PastIssuer {
 fn record_issuer(cluster: &mut Cluster, issuer: PastIssuer) {
     let key = key_of(&issuer);
     forget_issuer(cluster, key);
-    let (is_target, most) = match issuer.target {
-        true => (true, MAX_PAST_TARGETS),
-        false => (false, MAX_PAST_ISSUERS),
+    let (is_target, most) = if issuer.target {
+        (true, MAX_PAST_TARGETS)
+    } else {
+        (false, MAX_PAST_ISSUERS)
     };
     cluster.past_issuers.push(issuer);
     let alike = |past: &PastIssuer| past.target == is_target;

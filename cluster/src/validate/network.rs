@@ -68,9 +68,10 @@ pub fn validate_network_spec(spec: &NetworkSpec) -> Result<(), Refusal> {
 fn check_ipam(config: &IpamConfig) -> Result<(), Refusal> {
     let invalid = |fault: String| Refusal::invalid(format!("ipam configuration: {fault}"));
     if config.subnet.is_empty() {
-        return match config.range.is_empty() && config.gateway.is_empty() {
-            true => Ok(()),
-            false => Err(invalid("a range or gateway requires a subnet".to_owned())),
+        return if config.range.is_empty() && config.gateway.is_empty() {
+            Ok(())
+        } else {
+            Err(invalid("a range or gateway requires a subnet".to_owned()))
         };
     }
     let subnet = &config.subnet;

@@ -305,9 +305,10 @@ impl Server {
             .iter()
             .map(|certificate| certificate.clone().into_owned())
             .collect();
-        let binding = match chain.is_empty() {
-            true => channel_binding(stream.get_ref().1),
-            false => None,
+        let binding = if chain.is_empty() {
+            channel_binding(stream.get_ref().1)
+        } else {
+            None
         };
         let identity = if chain.is_empty() {
             None
@@ -319,12 +320,11 @@ impl Server {
         let is_manager = identity
             .as_ref()
             .is_some_and(|identity| identity.role == Role::Manager);
-        let sealing = match is_manager {
-            true => {
-                let sealing = Sealing::of(stream.get_ref().1, Side::Server);
-                Some(Arc::new(sealing.map_err(io::Error::other)?))
-            }
-            false => None,
+        let sealing = if is_manager {
+            let sealing = Sealing::of(stream.get_ref().1, Side::Server);
+            Some(Arc::new(sealing.map_err(io::Error::other)?))
+        } else {
+            None
         };
         let stream = Box::new(Prefaced::read(stream).await?);
         Ok(Established {

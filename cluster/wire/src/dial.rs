@@ -242,9 +242,10 @@ async fn connect(
         Some(chain) if is_verified => waxseal_ca::peer_identity(chain).ok().map(Arc::new),
         _ => None,
     };
-    let binding = match is_verified {
-        true => channel_binding(tls.get_ref().1),
-        false => None,
+    let binding = if is_verified {
+        channel_binding(tls.get_ref().1)
+    } else {
+        None
     };
     let sealing = Sealing::of(tls.get_ref().1, Side::Client)
         .map_err(|error| failed(Unreachable::tls(io::Error::other(error))))?;

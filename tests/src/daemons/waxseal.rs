@@ -83,9 +83,10 @@ impl Waxseal {
             .clone()
             .unwrap_or_else(|| dir.join("data"));
         let path = |path: &Path| path.display().to_string();
-        let program = match options.faults {
-            true => scene.machine().waxseal_fault()?,
-            false => scene.machine().waxseal.clone(),
+        let program = if options.faults {
+            scene.machine().waxseal_fault()?
+        } else {
+            scene.machine().waxseal.clone()
         };
         let mut environment = options.environment.clone();
         if options.faults {

@@ -108,9 +108,10 @@ fn issuer_line(issuer: &OpenIssuer) -> String {
         None => String::new(),
     };
     let ids: Vec<_> = issuer.kept_open_by.iter().map(|id| shown(id)).collect();
-    let held_by = match ids.is_empty() {
-        true => "the leader's next check".to_owned(),
-        false => format!("these nodes have renewed: {}", ids.join(" ")),
+    let held_by = if ids.is_empty() {
+        "the leader's next check".to_owned()
+    } else {
+        format!("these nodes have renewed: {}", ids.join(" "))
     };
     let digest = shown(&issuer.digest);
     format!("Certificates from {what} ({digest}) are accepted{end} until {held_by}")

@@ -110,9 +110,10 @@ async fn list(client: &Client, args: ListArgs) -> Result<(), Failure> {
     for one in list.certificates {
         table.row([
             one.serial.chars().take(SHORT_SERIAL_DIGITS).collect(),
-            match one.hostname.is_empty() {
-                true => one.node_id,
-                false => one.hostname,
+            if one.hostname.is_empty() {
+                one.node_id
+            } else {
+                one.hostname
             },
             one.role,
             one.standing,
@@ -122,12 +123,13 @@ async fn list(client: &Client, args: ListArgs) -> Result<(), Failure> {
         ]);
     }
     table.print()?;
-    match count < total {
-        true => output::line(format!(
+    if count < total {
+        output::line(format!(
             "showing the newest {count} of {total}; use --filter to narrow the list, or raise \
              --limit"
-        )),
-        false => Ok(()),
+        ))
+    } else {
+        Ok(())
     }
 }
 
@@ -179,9 +181,10 @@ async fn revoke(client: &Client, args: RevokeArgs) -> Result<(), Failure> {
         let is_manager = done.managers.contains(node);
         let node = shown(node);
         // A manager has to be demoted before it is removed.
-        let demote = match is_manager {
-            true => format!("`docker node demote {node}`, then "),
-            false => String::new(),
+        let demote = if is_manager {
+            format!("`docker node demote {node}`, then ")
+        } else {
+            String::new()
         };
         output::line(format!(
             "node {node} has lost access to the cluster. To add it again, run `docker swarm leave \

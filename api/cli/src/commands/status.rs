@@ -32,9 +32,10 @@ pub(crate) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
         Format::Json => output::json(&raw)?,
         Format::Table => print(&typed(raw)?)?,
     }
-    match is_locked {
-        true => Err(Failure::shown(Exit::Locked)),
-        false => Ok(()),
+    if is_locked {
+        Err(Failure::shown(Exit::Locked))
+    } else {
+        Ok(())
     }
 }
 

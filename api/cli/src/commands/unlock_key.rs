@@ -121,12 +121,13 @@ async fn split(client: &Client, args: &SplitArgs) -> Result<(), Failure> {
         let indent = if args.quiet { "" } else { "    " };
         output::line(format!("{indent}{}", shown(&share.0)))?;
     }
-    match args.quiet {
-        true => Ok(()),
-        false => output::line(
+    if args.quiet {
+        Ok(())
+    } else {
+        output::line(
             "\nto unlock a manager, enter the shares one at a time with `waxseal unlock --share`; \
              rotating the unlock key invalidates them",
-        ),
+        )
     }
 }
 
@@ -179,9 +180,10 @@ fn print_policy(policy: &PeerUnlock) -> Result<(), Failure> {
     pairs
         .add("Longest absence", absence.to_string())
         .add("Times a day", policy.per_day.to_string());
-    match policy.networks.is_empty() {
-        true => pairs.add("Networks", "only each manager's previous address"),
-        false => pairs.add_all("Networks", &policy.networks),
+    if policy.networks.is_empty() {
+        pairs.add("Networks", "only each manager's previous address")
+    } else {
+        pairs.add_all("Networks", &policy.networks)
     };
     let managers = policy.managers.iter().map(|machine| {
         let last = machine.unlocks.last();

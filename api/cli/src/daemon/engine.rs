@@ -40,16 +40,17 @@ pub(super) fn socket(
             }
         },
     };
-    match hosts.iter().any(|own| is_same(own, &path)) {
-        false => Ok(Some(path)),
-        true => Err(Failure::usage(format!(
+    if hosts.iter().any(|own| is_same(own, &path)) {
+        Err(Failure::usage(format!(
             "--engine: {} is this daemon's own socket",
             path.display()
         ))
         .hint(format!(
             "run `waxseal engine attach`, or configure the engine to listen on another socket, \
              such as unix://{BEHIND}"
-        ))),
+        )))
+    } else {
+        Ok(Some(path))
     }
 }
 

@@ -85,12 +85,13 @@ pub(crate) fn run(
         let running = waxseal_daemon::run(settings.daemon, clock, ready, stopped);
         running.await.map_err(|error| {
             let failure = Failure::refused(chain(&error));
-            match chain(&error).contains("ermission denied") {
-                true => failure.hint(
+            if chain(&error).contains("ermission denied") {
+                failure.hint(
                     "run as root, or use -H, --data-root, and --exec-root to choose paths that \
                      you can write to",
-                ),
-                false => failure,
+                )
+            } else {
+                failure
             }
         })
     })

@@ -29,8 +29,9 @@ pub(super) fn reloading(read: impl FnOnce()) {
 
 fn notify(states: &[NotifyState<'_>]) -> io::Result<()> {
     // An empty variable is treated as unset.
-    match std::env::var_os("NOTIFY_SOCKET").is_some_and(|socket| !socket.is_empty()) {
-        true => sd_notify::notify(states),
-        false => Ok(()),
+    if std::env::var_os("NOTIFY_SOCKET").is_some_and(|socket| !socket.is_empty()) {
+        sd_notify::notify(states)
+    } else {
+        Ok(())
     }
 }

@@ -85,9 +85,10 @@ fn moved_addresses(
         return None;
     }
     // A requested IP address is gone by now, but an interface name can be resolved again.
-    let asked = match is_by_number(&file.advertise_asked) {
-        true => "",
-        false => file.advertise_asked.as_str(),
+    let asked = if is_by_number(&file.advertise_asked) {
+        ""
+    } else {
+        file.advertise_asked.as_str()
     };
     let mut listen: SocketAddr = file.listen_addr.parse().ok()?;
     let any = SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), former.port());

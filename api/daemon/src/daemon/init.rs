@@ -184,9 +184,10 @@ fn authority(
         return RootAuthority::generate(now);
     };
     let is_chain = chain_from_pem(&ca.signing_ca_cert).is_ok_and(|chain| chain.len() > 1);
-    match is_chain {
-        true => RootAuthority::intermediate_from_pem(&ca.signing_ca_cert, &ca.signing_ca_key, now),
-        false => RootAuthority::from_pem(&ca.signing_ca_cert, &ca.signing_ca_key, now),
+    if is_chain {
+        RootAuthority::intermediate_from_pem(&ca.signing_ca_cert, &ca.signing_ca_key, now)
+    } else {
+        RootAuthority::from_pem(&ca.signing_ca_cert, &ca.signing_ca_key, now)
     }
 }
 

@@ -95,9 +95,10 @@ impl Daemon {
                 let goes_on =
                     member.local_manager.is_manager() && member.local_manager.manager().is_none();
                 self.became_member(&mut control, member);
-                match goes_on {
-                    true => Err(ClusterError::JoinTimeout),
-                    false => Ok(()),
+                if goes_on {
+                    Err(ClusterError::JoinTimeout)
+                } else {
+                    Ok(())
                 }
             }
             (Some(mut control), Err(error)) if asked.is_closed() => {
@@ -280,9 +281,10 @@ impl WrittenJoin {
     /// this node toward its quorum. The node stays a member, and its manager keeps retrying.
     async fn start(mut self, context: &Arc<DaemonContext>) -> Result<Member, MemberError> {
         let is_manager = self.node_file.manager;
-        let phase = match is_manager {
-            true => Phase::JoiningRaft,
-            false => Phase::Member,
+        let phase = if is_manager {
+            Phase::JoiningRaft
+        } else {
+            Phase::Member
         };
         self.node_file.phase = phase.into();
         context.write_node_file(&self.node_file)?;

@@ -588,9 +588,10 @@ fn read_certificates(path: &Path, help: &'static str) -> Result<Zeroizing<String
 fn unix_text(text: String) -> Zeroizing<String> {
     let text = Zeroizing::new(text);
     let unmarked = text.strip_prefix('\u{feff}').unwrap_or(&text);
-    match unmarked.len() == text.len() && !text.contains('\r') {
-        true => text,
-        false => Zeroizing::new(unmarked.replace("\r\n", "\n")),
+    if unmarked.len() == text.len() && !text.contains('\r') {
+        text
+    } else {
+        Zeroizing::new(unmarked.replace("\r\n", "\n"))
     }
 }
 

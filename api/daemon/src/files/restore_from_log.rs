@@ -115,9 +115,10 @@ pub(crate) async fn restore_node_file(
         SocketAddr::V4(_) => IpAddr::from(Ipv4Addr::UNSPECIFIED),
         SocketAddr::V6(_) => IpAddr::from(Ipv6Addr::UNSPECIFIED),
     };
-    let listen = match is_here {
-        true => advertise,
-        false => SocketAddr::new(any, advertise.port()),
+    let listen = if is_here {
+        advertise
+    } else {
+        SocketAddr::new(any, advertise.port())
     };
     let restored = NodeFile {
         phase: Phase::Member.into(),

@@ -94,9 +94,10 @@ impl<T> Default for Stable<T> {
 impl<T: Copy + PartialEq> Stable<T> {
     /// Returns the address once it has been stable for long enough.
     pub(super) fn observe(&mut self, now: Option<T>) -> Option<T> {
-        self.times = match now.is_some() && now == self.addresses {
-            true => self.times + 1,
-            false => 1,
+        self.times = if now.is_some() && now == self.addresses {
+            self.times + 1
+        } else {
+            1
         };
         self.addresses = now;
         now.filter(|_| self.times == STABLE_POLLS)

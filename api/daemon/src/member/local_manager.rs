@@ -249,9 +249,10 @@ impl LocalManager {
             Start::Bootstrap(_) | Start::Join(_) | Start::Restore(_) => Ok(()),
             Start::Resume | Start::ForceNew => {
                 let is_blank = waxseal_raft_store::is_blank(&*self.context.config.disk, &path);
-                match is_blank.map_err(StartError::from)? {
-                    true => Err(MemberError::LogMissing { path }),
-                    false => Ok(()),
+                if is_blank.map_err(StartError::from)? {
+                    Err(MemberError::LogMissing { path })
+                } else {
+                    Ok(())
                 }
             }
         }

@@ -19,9 +19,10 @@ pub const ENGINE_SOCKET_BEHIND: &str = "/run/docker-engine.sock";
 /// attach`.
 pub(crate) fn behind_activated(setting: PathBuf, activated: &[PathBuf]) -> PathBuf {
     let is_usual = is_same(&setting, Path::new(ENGINE_SOCKET_USUAL));
-    match is_usual && activated.iter().any(|own| is_same(own, &setting)) {
-        true => PathBuf::from(ENGINE_SOCKET_BEHIND),
-        false => setting,
+    if is_usual && activated.iter().any(|own| is_same(own, &setting)) {
+        PathBuf::from(ENGINE_SOCKET_BEHIND)
+    } else {
+        setting
     }
 }
 
@@ -30,11 +31,12 @@ pub(crate) fn behind_activated(setting: PathBuf, activated: &[PathBuf]) -> PathB
 /// # Errors
 /// Returns [`SocketError::OwnEngine`] if it is.
 pub(crate) fn check_apart(engine: &Path, own: &[PathBuf]) -> Result<(), SocketError> {
-    match own.iter().any(|own| is_same(own, engine)) {
-        true => Err(SocketError::OwnEngine {
+    if own.iter().any(|own| is_same(own, engine)) {
+        Err(SocketError::OwnEngine {
             path: engine.to_owned(),
-        }),
-        false => Ok(()),
+        })
+    } else {
+        Ok(())
     }
 }
 

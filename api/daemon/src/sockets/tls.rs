@@ -107,9 +107,10 @@ impl TlsFiles {
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let anchors = self.anchors(clock.now(), &provider)?;
         let (chain, key) = self.identity()?;
-        let versions = match allow_tls12 {
-            true => &[&rustls::version::TLS13, &rustls::version::TLS12][..],
-            false => &[&rustls::version::TLS13][..],
+        let versions = if allow_tls12 {
+            &[&rustls::version::TLS13, &rustls::version::TLS12][..]
+        } else {
+            &[&rustls::version::TLS13][..]
         };
         let time = Arc::new(ClockTime(clock));
         let mut server = ServerConfig::builder_with_details(provider, time)

@@ -76,12 +76,11 @@ async fn ask(manager: &str, tls: &Arc<LiveTls>) -> Result<(Wiped, u64), String> 
         Ok(Err(status)) => return Err(engine_text(&status)),
         Err(_) => return Err(format!("the manager at {manager} did not respond in time")),
     };
-    let key = match record.key.is_empty() {
-        true => Wiped::default(),
-        false => {
-            let key = channel.sealing().open(record.key);
-            key.map_err(|status| status.message().to_owned())?
-        }
+    let key = if record.key.is_empty() {
+        Wiped::default()
+    } else {
+        let key = channel.sealing().open(record.key);
+        key.map_err(|status| status.message().to_owned())?
     };
     Ok((key, record.epoch))
 }

@@ -75,15 +75,16 @@ impl UnlockSettings {
             .describe(way)
             .map_or_else(String::new, |(from, _)| from);
         let remedy = self.renewal_hint(way);
-        match is_locked {
-            true => format!(
+        if is_locked {
+            format!(
                 "{from} does not unlock this manager, possibly because the unlock key was \
                  rotated; run `waxseal unlock` on this node with the current key; {remedy}"
-            ),
-            false => format!(
+            )
+        } else {
+            format!(
                 "{from} is not the current unlock key, so this manager will stay locked after a \
                  restart; {remedy}"
-            ),
+            )
         }
     }
 

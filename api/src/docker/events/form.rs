@@ -40,9 +40,10 @@ impl EventFormat {
 
     /// Frames an event line for sending.
     pub(super) fn write(&self, line: Bytes) -> Bytes {
-        match self.is_sequence {
-            true => [SEPARATOR, &line].concat().into(),
-            false => line,
+        if self.is_sequence {
+            [SEPARATOR, &line].concat().into()
+        } else {
+            line
         }
     }
 }

@@ -59,9 +59,12 @@ async fn events(
     params: Params,
 ) -> Result<Response, ApiError> {
     let time = |key: &str| {
-        unix_time(params.text(key)).map_err(|error| match version >= BAD_REQUEST_SINCE {
-            true => ApiError::bad_request(format!("invalid value for '{key}': {}", error.message)),
-            false => error,
+        unix_time(params.text(key)).map_err(|error| {
+            if version >= BAD_REQUEST_SINCE {
+                ApiError::bad_request(format!("invalid value for '{key}': {}", error.message))
+            } else {
+                error
+            }
         })
     };
     let (since, until) = (time("since")?, time("until")?);

@@ -126,9 +126,10 @@ fn forbidden(text: impl Into<String>) -> ApiError {
 
 /// Builds an invalid input error. Docker Engine 24 and earlier return 500, and later ones 400.
 fn invalid(version: ApiVersion, text: String) -> ApiError {
-    match version.is_modern() {
-        true => ApiError::bad_request(text),
-        false => ApiError::internal(text),
+    if version.is_modern() {
+        ApiError::bad_request(text)
+    } else {
+        ApiError::internal(text)
     }
 }
 
@@ -150,9 +151,10 @@ fn check_name(name: &str, version: ApiVersion) -> Result<(), ApiError> {
             "operation is not permitted on predefined {name} network "
         )));
     }
-    match name == GATEWAY_BRIDGE || predefined::find(name).is_some() {
-        true => Err(taken(name)),
-        false => Ok(()),
+    if name == GATEWAY_BRIDGE || predefined::find(name).is_some() {
+        Err(taken(name))
+    } else {
+        Ok(())
     }
 }
 
@@ -236,15 +238,16 @@ fn check(request: &CreateJson, version: ApiVersion) -> Result<(), ApiError> {
 
 fn check_labels(request: &CreateJson) -> Result<(), ApiError> {
     let mut labels = request.labels.iter().flat_map(|labels| labels.keys());
-    match labels.any(|label| label == LABEL_PREDEFINED) {
-        true => Err(ApiError::rpc(
+    if labels.any(|label| label == LABEL_PREDEFINED) {
+        Err(ApiError::rpc(
             Code::PermissionDenied,
             format!(
                 "label {LABEL_PREDEFINED} is for internally created predefined networks and \
                  cannot be applied by users"
             ),
-        )),
-        false => Ok(()),
+        ))
+    } else {
+        Ok(())
     }
 }
 

@@ -231,9 +231,10 @@ impl NetworkJson {
             config_only: false,
             containers: is_local.then(BTreeMap::new),
             options: is_local.then(BTreeMap::new),
-            labels: Some(match is_local {
-                true => Labels::new(),
-                false => Labels::from([label()]),
+            labels: Some(if is_local {
+                Labels::new()
+            } else {
+                Labels::from([label()])
             }),
             details: None,
         }

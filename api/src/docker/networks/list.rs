@@ -69,9 +69,10 @@ fn check_filters(filters: &Filters, version: ApiVersion) -> Result<(), ApiError>
     if let Some(other) =
         dangling.find(|value| !["true", "1", "false", "0"].contains(&value.as_str()))
     {
-        return Err(ApiError::bad_request(match version.is_modern() {
-            true => format!("invalid filter 'dangling={other}'"),
-            false => "invalid value for filter 'dangling', must be \"true\" (or \"1\"), or \"false\" (or \"0\")".to_owned(),
+        return Err(ApiError::bad_request(if version.is_modern() {
+            format!("invalid filter 'dangling={other}'")
+        } else {
+            "invalid value for filter 'dangling', must be \"true\" (or \"1\"), or \"false\" (or \"0\")".to_owned()
         }));
     }
     let types = filters.values("type");

@@ -39,9 +39,10 @@ pub(super) async fn init(
     // The first manager's certificate is signed locally. If an external CA holds the root's key,
     // start with a temporary root and then rotate, as Docker Engine does.
     let ca = &mut body.spec.ca_config;
-    let external_root = match ca.signing_ca_key.0.is_empty() {
-        true => std::mem::take(&mut ca.signing_ca_cert),
-        false => String::new(),
+    let external_root = if ca.signing_ca_key.0.is_empty() {
+        std::mem::take(&mut ca.signing_ca_cert)
+    } else {
+        String::new()
     };
     let request = init_request(&body)?;
     let existing = api

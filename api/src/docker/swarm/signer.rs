@@ -101,12 +101,13 @@ impl Signers<'_> {
         let urls = signer_urls(&self.cas, root, &self.current);
         let node = &self.api.node;
         let reached = !urls.is_empty() && node.reaches_signer(urls, root.to_vec()).await?;
-        match reached {
-            true => Ok(()),
-            false => Err(ApiError::invalid_argument(format_args!(
+        if reached {
+            Ok(())
+        } else {
+            Err(ApiError::invalid_argument(format_args!(
                 "there must be at least one valid, reachable external CA corresponding to the \
                  {which} CA certificate"
-            ))),
+            )))
         }
     }
 

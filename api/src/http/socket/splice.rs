@@ -94,9 +94,10 @@ fn move_some(from: &impl AsFd, to: &impl AsFd, socket: PollFd<'_>) -> io::Result
 /// Adapts the pause to the sender's rate. A pause that is too long stalls the sender, so it shrinks
 /// faster than it grows.
 fn next_pause(pause: Duration, batch_bytes: usize) -> Duration {
-    match batch_bytes < BATCH_BYTES {
-        true => MAX_PAUSE.min(pause + PAUSE_STEP),
-        false => pause.saturating_sub(2 * PAUSE_STEP),
+    if batch_bytes < BATCH_BYTES {
+        MAX_PAUSE.min(pause + PAUSE_STEP)
+    } else {
+        pause.saturating_sub(2 * PAUSE_STEP)
     }
 }
 

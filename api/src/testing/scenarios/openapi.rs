@@ -164,9 +164,10 @@ async fn every_route_answers_as_documented() {
                 .path
                 .replace("{id}", "nosuch")
                 .replace("{*image}", "bb:1/json");
-            let path = match operation.doc.query.contains(&"until") {
-                true => format!("{path}?until=1"),
-                false => path,
+            let path = if operation.doc.query.contains(&"until") {
+                format!("{path}?until=1")
+            } else {
+                path
             };
             let place = format!("{} {path}", operation.method);
             let body = match operation.takes.body {
@@ -184,9 +185,10 @@ async fn every_route_answers_as_documented() {
                 assert!(is_head || media_type == operation.doc.media_type, "{place}");
                 continue;
             }
-            let (of_errors, field) = match path.starts_with("/waxseal/") {
-                true => ("application/problem+json", "detail"),
-                false => ("application/json", "message"),
+            let (of_errors, field) = if path.starts_with("/waxseal/") {
+                ("application/problem+json", "detail")
+            } else {
+                ("application/json", "message")
             };
             assert_eq!(media_type, Some(of_errors), "{place}: {}", answer.text);
             let text = answer.json()[field].as_str().unwrap_or_default().to_owned();

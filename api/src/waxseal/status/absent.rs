@@ -57,9 +57,10 @@ fn remedy(state: &State, node: &Node, now: OffsetDateTime) -> Option<Remedy> {
     }
     let revoked = is_revoked(state, node, now);
     // A split and a revocation are both recorded immediately.
-    let found_after = match parted || revoked {
-        true => Duration::ZERO,
-        false => MAX_DETECTION_DELAY,
+    let found_after = if parted || revoked {
+        Duration::ZERO
+    } else {
+        MAX_DETECTION_DELAY
     };
     Some(if has_come_back(state, node, found_after) {
         Remedy::RemoveRecord
@@ -141,13 +142,15 @@ fn step(remedy: Remedy, nodes: &[&Node]) -> String {
             if_gone(),
         ),
         Remedy::Start => {
-            let unlock = match nodes.iter().any(|node| node.manager_status.is_some()) {
-                true => ", or run waxseal unlock on any locked manager",
-                false => "",
+            let unlock = if nodes.iter().any(|node| node.manager_status.is_some()) {
+                ", or run waxseal unlock on any locked manager"
+            } else {
+                ""
             };
-            let state = match nodes.iter().all(|node| is_down(node)) {
-                true => either("which is down", "which are down"),
-                false => either("which is not responding", "which are not responding"),
+            let state = if nodes.iter().all(|node| is_down(node)) {
+                either("which is down", "which are down")
+            } else {
+                either("which is not responding", "which are not responding")
             };
             format!("start {named}, {state}{unlock}; {}", if_gone())
         }
@@ -169,24 +172,29 @@ fn step(remedy: Remedy, nodes: &[&Node]) -> String {
 
 /// Returns the commands that remove one or all of these nodes, demoting any managers first.
 fn removal(nodes: &[&Node], by_id: bool) -> String {
-    let nodes = match by_id {
-        true => &nodes[..nodes.len().min(MAX_NAMED)],
-        false => nodes,
+    let nodes = if by_id {
+        &nodes[..nodes.len().min(MAX_NAMED)]
+    } else {
+        nodes
     };
-    let list = |nodes: &[&str]| match by_id {
-        true => nodes.join(" "),
-        false => "NODE".to_owned(),
+    let list = |nodes: &[&str]| {
+        if by_id {
+            nodes.join(" ")
+        } else {
+            "NODE".to_owned()
+        }
     };
     let ids: Vec<&str> = nodes.iter().map(|node| node.id.as_str()).collect();
     let managers = nodes.iter().filter(|node| node.role() == NodeRole::Manager);
     let managers: Vec<&str> = managers.map(|node| node.id.as_str()).collect();
-    match managers.is_empty() {
-        true => format!("waxseal node rm {}", list(&ids)),
-        false => format!(
+    if managers.is_empty() {
+        format!("waxseal node rm {}", list(&ids))
+    } else {
+        format!(
             "waxseal node demote {}, then waxseal node rm {}",
             list(&managers),
             list(&ids)
-        ),
+        )
     }
 }
 

@@ -136,9 +136,10 @@ impl Core {
     }
 
     fn check_writable(&self, state: &State) -> Result<(), StoreError> {
-        match state.closed || self.progress.failure.get().is_some() {
-            true => Err(StoreError::Stopped),
-            false => Ok(()),
+        if state.closed || self.progress.failure.get().is_some() {
+            Err(StoreError::Stopped)
+        } else {
+            Ok(())
         }
     }
 
@@ -282,12 +283,13 @@ impl Core {
         if room > ENGINE_RESERVE_BYTES || self.spare.is_ready() {
             self.write_committed(&mut state)?;
         }
-        match note {
-            true => self.send(Op::Flush {
+        if note {
+            self.send(Op::Flush {
                 note,
                 done: Box::new(|_| {}),
-            }),
-            false => Ok(()),
+            })
+        } else {
+            Ok(())
         }
     }
 
@@ -353,9 +355,10 @@ impl Core {
             return Err(LogFull::Removed { file });
         }
         let tail = self.lock().tail.segment.clone();
-        match tail.is_in_place(&*self.disk) {
-            true => Ok(()),
-            false => self.look_for_files(None),
+        if tail.is_in_place(&*self.disk) {
+            Ok(())
+        } else {
+            self.look_for_files(None)
         }
     }
 
@@ -460,9 +463,10 @@ impl Core {
     pub(crate) fn purge_target(&self, snapshot_index: u64, policy: &SnapshotPolicy) -> Option<u64> {
         let state = self.lock();
         // If there are too many segments, purge everything that the snapshot covers.
-        let (entries, bytes) = match state.segments.len() >= policy.max_segments {
-            true => (0, 0),
-            false => (policy.keep_entries, policy.keep_bytes),
+        let (entries, bytes) = if state.segments.len() >= policy.max_segments {
+            (0, 0)
+        } else {
+            (policy.keep_entries, policy.keep_bytes)
         };
         state.index.purge_target(snapshot_index, entries, bytes)
     }

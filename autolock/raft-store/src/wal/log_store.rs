@@ -257,16 +257,17 @@ impl<C: StoreConfig> LogStore<C> {
     /// Reads entries, using a blocking thread if any must be read from disk.
     async fn read(&self, range: Range<u64>, budget: Option<usize>) -> RaftResult<Vec<C::Entry>> {
         let sealed = self.core.find(range, budget);
-        let opened = match sealed.iter().any(Sealed::is_on_disk) {
-            false => open_entries::<C>(&sealed),
-            true => tokio::task::spawn_blocking(move || {
+        let opened = if sealed.iter().any(Sealed::is_on_disk) {
+            tokio::task::spawn_blocking(move || {
                 let opened = open_entries::<C>(&sealed);
                 // Don't leave plaintext in the thread's registers while it waits for more work.
                 scrub_registers();
                 opened
             })
             .await
-            .map_err(|err| StorageIOError::read_logs(AnyError::error(err)))?,
+            .map_err(|err| StorageIOError::read_logs(AnyError::error(err)))?
+        } else {
+            open_entries::<C>(&sealed)
         };
         opened.map_err(|err| StorageIOError::read_log_at_index(err.index, err.cause).into())
     }

@@ -26,13 +26,14 @@ struct SlowFile(Arc<dyn DiskFile>, Arc<AtomicU64>, Arc<Mutex<()>>);
 impl Disk for SlowDisk {
     fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Arc<dyn DiskFile>> {
         let file = OsDisk.open(path, mode)?;
-        match path.extension().is_some_and(|extension| extension == "seg") {
-            true => Ok(Arc::new(SlowFile(
+        if path.extension().is_some_and(|extension| extension == "seg") {
+            Ok(Arc::new(SlowFile(
                 file,
                 self.syncs.clone(),
                 self.gate.clone(),
-            ))),
-            false => Ok(file),
+            )))
+        } else {
+            Ok(file)
         }
     }
 

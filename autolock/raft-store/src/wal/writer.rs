@@ -208,13 +208,14 @@ impl Writer {
             } => {
                 done(self.guarded(|writer| writer.purge(purged, first_sequence, &remove)));
             }
-            Op::Flush { note, done } => done(self.guarded(|writer| match note {
-                true => {
+            Op::Flush { note, done } => done(self.guarded(|writer| {
+                if note {
                     // Failing to remove a file is harmless.
                     let _ = writer.retired.prune(Instant::now());
                     writer.save_state()
+                } else {
+                    Ok(())
                 }
-                false => Ok(()),
             })),
             Op::Close { done } => done(self.guarded(Self::close)),
         }

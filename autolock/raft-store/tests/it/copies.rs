@@ -137,9 +137,10 @@ fn a_copy_that_lacks_more_than_the_last_minutes_is_refused() {
         }
         fs::remove_file(copy.path().join("log-0000000000000003.seg")).unwrap();
         let opened = open_in(copy.path());
-        match copy_time == MINUTES {
-            true => assert!(opened.unwrap().recovery.cut_after.is_some()),
-            false => assert!(matches!(opened.unwrap_err(), StoreError::Corrupt { .. })),
+        if copy_time == MINUTES {
+            assert!(opened.unwrap().recovery.cut_after.is_some())
+        } else {
+            assert!(matches!(opened.unwrap_err(), StoreError::Corrupt { .. }))
         }
     }
 }

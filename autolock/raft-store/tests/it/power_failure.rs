@@ -189,9 +189,10 @@ async fn perform(
             .await
             .map_err(|err| err.to_string()),
         Operation::Vote(term, committed) => {
-            let vote = match committed {
-                true => Vote::new_committed(*term, 7),
-                false => Vote::new(*term, 7),
+            let vote = if committed {
+                Vote::new_committed(*term, 7)
+            } else {
+                Vote::new(*term, 7)
             };
             log.save_vote(&vote).await.map_err(|err| err.to_string())
         }

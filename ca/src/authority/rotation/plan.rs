@@ -184,9 +184,10 @@ fn completion(
     let waiting = || {
         let away = |member: &&&Member<'_>| member.contact != Contact::Here;
         let count = open.len();
-        match open.iter().filter(away).count() == count {
-            true => Wait::Absent { count },
-            false => Wait::Members { count },
+        if open.iter().filter(away).count() == count {
+            Wait::Absent { count }
+        } else {
+            Wait::Members { count }
         }
     };
     if options.laggards == Laggards::Wait || !is_past_deadline(view, options) {

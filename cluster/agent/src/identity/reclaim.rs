@@ -237,9 +237,10 @@ async fn reclaim_from(
     let chain = prove(context, &channel, request).await?;
     // 4. The manager's own certificate may predate the root that is signing now.
     let now = context.now();
-    let trust = match chain.leads_to(&trust, now) {
-        true => trust,
-        false => fetch_root_path(Verifier::from_context(context), &channel).await?,
+    let trust = if chain.leads_to(&trust, now) {
+        trust
+    } else {
+        fetch_root_path(Verifier::from_context(context), &channel).await?
     };
     let request = prepared.take().ok_or(ReclaimError::NoBinding)?;
     let credentials = chain.check(request, &trust, now)?;

@@ -167,9 +167,10 @@ async fn pause(context: &AgentContext, error: &RenewError, failures: u32) -> boo
         context.reclaim_needed.notified().await;
     };
     let accepted_again = async {
-        match context.has_session() {
-            true => pending().await,
-            false => session(context).await,
+        if context.has_session() {
+            pending().await
+        } else {
+            session(context).await
         }
     };
     tokio::select! {
@@ -515,12 +516,13 @@ mod tests {
     #[test]
     fn a_request_counts_unless_the_session_contradicts_it() {
         let shows = |node: Option<Node>, is_registered: bool| {
-            let session = match is_registered {
-                true => SessionStatus::Registered {
+            let session = if is_registered {
+                SessionStatus::Registered {
                     manager: "127.0.0.1:2377".to_owned(),
                     since: OffsetDateTime::UNIX_EPOCH,
-                },
-                false => SessionStatus::default(),
+                }
+            } else {
+                SessionStatus::default()
             };
             let status = AgentStatus {
                 session,

@@ -90,9 +90,10 @@ impl RecentFailures {
 
     /// Returns a manager's weight, reduced for its recent failures.
     fn weight(&self, manager: &ManagerAddress, all_are_zero: bool) -> u64 {
-        let said = match all_are_zero {
-            true => 1,
-            false => manager.weight.clamp(0, WEIGHT_LIMIT).unsigned_abs(),
+        let said = if all_are_zero {
+            1
+        } else {
+            manager.weight.clamp(0, WEIGHT_LIMIT).unsigned_abs()
         };
         let failures = self.failures.get(&manager.address).copied();
         (said * WEIGHT_SCALE) >> failures.unwrap_or(0)
@@ -110,9 +111,10 @@ impl RecentFailures {
             .iter()
             .filter(|manager| !tried.contains(&manager.address))
             .collect();
-        let candidates = match others.is_empty() {
-            true => managers.iter().collect(),
-            false => others,
+        let candidates = if others.is_empty() {
+            managers.iter().collect()
+        } else {
+            others
         };
         let all_are_zero = candidates.iter().all(|manager| manager.weight <= 0);
         let weight = |manager: &ManagerAddress| self.weight(manager, all_are_zero);

@@ -84,9 +84,10 @@ enum SessionEnd {
 
 /// Returns a generic hint unless the manager's message already includes one.
 fn hint(status: &Status) -> &'static str {
-    match status.message().contains("; ") {
-        true => "",
-        false => "; see the manager's log for details",
+    if status.message().contains("; ") {
+        ""
+    } else {
+        "; see the manager's log for details"
     }
 }
 
@@ -295,12 +296,11 @@ impl SessionLoop {
         }
         let session = if end.is_refusal() {
             let tasks = if tasks_end { "stopped" } else { "kept" };
-            let advice = match end.has_advice() {
-                true => "",
-                false => {
-                    ": if the node was removed, run `docker swarm leave` and join the cluster \
+            let advice = if end.has_advice() {
+                ""
+            } else {
+                ": if the node was removed, run `docker swarm leave` and join the cluster \
                      again"
-                }
             };
             let error =
                 format!("the managers rejected this node ({end}); its tasks were {tasks}{advice}");

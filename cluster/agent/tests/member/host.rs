@@ -207,9 +207,10 @@ impl Executor for Host {
             kept.stuck.as_deref() == Some(task_id)
         });
         Box::pin(async move {
-            match stuck {
-                true => Err(io::ErrorKind::ReadOnlyFilesystem.into()),
-                false => Ok(()),
+            if stuck {
+                Err(io::ErrorKind::ReadOnlyFilesystem.into())
+            } else {
+                Ok(())
             }
         })
     }

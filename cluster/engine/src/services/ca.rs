@@ -53,17 +53,16 @@ impl node_ca_server::NodeCa for NodeCertificates {
     ) -> Result<Response<IssueNodeCertificateResponse>, Status> {
         let renewing = self.0.check_engine(&request).is_ok();
         let request = request.into_inner();
-        let node_id = match renewing {
-            true => self.0.node_id(),
-            false => {
-                let token = std::str::from_utf8(&request.token).map_err(|_| refused())?;
-                let mut joining = self.0.joining.lock();
-                let join = joining.as_mut().ok_or_else(refused)?;
-                // The token can be used only once.
-                let is_it = |open: &mut waxseal_ca::JoinToken| open.is(token);
-                join.token.take_if(is_it).ok_or_else(refused)?;
-                join.node_id.clone()
-            }
+        let node_id = if renewing {
+            self.0.node_id()
+        } else {
+            let token = std::str::from_utf8(&request.token).map_err(|_| refused())?;
+            let mut joining = self.0.joining.lock();
+            let join = joining.as_mut().ok_or_else(refused)?;
+            // The token can be used only once.
+            let is_it = |open: &mut waxseal_ca::JoinToken| open.is(token);
+            join.token.take_if(is_it).ok_or_else(refused)?;
+            join.node_id.clone()
         };
         let certificate = self.issue(&node_id, &request.csr)?;
         let mut joining = self.0.joining.lock();

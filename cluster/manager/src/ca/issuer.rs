@@ -141,9 +141,10 @@ impl Issuer {
 
     /// Returns the issuer key digest to store in a certificate's record.
     pub(crate) fn on_record(&self) -> Vec<u8> {
-        match self.names_issuer {
-            true => self.key.as_bytes().to_vec(),
-            false => Vec::new(),
+        if self.names_issuer {
+            self.key.as_bytes().to_vec()
+        } else {
+            Vec::new()
         }
     }
 

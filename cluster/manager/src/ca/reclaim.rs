@@ -73,9 +73,10 @@ impl root_path_server::RootPath for RootPathService {
                 .iter()
                 .map(|past| FormerRoot {
                     root_pem: &past.ca_cert,
-                    next_cross_signed_pem: match leads_on(past, cluster, now) {
-                        true => &past.cross_signed,
-                        false => &[],
+                    next_cross_signed_pem: if leads_on(past, cluster, now) {
+                        &past.cross_signed
+                    } else {
+                        &[]
                     },
                 })
                 .collect();

@@ -33,9 +33,10 @@ pub(crate) fn vote_out(vote: &Vote<RaftId>) -> RaftVote {
 
 pub(crate) fn vote_in(vote: Option<RaftVote>) -> Result<Vote<RaftId>, Status> {
     let vote = vote.ok_or_else(|| missing("vote"))?;
-    Ok(match vote.committed {
-        true => Vote::new_committed(vote.term, vote.leader),
-        false => Vote::new(vote.term, vote.leader),
+    Ok(if vote.committed {
+        Vote::new_committed(vote.term, vote.leader)
+    } else {
+        Vote::new(vote.term, vote.leader)
     })
 }
 

@@ -147,12 +147,11 @@ impl RaftNode {
     /// Marks the log as possibly incomplete, so that this manager asks the others which entries it
     /// had acknowledged. A single manager trusts its log, since entries can't exist anywhere else.
     pub(crate) async fn mark_incomplete(&self) -> Result<(), StoreError> {
-        match self.is_alone() {
-            true => self.log.trust().await,
-            false => {
-                self.conditions.begin(Condition::Unverified);
-                Ok(())
-            }
+        if self.is_alone() {
+            self.log.trust().await
+        } else {
+            self.conditions.begin(Condition::Unverified);
+            Ok(())
         }
     }
 

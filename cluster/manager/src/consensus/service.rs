@@ -416,11 +416,12 @@ impl raft_server::Raft for RaftService {
             ));
         }
         if campaign.ask {
-            return match raft_node.lease.has_former_log() {
-                true => Ok(Response::new(CampaignResponse {})),
-                false => Err(Status::failed_precondition(
+            return if raft_node.lease.has_former_log() {
+                Ok(Response::new(CampaignResponse {}))
+            } else {
+                Err(Status::failed_precondition(
                     "this manager has not yet verified that its log is complete",
-                )),
+                ))
             };
         }
         raft_node.stand(true).await.map_err(|why| {
@@ -535,12 +536,13 @@ fn addr_of(text: &str) -> Result<String, Status> {
         && text
             .rsplit_once(':')
             .is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok());
-    match is_address {
-        true => Ok(text.to_owned()),
-        false => Err(Status::invalid_argument(format!(
+    if is_address {
+        Ok(text.to_owned())
+    } else {
+        Err(Status::invalid_argument(format!(
             "{} is not a valid manager address (expected host:port)",
             peer_text(text)
-        ))),
+        )))
     }
 }
 

@@ -34,9 +34,10 @@ impl Dispatcher {
         asker: Asker<'_>,
     ) -> Result<(), Status> {
         let Some(holder) = self.sessions.held_by_other(asker) else {
-            return match self.is_known_clone(asker) {
-                true => Err(held_elsewhere(asker.node_id, None)),
-                false => Ok(()),
+            return if self.is_known_clone(asker) {
+                Err(held_elsewhere(asker.node_id, None))
+            } else {
+                Ok(())
             };
         };
         let until = Instant::now() + HOLDER_TIMEOUT;

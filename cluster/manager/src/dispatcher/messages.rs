@@ -279,9 +279,10 @@ fn weighted_managers(core: &Core) -> Vec<WeightedPeer> {
         .filter(|member| !member.addr.is_empty())
         .map(|member| weighted(member.node_id, member.addr))
         .collect();
-    match managers.is_empty() {
-        true => vec![weighted(core.node_id.clone(), core.advertise_addr.clone())],
-        false => managers,
+    if managers.is_empty() {
+        vec![weighted(core.node_id.clone(), core.advertise_addr.clone())]
+    } else {
+        managers
     }
 }
 

@@ -81,9 +81,10 @@ impl Dispatcher {
 
     /// Returns the certificate serial for the node's record, if all managers support that field.
     fn session_serial(&self, identity: &NodeIdentity) -> Vec<u8> {
-        match self.core.read(reclaim::are_on_record) {
-            true => identity.serial.as_bytes().to_vec(),
-            false => Vec::new(),
+        if self.core.read(reclaim::are_on_record) {
+            identity.serial.as_bytes().to_vec()
+        } else {
+            Vec::new()
         }
     }
 
@@ -392,9 +393,10 @@ async fn run_assignments(
     if over.run_until_cancelled(messages).await.is_some() {
         return;
     }
-    let reason = match session.ended.is_cancelled() {
-        true => "node must disconnect",
-        false => "another assignment stream has taken over",
+    let reason = if session.ended.is_cancelled() {
+        "node must disconnect"
+    } else {
+        "another assignment stream has taken over"
     };
     let _ = sender.try_send(Err(Status::aborted(reason)));
 }

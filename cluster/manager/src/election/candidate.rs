@@ -277,12 +277,13 @@ impl RaftNode {
     /// members.
     fn has_enough_answers(&self, answers: &BTreeMap<RaftId, ProbeResponse>) -> bool {
         let is_unverified = self.is_unverified();
-        self.with_quorum(|quorum| match is_unverified {
-            false => quorum.is_reached(|id| *id == quorum.me || answers.contains_key(id)),
-            true => {
+        self.with_quorum(|quorum| {
+            if is_unverified {
                 let mut others = quorum.membership.voter_ids().filter(|id| *id != quorum.me);
                 answers.values().any(|answer| answer.led)
                     || others.all(|id| answers.contains_key(&id))
+            } else {
+                quorum.is_reached(|id| *id == quorum.me || answers.contains_key(id))
             }
         })
     }

@@ -119,9 +119,10 @@ impl LeaderClock {
 
     /// Returns the reason why this leader can't sign certificates, if any.
     pub(crate) fn signing_blocked(&self) -> Option<String> {
-        match self.lease.is_clock_checked() {
-            true => None,
-            false => self.behind_log_warning(),
+        if self.lease.is_clock_checked() {
+            None
+        } else {
+            self.behind_log_warning()
         }
     }
 

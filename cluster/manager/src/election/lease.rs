@@ -323,9 +323,10 @@ impl LeaderLease {
     ) {
         if let Some(leading) = &mut self.0.lock().leading {
             leading.ahead.insert(member, theirs - own);
-            match leading.has_jumped(own, at) {
-                true => leading.jumped = true,
-                false => leading.compared = Some((own, at)),
+            if leading.has_jumped(own, at) {
+                leading.jumped = true
+            } else {
+                leading.compared = Some((own, at))
             }
         }
     }

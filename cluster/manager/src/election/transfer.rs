@@ -91,9 +91,10 @@ impl RaftNode {
         let voters = voters.map(|member| member.raft_id);
         let mut others: Vec<_> = voters.filter(|voter| *voter != self.me.raft_id).collect();
         if let Some(raft_id) = to {
-            return match others.contains(&raft_id) {
-                true => Ok(vec![raft_id]),
-                false => Err(MembershipError::Unknown { raft_id }),
+            return if others.contains(&raft_id) {
+                Ok(vec![raft_id])
+            } else {
+                Err(MembershipError::Unknown { raft_id })
             };
         }
         let now = Instant::now();

@@ -96,12 +96,13 @@ impl Introduction {
         let exchanges = Arc::new(Semaphore::new(MAX_EXCHANGES));
         loop {
             let accepted = tokio::select! {
-                accepted = listener.accept() => accepted,
-                () = sleep(CHECK_INTERVAL) => match self.is_needed() {
-                    true => continue,
-                    false => return,
-                },
-            };
+                            accepted = listener.accept() => accepted,
+                            () = sleep(CHECK_INTERVAL) => if self.is_needed() {
+            continue;
+            } else {
+            return;
+            },
+                        };
             let Ok((newcomer, from)) = accepted else {
                 // The error may be temporary, such as too many open files.
                 sleep(CHECK_INTERVAL).await;

@@ -67,9 +67,10 @@ impl LeaderConnection {
                         continue;
                     }
                     // The connection closed or failed, but the leader hasn't changed.
-                    pause = match began.elapsed() > MAX_PAUSE {
-                        true => FIRST_PAUSE,
-                        false => (pause * 2).min(MAX_PAUSE),
+                    pause = if began.elapsed() > MAX_PAUSE {
+                        FIRST_PAUSE
+                    } else {
+                        (pause * 2).min(MAX_PAUSE)
                     };
                     if let Ok(Err(_)) = time::timeout(pause, self.leader.changed()).await {
                         return std::future::pending().await;

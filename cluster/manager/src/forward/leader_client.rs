@@ -119,10 +119,11 @@ impl LeaderClient {
 
     /// Returns the timestamp for a command that is about to be proposed.
     pub(crate) fn stamp(&self) -> ::time::OffsetDateTime {
-        match self.leads() {
-            true => self.time.stamp(),
+        if self.leads() {
+            self.time.stamp()
+        } else {
             // The leader will replace this with its own timestamp.
-            false => self.time.now(),
+            self.time.now()
         }
     }
 
@@ -168,9 +169,10 @@ impl LeaderClient {
 
     /// Makes an encoded command durable and waits for this manager to apply it too.
     pub(crate) async fn propose(&self, command: Wiped) -> Result<Applied, ProposeError> {
-        let attempt = match self.leads() {
-            true => self.propose_locally(command).await,
-            false => Err(Rejected::NotProposed(command)),
+        let attempt = if self.leads() {
+            self.propose_locally(command).await
+        } else {
+            Err(Rejected::NotProposed(command))
         };
         match attempt {
             Ok(applied) => Ok(applied),
@@ -369,9 +371,10 @@ impl LeaderClient {
                         let asking = self.read_index.ask(self.ask_version());
                         let version = time::timeout_at(until, asking).await;
                         if let Some(version) = version.map_err(|_| ReadError::NoLeader)? {
-                            return match self.wait_applied(version).await {
-                                true => Ok(()),
-                                false => Err(ReadError::Behind),
+                            return if self.wait_applied(version).await {
+                                Ok(())
+                            } else {
+                                Err(ReadError::Behind)
                             };
                         }
                     }

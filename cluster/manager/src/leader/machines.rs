@@ -98,11 +98,12 @@ impl Machines {
             let status = node.and_then(|node| node.status.as_ref());
             status.is_some_and(|status| status.state() == NodeState::Down)
         });
-        match is_down || self.since.elapsed() >= SETTLING_TIME {
-            true => Ok(()),
-            false => Err(Status::unavailable(
+        if is_down || self.since.elapsed() >= SETTLING_TIME {
+            Ok(())
+        } else {
+            Err(Status::unavailable(
                 "the new leader has not yet determined which nodes are running; try again",
-            )),
+            ))
         }
     }
 

@@ -120,9 +120,10 @@ impl Loops {
         });
         for node_id in gone {
             // A node that still exists can reconnect with another certificate.
-            match self.core.read(|state| state.node(&node_id).is_some()) {
-                true => self.sessions.interrupt(&node_id),
-                false => self.sessions.close(&node_id),
+            if self.core.read(|state| state.node(&node_id).is_some()) {
+                self.sessions.interrupt(&node_id)
+            } else {
+                self.sessions.close(&node_id)
             }
         }
         dispatcher::notify_all(&self.sessions);

@@ -308,9 +308,10 @@ async fn rotate(world: &World, manager: &Manager, new: &RootAuthority, compromis
     let cross = world.root.cross_sign(new.trust(), now).unwrap();
     cluster.past_roots = vec![PastRoot {
         ca_cert: world.root.cert_pem().into(),
-        cross_signed: match compromised {
-            true => Vec::new(),
-            false => cross.into_bytes(),
+        cross_signed: if compromised {
+            Vec::new()
+        } else {
+            cross.into_bytes()
         },
         retired_at: Some(waxseal_cluster::timestamp(now)),
         compromised,

@@ -98,9 +98,10 @@ async fn futures_all<F: Future>(all: impl Iterator<Item = F>) -> Vec<F::Output> 
                 }
             }
         }
-        match done {
-            true => std::task::Poll::Ready(()),
-            false => std::task::Poll::Pending,
+        if done {
+            std::task::Poll::Ready(())
+        } else {
+            std::task::Poll::Pending
         }
     })
     .await;

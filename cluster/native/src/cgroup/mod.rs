@@ -182,12 +182,13 @@ pub(crate) fn check_controllers(cgroup: &Path) -> Result<(), String> {
         .into_iter()
         .filter(|name| !has(&offered, name))
         .collect();
-    match missing.is_empty() {
-        true => Ok(()),
-        false => Err(format!(
+    if missing.is_empty() {
+        Ok(())
+    } else {
+        Err(format!(
             "the cgroup {shown} is missing the controllers {}",
             missing.join(", ")
-        )),
+        ))
     }
 }
 

@@ -170,11 +170,12 @@ impl State {
     /// Checks that no other certificate has the serial.
     pub(crate) fn check_serial(&self, node_id: &str, asked: &Certificate) -> Result<(), Refusal> {
         let taken = serial_of(&asked.serial).and_then(|serial| self.certificates.get(&serial));
-        match taken.is_some_and(|record| record.is_issued() || *record.node_id != *node_id) {
-            true => Err(Refusal::invalid(
+        if taken.is_some_and(|record| record.is_issued() || *record.node_id != *node_id) {
+            Err(Refusal::invalid(
                 "the serial number belongs to another certificate",
-            )),
-            false => Ok(()),
+            ))
+        } else {
+            Ok(())
         }
     }
 

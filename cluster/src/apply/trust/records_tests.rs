@@ -329,15 +329,16 @@ fn the_newest_certificate_of_a_manager_needs_force_and_a_quorum() {
         for (issuance, stored) in [(IssuanceState::Renew, false), (IssuanceState::Issued, true)] {
             let certificate = Some(certificate(issuance, number, 1000));
             let node_id = "m2".to_owned();
-            let op = match stored {
-                false => Op::RequestCertificate(RequestCertificate {
+            let op = if stored {
+                Op::StoreCertificate(StoreCertificate {
                     node_id,
                     certificate,
-                }),
-                true => Op::StoreCertificate(StoreCertificate {
+                })
+            } else {
+                Op::RequestCertificate(RequestCertificate {
                     node_id,
                     certificate,
-                }),
+                })
             };
             apply(state, 1000 + 10 * i64::from(number), op).unwrap();
         }

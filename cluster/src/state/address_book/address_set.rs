@@ -41,13 +41,15 @@ impl AddressSet {
     pub(super) fn count(&self, first: u32, last: u32) -> u32 {
         let groups = self.groups.range(first >> 6..=last >> 6);
         let inner = groups.map(|(group, bits)| {
-            let above = match *group == first >> 6 {
-                true => u64::MAX << (first & 63),
-                false => u64::MAX,
+            let above = if *group == first >> 6 {
+                u64::MAX << (first & 63)
+            } else {
+                u64::MAX
             };
-            let below = match *group == last >> 6 {
-                true => u64::MAX >> (63 - (last & 63)),
-                false => u64::MAX,
+            let below = if *group == last >> 6 {
+                u64::MAX >> (63 - (last & 63))
+            } else {
+                u64::MAX
             };
             (bits & above & below).count_ones()
         });

@@ -139,9 +139,10 @@ impl Certificates {
             .collect();
         lives.sort_unstable_by(|a, b| b.cmp(a));
         let since = lives.iter().fold(now, |since, (not_after, not_before)| {
-            match *not_after >= since {
-                true => since.min(*not_before),
-                false => since,
+            if *not_after >= since {
+                since.min(*not_before)
+            } else {
+                since
             }
         });
         // Some older records have already been deleted, so an earlier time would be meaningless.
@@ -155,9 +156,10 @@ impl Certificates {
                 .insert(Arc::clone(node_id), Box::new([*serial]));
             return Arc::clone(node_id);
         };
-        let serials = match serials.contains(serial) {
-            true => serials,
-            false => [&*serials, &[*serial]].concat().into(),
+        let serials = if serials.contains(serial) {
+            serials
+        } else {
+            [&*serials, &[*serial]].concat().into()
         };
         self.by_node.insert(Arc::clone(&interned), serials);
         interned

@@ -307,9 +307,10 @@ impl Restorer {
             self.state.address_book.cursors = cursors;
         }
         for last in std::mem::take(&mut piece.last_uses) {
-            let kind = match last.is_config {
-                true => Kind::Config,
-                false => Kind::Secret,
+            let kind = if last.is_config {
+                Kind::Config
+            } else {
+                Kind::Secret
             };
             let key = (kind, last.object_id.clone());
             self.state.last_uses.insert(key, last);

@@ -208,9 +208,10 @@ impl State {
                     open.iter().map(|(number, entry)| (*group, *number, entry))
                 })
         };
-        let min_idle = match own == largest {
-            true => min_idle,
-            false => Duration::ZERO,
+        let min_idle = if own == largest {
+            min_idle
+        } else {
+            Duration::ZERO
         };
         let idle = candidates()
             .filter(|(_, _, entry)| entry.is_idle_for(min_idle, now))

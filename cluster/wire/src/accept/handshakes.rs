@@ -66,9 +66,10 @@ impl Handshakes {
 
     /// Acquires a slot for a caller from `address`, evicting another caller if necessary.
     pub(super) fn try_acquire(&self, address: IpAddr, now: Instant) -> Option<Arc<Slot>> {
-        let limit = match self.connections.is_known_address(address, now) {
-            true => &self.members,
-            false => &self.others,
+        let limit = if self.connections.is_known_address(address, now) {
+            &self.members
+        } else {
+            &self.others
         };
         limit.try_acquire(address, now)
     }

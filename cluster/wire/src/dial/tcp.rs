@@ -128,14 +128,13 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn an_unresponsive_address_does_not_delay_the_others() {
         let began = Instant::now();
-        let found =
-            first_connected(
-                addresses(&["2001:db8::1", "192.0.2.1"]),
-                async |address| match address.is_ipv6() {
-                    true => pending().await,
-                    false => Ok(address.ip()),
-                },
-            );
+        let found = first_connected(addresses(&["2001:db8::1", "192.0.2.1"]), async |address| {
+            if address.is_ipv6() {
+                pending().await
+            } else {
+                Ok(address.ip())
+            }
+        });
         assert_eq!(found.await.unwrap().to_string(), "192.0.2.1");
         assert_eq!(began.elapsed(), ATTEMPT_DELAY);
     }
@@ -143,14 +142,13 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn after_a_refusal_the_next_address_is_tried_at_once() {
         let began = Instant::now();
-        let found =
-            first_connected(
-                addresses(&["2001:db8::1", "192.0.2.1"]),
-                async |address| match address.is_ipv6() {
-                    true => Err(io::ErrorKind::ConnectionRefused.into()),
-                    false => Ok(()),
-                },
-            );
+        let found = first_connected(addresses(&["2001:db8::1", "192.0.2.1"]), async |address| {
+            if address.is_ipv6() {
+                Err(io::ErrorKind::ConnectionRefused.into())
+            } else {
+                Ok(())
+            }
+        });
         found.await.unwrap();
         assert_eq!(began.elapsed(), Duration::ZERO);
     }
@@ -161,9 +159,10 @@ mod tests {
             let failed = first_connected::<(), _>(
                 addresses(&["2001:db8::1", "192.0.2.1"]),
                 move |address| async move {
-                    match address.is_ipv6() == first_is_reached {
-                        true => Err(io::ErrorKind::ConnectionRefused.into()),
-                        false => Err(io::ErrorKind::NetworkUnreachable.into()),
+                    if address.is_ipv6() == first_is_reached {
+                        Err(io::ErrorKind::ConnectionRefused.into())
+                    } else {
+                        Err(io::ErrorKind::NetworkUnreachable.into())
                     }
                 },
             );

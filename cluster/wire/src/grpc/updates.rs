@@ -91,9 +91,10 @@ impl Message for UpdateTaskStatusRequest {
     }
 
     fn encoded_len(&self) -> usize {
-        let session_id = match self.session_id.is_empty() {
-            true => 0,
-            false => encoding::string::encoded_len(Self::SESSION_ID, &self.session_id),
+        let session_id = if self.session_id.is_empty() {
+            0
+        } else {
+            encoding::string::encoded_len(Self::SESSION_ID, &self.session_id)
         };
         session_id + encoding::message::encoded_len_repeated(Self::UPDATES, &self.updates)
     }

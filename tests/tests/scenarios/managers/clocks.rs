@@ -145,8 +145,8 @@ fn one_wrong_clock_of_three_is_outvoted() -> Result<()> {
         group.settled()?;
         let all = group.engines(0..3);
         let load = Workload::start(&all, 1, &[])?;
-        let offsets: &[(bool, time::Duration)] = match long_run() {
-            true => &[
+        let offsets: &[(bool, time::Duration)] = if long_run() {
+            &[
                 (false, HOURS),
                 (true, HOURS),
                 (false, -HOURS),
@@ -155,8 +155,9 @@ fn one_wrong_clock_of_three_is_outvoted() -> Result<()> {
                 (true, DAYS),
                 (false, -DAYS),
                 (true, -DAYS),
-            ],
-            false => &[(true, DAYS), (true, HOURS), (false, -DAYS)],
+            ]
+        } else {
+            &[(true, DAYS), (true, HOURS), (false, -DAYS)]
         };
         for (round, (leads, offset)) in offsets.iter().enumerate() {
             let leader = group.leader(round % 3)?;

@@ -19,11 +19,12 @@ const LONG_STEP_MS: u64 = 45;
 const SYNC: Duration = Duration::from_millis(60);
 
 fn moments() -> Vec<Duration> {
-    let millis: Vec<u64> = match long_run() {
-        true => (0..LONG_MOMENTS)
+    let millis: Vec<u64> = if long_run() {
+        (0..LONG_MOMENTS)
             .map(|number| number * LONG_STEP_MS)
-            .collect(),
-        false => MOMENTS_MS.to_vec(),
+            .collect()
+    } else {
+        MOMENTS_MS.to_vec()
     };
     millis.into_iter().map(Duration::from_millis).collect()
 }

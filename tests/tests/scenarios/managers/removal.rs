@@ -98,16 +98,13 @@ impl Double {
 
     /// Returns true if a call is rejected because of the caller's identity.
     async fn is_refused(&self, channel: &ManagerChannel) -> Result<bool> {
-        let code = match self.is_manager {
-            true => {
-                let asked = channel.control().members(MembersRequest::default()).await;
-                asked.err().map(|status| status.code())
-            }
-            false => {
-                let beat = HeartbeatRequest::default();
-                let beaten = channel.dispatcher().heartbeat(beat).await;
-                beaten.err().map(|status| status.code())
-            }
+        let code = if self.is_manager {
+            let asked = channel.control().members(MembersRequest::default()).await;
+            asked.err().map(|status| status.code())
+        } else {
+            let beat = HeartbeatRequest::default();
+            let beaten = channel.dispatcher().heartbeat(beat).await;
+            beaten.err().map(|status| status.code())
         };
         let refused = [
             Code::PermissionDenied,

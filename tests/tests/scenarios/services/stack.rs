@@ -111,9 +111,10 @@ fn the_examples_run_as_they_are() -> Result<()> {
                     "--format",
                     "{{.Error}}",
                 ];
-                match is_native {
-                    true => ensure!(node.docker.ok(&replicas)? == "2/2"),
-                    false => ensure!(node.docker.ok(&tasks)?.contains("only native tasks")),
+                if is_native {
+                    ensure!(node.docker.ok(&replicas)? == "2/2")
+                } else {
+                    ensure!(node.docker.ok(&tasks)?.contains("only native tasks"))
                 }
                 Ok(())
             })?;

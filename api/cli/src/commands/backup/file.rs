@@ -23,9 +23,10 @@ pub(super) struct Opened {
 pub(super) fn open(path: &Path, flags: &OpenFlags) -> Result<Opened, Failure> {
     let name = path.display();
     let refused = |error: &dyn std::fmt::Display| Failure::refused(format!("{name}: {error}"));
-    let mut source: Box<dyn Read + Send> = match path == Path::new("-") {
-        true => Box::new(io::stdin()),
-        false => Box::new(File::open(path).map_err(|error| refused(&error))?),
+    let mut source: Box<dyn Read + Send> = if path == Path::new("-") {
+        Box::new(io::stdin())
+    } else {
+        Box::new(File::open(path).map_err(|error| refused(&error))?)
     };
     let mut begun = Vec::new();
     let (header, length) = loop {

@@ -43,9 +43,10 @@ pub(super) async fn attach(client: &Client, args: &Args) -> Result<(), Failure> 
     warn_of_lock(&steps, before.as_ref());
     let attached = async {
         take(&steps, args)?;
-        match args.dry_run {
-            true => Ok(()),
-            false => wait_for_both(&host).await,
+        if args.dry_run {
+            Ok(())
+        } else {
+            wait_for_both(&host).await
         }
     };
     match attached.await {
@@ -79,16 +80,17 @@ pub(super) async fn detach(client: &Client, args: &Args) -> Result<(), Failure> 
     // `client` may point to the standard socket, which now belongs to the engine.
     let after = status(&Client::new(Socket::at(DEFAULT_SOCKET))).await;
     let engine = after.and_then(|status| status.engine).unwrap_or_default();
-    match !args.dry_run && engine.socket == ENGINE_SOCKET_BEHIND {
-        true => Err(Failure::refused(format!(
+    if !args.dry_run && engine.socket == ENGINE_SOCKET_BEHIND {
+        Err(Failure::refused(format!(
             "the engine's socket was restored, but the daemon is still configured to use \
              {ENGINE_SOCKET_BEHIND}"
         ))
         .hint(
             "remove --engine from the daemon's unit and \"engine\" from /etc/waxseal/daemon.json, \
              and restart the daemon",
-        )),
-        false => Ok(()),
+        ))
+    } else {
+        Ok(())
     }
 }
 
@@ -98,13 +100,12 @@ fn go_back(had_engine: bool, args: &Args) -> Failure {
     if let Err(failure) = take(&plan::detach(&Host::read(), had_engine), args) {
         output::report(&failure);
     }
-    match Host::read().is_in_front() {
-        true => Failure::refused("failed to restore the engine's socket")
-            .hint("fix the cause and run `waxseal engine detach`"),
-        false => {
-            Failure::refused("the engine was not attached, and it still serves its original socket")
-                .hint("fix the cause and run the command again")
-        }
+    if Host::read().is_in_front() {
+        Failure::refused("failed to restore the engine's socket")
+            .hint("fix the cause and run `waxseal engine detach`")
+    } else {
+        Failure::refused("the engine was not attached, and it still serves its original socket")
+            .hint("fix the cause and run the command again")
     }
 }
 

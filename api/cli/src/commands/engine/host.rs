@@ -67,9 +67,10 @@ impl Host {
 
     /// Returns the socket that the engine currently listens on.
     pub(super) fn engine(&self) -> PathBuf {
-        match self.is_behind() {
-            true => self.behind(),
-            false => self.usual(),
+        if self.is_behind() {
+            self.behind()
+        } else {
+            self.usual()
         }
     }
 
@@ -141,9 +142,10 @@ impl Host {
                 .hint(format!("install the {package} package; {}", by_hand())));
             }
         }
-        let socket = match self.is_listening {
-            true => self.behind(),
-            false => self.engine(),
+        let socket = if self.is_listening {
+            self.behind()
+        } else {
+            self.engine()
         };
         let engine = Client::new(Socket::at(&socket));
         if engine.get::<serde_json::Value>("/version").await.is_err() {
@@ -156,9 +158,10 @@ impl Host {
         // The peer credentials identify the process that called `listen`.
         let listener = UnixStream::connect(&socket).await;
         let listener = listener.and_then(|stream| stream.peer_cred());
-        match listener.is_ok_and(|listener| listener.pid() == Some(1)) {
-            true => Ok(()),
-            false => Err(Failure::refused(format!(
+        if listener.is_ok_and(|listener| listener.pid() == Some(1)) {
+            Ok(())
+        } else {
+            Err(Failure::refused(format!(
                 "the Docker Engine creates {} itself and would take it back at its next start",
                 socket.display()
             ))
@@ -166,7 +169,7 @@ impl Host {
                 "replace that socket with fd:// in the engine's -H flags (see `systemctl cat \
                  docker`) or under \"hosts\" in /etc/docker/daemon.json, then restart \
                  docker.socket, which also restarts the engine",
-            )),
+            ))
         }
     }
 }

@@ -74,9 +74,10 @@ pub(super) fn detach(host: &Host, keeps_engine: bool) -> Vec<Step> {
     }
     steps.extend(remove(ENGINE_SOCKET));
     let of_engine = [ENGINE_SERVICE, OWN_SERVICE];
-    match keeps_engine {
-        true => steps.extend(writes(host, &of_engine)),
-        false => steps.extend(of_engine.into_iter().filter_map(remove)),
+    if keeps_engine {
+        steps.extend(writes(host, &of_engine))
+    } else {
+        steps.extend(of_engine.into_iter().filter_map(remove))
     }
     steps.extend(host.is_listening.then_some(STOP_SOCKET));
     steps.extend(behind.map(|_| Step::Remove {

@@ -61,9 +61,10 @@ pub(super) async fn run(client: &Client, args: &Args) -> Result<(), Failure> {
         let to_restart = to_restart(&host, Path::new(&engine.socket)).await;
         raw["is_attached"] = json!(host.is_in_front());
         raw["containers_to_restart"] = json!(to_restart.as_ref().ok());
-        let owner = match host.is_in_front() {
-            true => "served by Waxseal, in front of the engine",
-            false => "served by the engine itself",
+        let owner = if host.is_in_front() {
+            "served by Waxseal, in front of the engine"
+        } else {
+            "served by the engine itself"
         };
         pairs.add("Usual socket", owner);
         let to_restart = to_restart.unwrap_or_else(|reason| vec![format!("unknown: {reason}")]);

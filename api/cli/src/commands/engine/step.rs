@@ -64,9 +64,10 @@ impl fmt::Display for Step {
 pub(super) fn systemctl(words: &[&str]) -> io::Result<String> {
     let output = Command::new("systemctl").args(words).output()?;
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().replace('\n', " ");
-    match output.status.success() {
-        true => Ok(text(&output.stdout)),
-        false => Err(io::Error::other(text(&output.stderr))),
+    if output.status.success() {
+        Ok(text(&output.stdout))
+    } else {
+        Err(io::Error::other(text(&output.stderr)))
     }
 }
 

@@ -327,9 +327,10 @@ async fn change_roles(client: &Client, nodes: &[String], role: &str) -> Result<(
         output::line(format!("{} is becoming a {role}", shown(wanted)))?;
         demoted |= role == "worker";
     }
-    match demoted {
-        true => output::line(FORMER_MANAGER),
-        false => Ok(()),
+    if demoted {
+        output::line(FORMER_MANAGER)
+    } else {
+        Ok(())
     }
 }
 

@@ -81,16 +81,15 @@ impl Outcome {
 
 pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
     let known = certificates(client).await?;
-    let wanted: Vec<NodeCertificate> = match args.all {
-        true => known.into_values().collect(),
-        false => {
-            let mut wanted = Vec::with_capacity(args.nodes.len());
-            for node in &args.nodes {
-                let id = read::<Node>(client, node).await?.id;
-                wanted.extend(known.get(&id).cloned());
-            }
-            wanted
+    let wanted: Vec<NodeCertificate> = if args.all {
+        known.into_values().collect()
+    } else {
+        let mut wanted = Vec::with_capacity(args.nodes.len());
+        for node in &args.nodes {
+            let id = read::<Node>(client, node).await?.id;
+            wanted.extend(known.get(&id).cloned());
         }
+        wanted
     };
     let shows = args.format == Format::Table;
     let mut outcomes = Vec::with_capacity(wanted.len());

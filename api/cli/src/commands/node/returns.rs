@@ -44,10 +44,7 @@ pub(crate) struct WindowArgs {
 }
 
 fn waiting_text(waiting: &Waiting) -> String {
-    let approved = match waiting.approved {
-        true => "approved, ",
-        false => "",
-    };
+    let approved = if waiting.approved { "approved, " } else { "" };
     format!("{approved}key sha256:{}: {}", waiting.key, waiting.reason)
 }
 

@@ -175,18 +175,18 @@ fn print(is_stderr: bool, text: &[u8]) -> Result<(), Failure> {
         io::stdout().is_terminal()
     };
     let safe;
-    let text = match is_terminal {
-        true => {
-            safe = without_controls(text);
-            safe.as_bytes()
-        }
-        false => text,
+    let text = if is_terminal {
+        safe = without_controls(text);
+        safe.as_bytes()
+    } else {
+        text
     };
-    match is_stderr {
-        true => io::stderr()
+    if is_stderr {
+        io::stderr()
             .write_all(text)
-            .map_err(|error| Failure::output(&error)),
-        false => output::raw(text),
+            .map_err(|error| Failure::output(&error))
+    } else {
+        output::raw(text)
     }
 }
 

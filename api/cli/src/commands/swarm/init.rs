@@ -82,17 +82,19 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
             "could not choose an IP address",
             "could not find the system's IP address",
         ];
-        match addresses
+        if addresses
             .iter()
             .any(|text| failure.message.starts_with(text))
         {
-            true => failure.hint("specify an address with --advertise-addr"),
-            false => failure,
+            failure.hint("specify an address with --advertise-addr")
+        } else {
+            failure
         }
     })?;
-    let what = match init.force_new_cluster {
-        true => "only manager of its cluster; the other managers must leave and join again",
-        false => "first manager of a new cluster",
+    let what = if init.force_new_cluster {
+        "only manager of its cluster; the other managers must leave and join again"
+    } else {
+        "first manager of a new cluster"
     };
     output::line(format!("this node ({}) is now the {what}", shown(&node_id)))?;
     let swarm = Swarm::read(client).await?;

@@ -44,9 +44,10 @@ pub(crate) fn with_live(info: &DaemonInfo, live: &LiveConfig) -> DaemonInfo {
 
 /// Returns 2 if only the unified hierarchy is mounted, since only its root has this file.
 fn cgroup_version(mount: &Path) -> u8 {
-    match mount.join("cgroup.controllers").exists() {
-        true => 2,
-        false => 1,
+    if mount.join("cgroup.controllers").exists() {
+        2
+    } else {
+        1
     }
 }
 

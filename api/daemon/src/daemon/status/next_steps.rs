@@ -30,9 +30,10 @@ impl StateCopy {
                 let is_blank = waxseal_raft_store::is_blank(disk, &context.raft_dir());
                 let was_manager = context.root.was_member() == Some(true);
                 // An unreadable or unmounted directory may still contain a copy.
-                match is_blank.unwrap_or(false) && !was_manager {
-                    true => StateCopy::None,
-                    false => StateCopy::Only,
+                if is_blank.unwrap_or(false) && !was_manager {
+                    StateCopy::None
+                } else {
+                    StateCopy::Only
                 }
             }
         }

@@ -578,9 +578,10 @@ fn converges(world: &mut World) {
             is_completed_place(service, task)
                 && (is_replicated || node.is_some_and(|node| can_run(node)))
         };
-        let reached = match is_job {
-            true => tasks.filter(|task| done(task)).count(),
-            false => world.running(&service.id),
+        let reached = if is_job {
+            tasks.filter(|task| done(task)).count()
+        } else {
+            world.running(&service.id)
         };
         assert_eq!(reached, expected, "{service:#?}");
     }

@@ -45,9 +45,10 @@ fn the_tasks_of_an_engine_come_back_or_move_and_finished_ones_stay_so() -> Resul
         let once = ["e0", "e1"];
         // 1. The engine comes back after being stopped, and after being killed.
         for kill in [false, true] {
-            match kill {
-                false => swarm.engines[1].stop()?,
-                true => swarm.engines[1].kill()?,
+            if kill {
+                swarm.engines[1].kill()?
+            } else {
+                swarm.engines[1].stop()?
             }
             swarm.engines[1].up()?;
             swarm.runs_containers(1)?;

@@ -44,9 +44,10 @@ fn credentials_of_registries_are_in_no_answer_memory_or_file() -> Result<()> {
             let mut answer = String::new();
             stream.read_to_string(&mut answer)?;
             // There is no registry at that address.
-            let is_expected = match call.starts_with("GET /distribution/") {
-                true => answer.starts_with("HTTP/1.1 500"),
-                false => answer.starts_with("HTTP/1.1 20"),
+            let is_expected = if call.starts_with("GET /distribution/") {
+                answer.starts_with("HTTP/1.1 500")
+            } else {
+                answer.starts_with("HTTP/1.1 20")
             };
             ensure!(is_expected, "{answer}");
             clean(call, answer.as_bytes(), &markers)

@@ -76,9 +76,10 @@ fn shares_unlock_a_manager_together_until_the_key_is_rotated() -> Result<()> {
         node.reaches("locked")?;
         refused(&node, "", "copy the whole share")?;
         refused(&node, &old[0], "share 1 is void")?;
-        let typo = match new[0].ends_with('7') {
-            true => format!("{}8", &new[0][..new[0].len() - 1]),
-            false => format!("{}7", &new[0][..new[0].len() - 1]),
+        let typo = if new[0].ends_with('7') {
+            format!("{}8", &new[0][..new[0].len() - 1])
+        } else {
+            format!("{}7", &new[0][..new[0].len() - 1])
         };
         refused(&node, &typo, "typing error")?;
         ensure!(enter(&node, &new[4].to_lowercase())?.contains("2 more are needed"));
