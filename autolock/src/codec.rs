@@ -119,7 +119,7 @@ pub(crate) fn put_crc(head: &mut [u8], at: usize) {
 }
 
 /// Returns whether the four bytes at `at` are the CRC-32 of the preceding bytes.
-pub(crate) fn crc_fits(head: &[u8], at: usize) -> bool {
+pub(crate) fn crc_matches(head: &[u8], at: usize) -> bool {
     head.get(at..at + 4)
         .is_some_and(|crc| crc == crc32fast::hash(&head[..at]).to_be_bytes())
 }

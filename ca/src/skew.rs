@@ -14,7 +14,7 @@ pub fn describe_skew(local_now: OffsetDateTime, remote_now: OffsetDateTime) -> O
     Some(format!(
         "this host's clock is {} {} the manager's ({} here, {} on the manager), but the maximum \
          difference is {}; correct whichever clock is wrong, then try again",
-        duration_text(ahead),
+        format_skew_duration(ahead),
         if ahead.is_positive() {
             "ahead of"
         } else {
@@ -22,7 +22,7 @@ pub fn describe_skew(local_now: OffsetDateTime, remote_now: OffsetDateTime) -> O
         },
         time_text(local_now),
         time_text(remote_now),
-        duration_text(Duration::try_from(BACKDATE).unwrap_or(Duration::HOUR)),
+        format_skew_duration(Duration::try_from(BACKDATE).unwrap_or(Duration::HOUR)),
     ))
 }
 
@@ -41,7 +41,7 @@ pub fn describe_validity_skew(
         return Some(format!(
             "this host's clock is at least {} behind the manager's: it reads {}, but the manager \
              signed its certificate at {}; correct this host's clock, then try again",
-            duration_text(signed - local_now),
+            format_skew_duration(signed - local_now),
             time_text(local_now),
             time_text(signed),
         ));
@@ -52,7 +52,7 @@ pub fn describe_validity_skew(
              clock ({}); if this host's clock is ahead, correct it; otherwise, restart the \
              manager so that it renews its certificate",
             time_text(not_after),
-            duration_text(local_now - not_after),
+            format_skew_duration(local_now - not_after),
             time_text(local_now),
         ));
     }
@@ -68,7 +68,7 @@ pub fn describe_root_skew(local_now: OffsetDateTime, not_before: OffsetDateTime)
             "this host's clock is at least {} behind the cluster's: it reads {}, but the \
              cluster's root certificate is not valid until {}; correct this host's clock, then \
              try again",
-            duration_text(not_before - local_now),
+            format_skew_duration(not_before - local_now),
             time_text(local_now),
             time_text(not_before),
         )
@@ -84,7 +84,7 @@ pub fn describe_set_back(local_now: OffsetDateTime, newest: OffsetDateTime) -> O
             "this manager is not signing certificates because its clock is {} behind the latest \
              time recorded in the swarm ({} here, {} recorded); correct the clock, or wait 2 min \
              if the clock is right",
-            duration_text(behind),
+            format_skew_duration(behind),
             time_text(local_now),
             time_text(newest),
         )
@@ -92,7 +92,7 @@ pub fn describe_set_back(local_now: OffsetDateTime, newest: OffsetDateTime) -> O
 }
 
 /// Formats a duration in hours and minutes, or in days and hours if it is at least two days.
-pub(crate) fn duration_text(span: Duration) -> String {
+pub(crate) fn format_skew_duration(span: Duration) -> String {
     let minutes = span.unsigned_abs().as_secs() / 60;
     let (days, hours, minutes) = (minutes / 1440, minutes / 60, minutes % 60);
     if days >= 2 {

@@ -57,16 +57,16 @@ impl Action {
 
 impl Event {
     /// Returns the events for all of a command's changes, in order.
-    pub fn of_record(record: &ChangeRecord) -> impl Iterator<Item = Event> {
+    pub fn from_record(record: &ChangeRecord) -> impl Iterator<Item = Event> {
         record
             .changes
             .iter()
-            .filter_map(|change| Event::of_change(change, record.time))
+            .filter_map(|change| Event::from_change(change, record.time))
     }
 
     /// Returns the event for a change made at `time`. As with Docker Engine, there are no events
     /// for tasks or for the cluster object.
-    pub fn of_change(change: &Change, time: OffsetDateTime) -> Option<Event> {
+    pub fn from_change(change: &Change, time: OffsetDateTime) -> Option<Event> {
         let (old_version, new_version) = change.versions();
         let action = match (old_version, new_version) {
             (None, Some(_)) => Action::Create,
@@ -264,7 +264,7 @@ mod tests {
             time: TIME,
             changes: run(state, op).unwrap().changes,
         };
-        Event::of_record(&record).collect()
+        Event::from_record(&record).collect()
     }
 
     fn attributes(state: &mut State, op: Op) -> Vec<(String, String)> {
@@ -288,7 +288,7 @@ mod tests {
             old: None,
             new: Some(cluster),
         };
-        assert_eq!(Event::of_change(&change, TIME), None);
+        assert_eq!(Event::from_change(&change, TIME), None);
     }
 
     #[test]

@@ -35,7 +35,7 @@ pub use objects::names::{
 };
 pub use objects::nodes::awaits_approval;
 pub use objects::references::{config_ids, is_final, observed_state, secret_ids};
-pub use objects::text::{counted, is_harmless};
+pub use objects::text::{counted, is_safe_to_display};
 pub use objects::timestamps::{date_time, timestamp};
 pub use refusal::Refusal;
 pub use state::State;
@@ -47,12 +47,12 @@ pub use state::credentials::MAX_REGISTRY_AUTH_BYTES;
 pub use state::defaults::{NewCluster, default_cluster_spec, new_cluster};
 pub use state::feature_level::{
     FEATURE_LEVEL, GENERIC_LEVEL, ISSUERS_LEVEL, NETWORKS_LEVEL, PARTED_LEVEL, RECORDS_LEVEL,
-    ROOTS_LEVEL, ROTATION_LEVEL, SERVICES_LEVEL, TEMPLATES_LEVEL, UNLOCK_LEVEL, described_level,
-    feature_level_plugin, is_ours, runs_containers,
+    ROOTS_LEVEL, ROTATION_LEVEL, SERVICES_LEVEL, TEMPLATES_LEVEL, UNLOCK_LEVEL,
+    feature_level_plugin, is_waxseal_node, reported_feature_level, runs_containers,
 };
 pub use state::format::codec::{
-    COMMAND_FORMAT, CodecError, MAX_BATCH_BYTES, MAX_COMMAND_BYTES, batch_takes, decode_batch,
-    decode_command, encode_batch, encode_command,
+    COMMAND_FORMAT, CodecError, MAX_BATCH_BYTES, MAX_COMMAND_BYTES, decode_batch, decode_command,
+    encode_batch, encode_command, fits_in_batch,
 };
 pub use state::format::snapshot::{FrozenState, Restorer, SNAPSHOT_FORMAT};
 pub use state::history::present_version;
@@ -62,14 +62,14 @@ pub use state::secrecy::vault::{PlainVault, Vault};
 pub use state::secrecy::wiped::Wiped;
 pub use trust::external_ca::{signer_urls, url_without_credentials};
 pub use trust::join_tokens::{
-    MAX_LIMITED_TOKENS, MAX_TOKEN_CIDRS, MAX_TOKEN_TTL_SECS, MAX_TOKEN_USES, RESERVATION_SECS,
-    TokenRefusal, TokenStanding,
+    LimitedTokenStatus, MAX_LIMITED_TOKENS, MAX_TOKEN_CIDRS, MAX_TOKEN_TTL_SECS, MAX_TOKEN_USES,
+    RESERVATION_SECS, TokenRefusal,
 };
 pub use trust::root::{
-    COMPROMISED_END, MAX_PAST_ROOTS, Renewed, RotationOptions, TokenSecrets, abort_rotation,
-    change_issuer, close_issuers, closing_time, finish_rotation, forget_ways, is_closed_issuer,
-    issuer_rules, leads_on, local_authority, signing_certificate, signing_issuer, signing_root,
-    signs_on_record_only, start_rotation,
+    COMPROMISED_TIMEOUT, MAX_PAST_ROOTS, Renewed, RotationOptions, TokenSecrets, abort_rotation,
+    change_issuer, close_issuers, closing_time, finish_rotation, is_closed_issuer, issuer_rules,
+    keeps_cross_signed, local_authority, prune_cross_signed, requires_certificate_record,
+    signing_certificate, signing_issuer, signing_root, start_rotation,
 };
 pub use validate::{
     ImageReference, validate_annotations, validate_cluster_spec, validate_config_spec,

@@ -46,7 +46,7 @@ impl Failure {
     }
 
     /// Creates a failure whose message has already been printed.
-    pub(crate) fn shown(exit: Exit) -> Failure {
+    pub(crate) fn already_reported(exit: Exit) -> Failure {
         Failure::new(exit, "")
     }
 
@@ -79,7 +79,7 @@ impl From<Error> for Failure {
     fn from(error: Error) -> Failure {
         let message = chain(&error);
         let (exit, hint) = match error {
-            Error::Rejected { status, message } => return from_answer(status, &message),
+            Error::Rejected { status, message } => return failure_from_response(status, &message),
             Error::Connect(socket, error) => return unreachable(&socket, &error),
             Error::InvalidRequest(message) => return Failure::usage(message),
             Error::AfterChange(error) => {
@@ -154,7 +154,7 @@ fn unreachable(socket: &Socket, error: &io::Error) -> Failure {
 }
 
 /// Returns the error for a runtime that could not be created.
-pub(crate) fn no_runtime(error: &io::Error) -> Failure {
+pub(crate) fn runtime_failure(error: &io::Error) -> Failure {
     Failure::refused(format!("failed to start the event loop: {error}"))
         .hint("check the limits on open files and processes with `ulimit -a`")
 }
@@ -162,12 +162,12 @@ pub(crate) fn no_runtime(error: &io::Error) -> Failure {
 /// Converts the daemon's error response to a clearer message with a hint.
 ///
 /// The recognized messages are the ones that Docker Engine uses.
-fn from_answer(status: http::StatusCode, text: &str) -> Failure {
+fn failure_from_response(status: http::StatusCode, text: &str) -> Failure {
     let text = match text.split_once(" desc = ") {
         Some((wrapper, text)) if wrapper.starts_with("rpc error: code = ") => text,
         _ => text.trim(),
     };
-    for (start, exit, message, hint) in KNOWN {
+    for (start, exit, message, hint) in KNOWN_ERRORS {
         if text.starts_with(start) {
             let message = if message.is_empty() { text } else { message };
             return Failure::new(exit, message).hint(hint);
@@ -220,7 +220,7 @@ const HINTS: [(&str, &str); 8] = [
 ];
 
 /// Known responses: prefix, exit code, replacement message (empty keeps the original), and hint.
-const KNOWN: [(&str, Exit, &str, &str); 14] = [
+const KNOWN_ERRORS: [(&str, Exit, &str, &str); 14] = [
     (
         "Swarm is encrypted and needs to be unlocked",
         Exit::Locked,
@@ -322,7 +322,7 @@ mod tests {
     #[test]
     fn a_locked_manager_has_its_own_exit_code() {
         let text = "Swarm is encrypted and needs to be unlocked before it can be used. Please use \"docker swarm unlock\" to unlock it.";
-        let failure = from_answer(StatusCode::SERVICE_UNAVAILABLE, text);
+        let failure = failure_from_response(StatusCode::SERVICE_UNAVAILABLE, text);
         assert_eq!(failure.exit, Exit::Locked);
         assert!(
             failure
@@ -347,12 +347,12 @@ mod tests {
     #[test]
     fn the_rpc_prefix_is_removed() {
         let text = "rpc error: code = AlreadyExists desc = secret db already exists";
-        let failure = from_answer(StatusCode::CONFLICT, text);
+        let failure = failure_from_response(StatusCode::CONFLICT, text);
         assert_eq!(
             (failure.exit, &*failure.message),
             (Exit::Refused, "secret db already exists")
         );
-        let wrapped = from_answer(
+        let wrapped = failure_from_response(
             StatusCode::INTERNAL_SERVER_ERROR,
             "rpc error: code = Unknown desc = update out of sequence",
         );
@@ -368,25 +368,25 @@ mod tests {
             "node walk1 is ambiguous (3 matches found)",
             "service web not found",
         ] {
-            let failure = from_answer(StatusCode::BAD_REQUEST, text);
+            let failure = failure_from_response(StatusCode::BAD_REQUEST, text);
             assert!(failure.hint.is_some(), "{text}");
         }
     }
 
     #[test]
     fn a_text_of_two_parts_becomes_message_and_hint() {
-        let two = from_answer(StatusCode::BAD_REQUEST, "no space; free some");
+        let two = failure_from_response(StatusCode::BAD_REQUEST, "no space; free some");
         assert_eq!(
             (&*two.message, two.hint.as_deref()),
             ("no space", Some("free some"))
         );
-        let three = from_answer(StatusCode::BAD_REQUEST, "a; b; c");
+        let three = failure_from_response(StatusCode::BAD_REQUEST, "a; b; c");
         assert_eq!((&*three.message, three.hint), ("a; b; c", None));
     }
 
     #[test]
     fn an_answer_without_a_text_names_its_status() {
-        let failure = from_answer(StatusCode::BAD_GATEWAY, "");
+        let failure = failure_from_response(StatusCode::BAD_GATEWAY, "");
         assert_eq!(failure.message, "the daemon answered 502 Bad Gateway");
     }
 }

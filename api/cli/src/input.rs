@@ -26,7 +26,7 @@ pub(crate) fn payload(name: &str, what: &str, max: usize) -> Result<Zeroizing<Ve
         let stdin = io::stdin();
         if stdin.is_terminal() {
             Zeroizing::new(
-                ask(&format!("{what} data (one line, not shown): "))?
+                prompt_hidden(&format!("{what} data (one line, not shown): "))?
                     .as_bytes()
                     .to_vec(),
             )
@@ -120,7 +120,11 @@ impl KeyFile {
     pub(crate) fn from_stdin(what: &str) -> Result<KeyFile, Failure> {
         let name = "standard input".to_owned();
         let bytes = if io::stdin().is_terminal() {
-            Zeroizing::new(ask(&format!("{what} (not shown): "))?.as_bytes().to_vec())
+            Zeroizing::new(
+                prompt_hidden(&format!("{what} (not shown): "))?
+                    .as_bytes()
+                    .to_vec(),
+            )
         } else {
             read(io::stdin().lock(), MAX_SAVED_KEYS_BYTES)
                 .map_err(|error| Failure::usage(format!("cannot read {name}: {error}")))?
@@ -178,7 +182,7 @@ impl KeyFile {
     }
 }
 
-fn ask(prompt: &str) -> Result<Zeroizing<String>, Failure> {
+fn prompt_hidden(prompt: &str) -> Result<Zeroizing<String>, Failure> {
     rpassword::prompt_password(prompt)
         .map(|line| Zeroizing::new(line.trim().to_owned()))
         .map_err(|error| Failure::usage(format!("cannot read from the terminal: {error}")))

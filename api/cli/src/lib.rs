@@ -29,12 +29,12 @@ use waxseal_daemon::{Disk, OsDisk};
 use crate::{
     args::{Args, Verb},
     commands::{completions, manual},
-    failure::{Failure, no_runtime},
+    failure::{Failure, runtime_failure},
 };
 
 pub use crate::{
     daemon::CONFIG_KEYS,
-    memory::{MEMORY, Memory, SetAside},
+    memory::{LazyPages, MEMORY, Memory},
 };
 
 /// The daemon's dependencies on the system, which can't be changed with flags.
@@ -96,5 +96,7 @@ fn block_on(work: impl Future<Output = Result<(), Failure>>) -> Result<(), Failu
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build();
-    runtime.map_err(|error| no_runtime(&error))?.block_on(work)
+    runtime
+        .map_err(|error| runtime_failure(&error))?
+        .block_on(work)
 }

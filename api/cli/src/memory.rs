@@ -19,22 +19,22 @@ const PAGE_BYTES: usize = 4096;
 const TRIM_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Allocator that wipes freed memory, because secrets pass through libraries that don't.
-pub type Memory = ZeroAlloc<SetAside<System>>;
+pub type Memory = ZeroAlloc<LazyPages<System>>;
 
 /// The global allocator for the binaries.
-pub const MEMORY: Memory = ZeroAlloc(SetAside(System));
+pub const MEMORY: Memory = ZeroAlloc(LazyPages(System));
 
 /// An allocator whose 16 KiB blocks aren't backed by pages until they are first written.
 ///
 /// These blocks usually reuse freed memory that is still resident. Without this wrapper, three of a
 /// block's four pages would stay resident but unused for the lifetime of the connection.
 #[derive(Debug)]
-pub struct SetAside<A>(A);
+pub struct LazyPages<A>(A);
 
 #[expect(unsafe_code, reason = "implementing an allocator requires it")]
 // SAFETY: every block is passed to and from the inner allocator unchanged, and its contents are
 // undefined until its owner writes to it.
-unsafe impl<A: GlobalAlloc> GlobalAlloc for SetAside<A> {
+unsafe impl<A: GlobalAlloc> GlobalAlloc for LazyPages<A> {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         // SAFETY: the caller upholds the `GlobalAlloc` contract.
         let block = unsafe { self.0.alloc(layout) };
@@ -125,7 +125,7 @@ mod tests {
                 assert_eq!(whole, there);
                 System.dealloc(block, layout);
             }
-            let memory = SetAside(System);
+            let memory = LazyPages(System);
             let blocks: Vec<_> = (0..16).map(|_| memory.alloc(layout)).collect();
             for block in blocks {
                 let (whole, there) = pages(block);

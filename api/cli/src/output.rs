@@ -43,7 +43,7 @@ impl ListFormat {
         if self.format == Format::Json && !self.quiet {
             return json(&answer).map(|()| None);
         }
-        let list = typed(answer)?;
+        let list = decode_response(answer)?;
         if !self.quiet {
             return Ok(Some(list));
         }
@@ -55,7 +55,7 @@ impl ListFormat {
 }
 
 /// Decodes a response.
-pub(crate) fn typed<T: DeserializeOwned>(raw: Value) -> Result<T, Failure> {
+pub(crate) fn decode_response<T: DeserializeOwned>(raw: Value) -> Result<T, Failure> {
     serde_json::from_value(raw)
         .map_err(|error| Failure::refused(format!("cannot parse the daemon's response: {error}")))
 }
@@ -244,14 +244,14 @@ pub(crate) fn until(time: &str) -> String {
     };
     let left = time - now();
     if left.is_negative() {
-        format!("{}, expired {} ago", second(time), span(-left))
+        format!("{}, expired {} ago", format_timestamp(time), span(-left))
     } else {
-        format!("{}, in {}", second(time), span(left))
+        format!("{}, in {}", format_timestamp(time), span(left))
     }
 }
 
 /// Formats a time with a precision of one second.
-pub(crate) fn second(time: OffsetDateTime) -> String {
+pub(crate) fn format_timestamp(time: OffsetDateTime) -> String {
     let (date, clock) = (time.date(), time.time());
     format!(
         "{date} {:02}:{:02}:{:02} UTC",
@@ -279,7 +279,7 @@ pub(crate) fn span(span: time::Duration) -> String {
 
 /// Formats a duration setting in a form that the flags accept, such as `90days` or `1h 30m`. Uses
 /// whole days if possible.
-pub(crate) fn exact_span(span: std::time::Duration) -> String {
+pub(crate) fn format_exact_duration(span: std::time::Duration) -> String {
     const DAY: u64 = 86_400;
     match (span.as_secs(), span.subsec_nanos()) {
         // Avoid humantime's months and years, which are only average lengths.
@@ -324,7 +324,7 @@ mod tests {
             (36, "1day 12h"),
             (1, "1h"),
         ] {
-            assert_eq!(exact_span(hours(given)), text);
+            assert_eq!(format_exact_duration(hours(given)), text);
             assert_eq!(humantime::parse_duration(text).unwrap(), hours(given));
         }
     }

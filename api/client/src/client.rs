@@ -34,7 +34,7 @@ const MAX_RESPONSE_BYTES: usize = 256 << 20;
 const REGISTRY_AUTH: &str = "x-registry-auth";
 
 /// A request body that can be streamed.
-pub type LongBody = BoxBody<Bytes, io::Error>;
+pub type StreamingBody = BoxBody<Bytes, io::Error>;
 
 /// A Unix socket or TLS connection.
 trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
@@ -115,7 +115,7 @@ impl Client {
     }
 
     /// Sends a POST request and discards the response body.
-    pub async fn post_quietly<B: Serialize + ?Sized>(
+    pub async fn post_ignoring_response<B: Serialize + ?Sized>(
         &self,
         path: &str,
         body: &B,
@@ -142,7 +142,7 @@ impl Client {
 
     /// Sends a GET request and returns the response body as a stream.
     pub async fn stream(&self, path: &str) -> Result<Incoming, Error> {
-        self.body_of(self.send(Method::GET, path, None, None).await?)
+        self.checked_body(self.send(Method::GET, path, None, None).await?)
             .await
     }
 
@@ -153,16 +153,19 @@ impl Client {
         body: &B,
     ) -> Result<Incoming, Error> {
         let body = Some(json(body)?);
-        self.body_of(self.send(Method::POST, path, body, None).await?)
+        self.checked_body(self.send(Method::POST, path, body, None).await?)
             .await
     }
 
-    async fn body_of(&self, response: http::Response<Incoming>) -> Result<Incoming, Error> {
+    async fn checked_body(&self, response: http::Response<Incoming>) -> Result<Incoming, Error> {
         let status = response.status();
         if status.is_success() {
             Ok(response.into_body())
         } else {
-            Err(refusal(status, &self.whole(response.into_body()).await?))
+            Err(decode_error_response(
+                status,
+                &self.collect_body(response.into_body()).await?,
+            ))
         }
     }
 
@@ -170,12 +173,12 @@ impl Client {
     pub async fn post_stream<T: DeserializeOwned>(
         &self,
         path: &str,
-        body: LongBody,
+        body: StreamingBody,
     ) -> Result<T, Error> {
         let request = Request::post(path);
         let response = self.send_request(request, path, body).await?;
         let status = response.status();
-        let answer = self.whole(response.into_body()).await?;
+        let answer = self.collect_body(response.into_body()).await?;
         if status.is_success() {
             parse(path, &answer)
         } else {
@@ -194,7 +197,7 @@ impl Client {
         let answered = timeout(RESPONSE_TIMEOUT, async {
             let response = self.send(method, path, body, credentials).await?;
             let status = response.status();
-            Ok((status, self.whole(response.into_body()).await?))
+            Ok((status, self.collect_body(response.into_body()).await?))
         });
         let error = match answered.await {
             Ok(Ok((status, answer))) if status.is_success() => {
@@ -217,7 +220,7 @@ impl Client {
 
     fn rejection(&self, path: &str, status: StatusCode, answer: &[u8]) -> Error {
         if !is_from_plain_engine(path, status, answer) {
-            return refusal(status, answer);
+            return decode_error_response(status, answer);
         }
         Error::PlainEngine(self.socket.clone())
     }
@@ -237,7 +240,7 @@ impl Client {
             request = request.header(REGISTRY_AUTH, credentials);
         }
         let body = Full::new(body.unwrap_or_default());
-        let body = LongBody::new(body.map_err(|never| match never {}));
+        let body = StreamingBody::new(body.map_err(|never| match never {}));
         self.send_request(request, path, body).await
     }
 
@@ -245,7 +248,7 @@ impl Client {
         &self,
         request: http::request::Builder,
         path: &str,
-        body: LongBody,
+        body: StreamingBody,
     ) -> Result<http::Response<Incoming>, Error> {
         let stream = match timeout(CONNECT_TIMEOUT, self.connect()).await {
             Ok(stream) => stream?,
@@ -276,7 +279,7 @@ impl Client {
         }
     }
 
-    async fn whole(&self, body: Incoming) -> Result<Bytes, Error> {
+    async fn collect_body(&self, body: Incoming) -> Result<Bytes, Error> {
         match Limited::new(body, MAX_RESPONSE_BYTES).collect().await {
             Ok(collected) => Ok(collected.to_bytes()),
             Err(error) => Err(self.disconnected(error)),
@@ -289,7 +292,10 @@ impl Client {
 }
 
 /// Returns the next chunk of a streamed response, or `None` at the end.
-pub async fn next_part(body: &mut Incoming, what: &'static str) -> Result<Option<Bytes>, Error> {
+pub async fn next_body_chunk(
+    body: &mut Incoming,
+    what: &'static str,
+) -> Result<Option<Bytes>, Error> {
     while let Some(frame) = body.frame().await {
         let frame = frame.map_err(|error| Error::StreamInterrupted(what, error))?;
         if let Ok(data) = frame.into_data() {
@@ -322,7 +328,7 @@ fn is_from_plain_engine(path: &str, status: StatusCode, answer: &[u8]) -> bool {
         && body.problem.detail.is_empty()
 }
 
-fn refusal(status: StatusCode, answer: &[u8]) -> Error {
+fn decode_error_response(status: StatusCode, answer: &[u8]) -> Error {
     let body: ErrorBody = serde_json::from_slice(answer).unwrap_or_default();
     let message = if body.message.is_empty() {
         body.problem.detail
@@ -413,15 +419,16 @@ mod tests {
 
     #[test]
     fn problem_documents_and_engine_errors_look_the_same() {
-        let engine = refusal(StatusCode::NOT_FOUND, br#"{"message":"node x not found"}"#);
-        let problem = refusal(
+        let engine =
+            decode_error_response(StatusCode::NOT_FOUND, br#"{"message":"node x not found"}"#);
+        let problem = decode_error_response(
             StatusCode::NOT_FOUND,
             br#"{"title":"t","detail":"node x not found"}"#,
         );
         assert!(engine.to_string().ends_with("node x not found"));
         assert_eq!(engine.to_string(), problem.to_string());
         assert!(
-            refusal(StatusCode::NOT_FOUND, b"<html>")
+            decode_error_response(StatusCode::NOT_FOUND, b"<html>")
                 .to_string()
                 .contains("404")
         );

@@ -10,6 +10,6 @@ mod error;
 mod socket;
 mod tls;
 
-pub use client::{Client, LongBody, filters, next_part, segment};
+pub use client::{Client, StreamingBody, filters, next_body_chunk, segment};
 pub use error::Error;
 pub use socket::{AddressError, DEFAULT_SOCKET, Socket, TcpAddress};

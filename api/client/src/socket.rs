@@ -11,7 +11,7 @@ const MAX_PATH_BYTES: usize = 107;
 const TLS_PORT: u16 = 2376;
 
 /// Default host for a TCP address.
-const THIS_HOST: &str = "localhost";
+const DEFAULT_TCP_HOST: &str = "localhost";
 
 /// An Engine API address.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -147,7 +147,12 @@ fn tcp_address(text: &str) -> Option<TcpAddress> {
     };
     let is_plain = |c: char| c.is_ascii_alphanumeric() || ".-_:%".contains(c);
     host.chars().all(is_plain).then(|| TcpAddress {
-        host: if host.is_empty() { THIS_HOST } else { host }.to_owned(),
+        host: if host.is_empty() {
+            DEFAULT_TCP_HOST
+        } else {
+            host
+        }
+        .to_owned(),
         port,
     })
 }

@@ -28,7 +28,7 @@ use waxseal_wire::swarmkit::{LogMessage, LogSelector, LogStream, LogSubscription
 use zeroize::Zeroizing;
 
 use crate::{
-    daemon::{Daemon, status::host::with_live},
+    daemon::{Daemon, status::host::with_live_config},
     error::internal,
 };
 
@@ -41,7 +41,7 @@ pub struct DaemonCluster(pub Arc<Daemon>);
 impl NodeControl for DaemonCluster {
     fn daemon(&self) -> DaemonInfo {
         let context = &self.0.context;
-        with_live(&context.info, &context.config.live.borrow())
+        with_live_config(&context.info, &context.config.live.borrow())
     }
 
     fn local(&self) -> LocalNode {
@@ -98,7 +98,7 @@ impl NodeControl for DaemonCluster {
             }
             Err(error) => return Err(error),
         }
-        self.0.know_manager(&addr).await
+        self.0.remember_manager(&addr).await
     }
 
     async fn reaches_signer(&self, urls: Vec<String>, root: Vec<u8>) -> Result<bool, ClusterError> {
@@ -127,7 +127,7 @@ impl NodeControl for DaemonCluster {
         // Continue even if the caller disconnects, to avoid leaving a partially created cluster.
         detached(&self.0, async move |daemon| {
             let node_id = daemon.create(request).await?;
-            daemon.engine_joined().await;
+            daemon.wait_for_engine_join().await;
             // An error would keep the client from printing the unlock key. The status shows a
             // warning.
             let _ = daemon.wait_until_self_unlockable().await;
@@ -139,7 +139,7 @@ impl NodeControl for DaemonCluster {
     async fn restore(&self, request: RestoreRequest) -> Result<Restored, ClusterError> {
         detached(&self.0, async move |daemon| {
             let restored = daemon.restore(request).await?;
-            daemon.engine_joined().await;
+            daemon.wait_for_engine_join().await;
             // As in `init`.
             let _ = daemon.wait_until_self_unlockable().await;
             Ok(restored)
@@ -149,14 +149,14 @@ impl NodeControl for DaemonCluster {
 
     async fn join(&self, request: JoinRequest) -> Result<(), ClusterError> {
         self.0.join_cluster(request).await?;
-        self.0.engine_joined().await;
+        self.0.wait_for_engine_join().await;
         self.0.wait_until_self_unlockable().await
     }
 
     async fn leave(&self, force: bool) -> Result<(), ClusterError> {
         detached(&self.0, async move |daemon| {
             daemon.leave_cluster(force).await?;
-            daemon.engine_left().await;
+            daemon.wait_for_engine_leave().await;
             Ok(())
         })
         .await
@@ -235,7 +235,7 @@ impl Store for DaemonCluster {
             expected_version,
         };
         let applied = self.propose(actor, Op::UpdateCluster(update)).await?;
-        detached(&self.0, async move |daemon| daemon.follow_key().await).await?;
+        detached(&self.0, async move |daemon| daemon.sync_unlock_key().await).await?;
         if changes_key {
             // An error would keep the client from printing the new key. The status shows a warning.
             let _ = self.0.wait_until_unlockable(None).await;

@@ -18,7 +18,7 @@ use crate::{
         data_root::{DataRoot, NODE_FILE},
         node_file::{NodeFile, NodeFileError},
     },
-    unlock::{WayStates, history::UnlockHistory},
+    unlock::{UnlockMethodStates, history::UnlockHistory},
 };
 
 /// Number of changes that a slow subscriber can fall behind before it gets a lag error.
@@ -36,7 +36,7 @@ pub(crate) struct DaemonContext {
     pub(crate) facts: HostFacts,
     pub(crate) info: DaemonInfo,
     /// Status of each automatic unlock method.
-    pub(crate) unlock_ways: WayStates,
+    pub(crate) unlock_ways: UnlockMethodStates,
     pub(crate) unlocks: UnlockHistory,
     /// Held while updating `node.pb`, because both the agent and state transitions write it.
     node_file: Mutex<()>,
@@ -63,7 +63,7 @@ impl DaemonContext {
             gate,
             facts,
             info,
-            unlock_ways: WayStates::default(),
+            unlock_ways: UnlockMethodStates::default(),
             unlocks,
             node_file: Mutex::default(),
         })

@@ -22,14 +22,14 @@ pub use config::{DaemonConfig, LiveConfig};
 pub use daemon::Daemon;
 pub use files::data_root::{DataRoot, DataRootError};
 pub use files::keys::KeysError;
-pub use metrics::{MetricsAddress, NotAnAddress};
+pub use metrics::{InvalidMetricsAddress, MetricsAddress};
 pub use run::{RunError, run};
 pub use sockets::{
     SocketError,
     engine::{ENGINE_SOCKET_BEHIND, ENGINE_SOCKET_USUAL},
     tls::{TlsError, TlsFiles},
 };
-pub use unlock::{CommandLine, KeyPlace, NotACommandLine, UnlockSettings};
+pub use unlock::{CommandLine, CommandLineError, KeyLocation, UnlockSettings};
 /// The warning about an engine's authorization plugins, for commands that inspect the engine.
 pub use waxseal_api::authorization_warning;
 /// Seals payloads in memory. Exported for code that reads backups.

@@ -99,7 +99,7 @@ async fn serve(
         .collect();
     config.engine = config
         .engine
-        .map(|setting| sockets::engine::behind_activated(setting, &own_sockets));
+        .map(|setting| sockets::engine::resolve_engine_socket(setting, &own_sockets));
     own_sockets.extend_from_slice(&config.hosts);
     // 2. Start the executors. The native executor finds tasks that an earlier daemon left running.
     //    The gate serves the Docker Engine right away, because the engine's containers wait for it.
@@ -108,7 +108,7 @@ async fn serve(
     // 3. Open the sockets before starting the node, so clients can see `locked` and `error`.
     let (listeners, _renewing) = listeners(config, &context.clock, activated).await?;
     if let Some(engine) = &config.engine {
-        sockets::engine::check_apart(engine, &own_sockets)?;
+        sockets::engine::ensure_not_own_socket(engine, &own_sockets)?;
     }
     let stopped = CancellationToken::new();
     let daemon = Daemon::new(Arc::clone(&context), stopped.clone());
@@ -188,7 +188,7 @@ fn start_executors(
         })
     });
     let gate = gate.transpose()?.map(Arc::new);
-    let (declared, following) = follow(config.live.clone());
+    let (declared, following) = watch_node_settings(config.live.clone());
     let mut facts = HostFacts::read(
         env!("CARGO_PKG_VERSION"),
         declared,
@@ -246,7 +246,7 @@ async fn listeners(
 }
 
 /// Publishes the operator's node settings, now and whenever they change.
-fn follow(
+fn watch_node_settings(
     mut live: watch::Receiver<LiveConfig>,
 ) -> (watch::Receiver<NodeSettings>, AbortOnDropHandle<()>) {
     let declare = |live: &LiveConfig| NodeSettings {

@@ -17,20 +17,20 @@ use crate::tls::Identity;
 
 /// The certificates in a registry's directory.
 #[derive(Default)]
-pub(crate) struct Files {
+pub(crate) struct RegistryCertificates {
     /// The registry's CAs, from `*.crt`.
     pub(crate) roots: Vec<CertificateDer<'static>>,
     /// The client certificate, from `*.cert` and `*.key`.
     pub(crate) identity: Option<Identity>,
 }
 
-impl Files {
+impl RegistryCertificates {
     /// Reads a directory, treating a missing one as empty.
     ///
     /// # Errors
     /// Fails if a file can't be opened, or if the client certificate or its key is unusable.
-    pub(crate) fn read(dir: &Path) -> io::Result<Files> {
-        let mut files = Files::default();
+    pub(crate) fn read(dir: &Path) -> io::Result<RegistryCertificates> {
+        let mut files = RegistryCertificates::default();
         let entries = match fs::read_dir(dir) {
             Ok(entries) => entries,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(files),
@@ -108,12 +108,12 @@ mod tests {
     const ENCRYPTED: &[u8] = include_bytes!("../../../ca/testdata/import/encrypted.key");
     const MARK: &[u8] = &[0xef, 0xbb, 0xbf];
 
-    fn files(files: &[(&str, &[u8])]) -> Result<Files, String> {
+    fn files(files: &[(&str, &[u8])]) -> Result<RegistryCertificates, String> {
         let dir = tempfile::tempdir().unwrap();
         for (name, content) in files {
             fs::write(dir.path().join(name), content).unwrap();
         }
-        Files::read(dir.path()).map_err(|error| error.to_string())
+        RegistryCertificates::read(dir.path()).map_err(|error| error.to_string())
     }
 
     fn der(pem: &[u8]) -> CertificateDer<'static> {

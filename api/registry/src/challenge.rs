@@ -19,7 +19,7 @@ pub(crate) enum Challenge {
 
 impl Challenge {
     /// Picks a supported challenge from the headers, preferring bearer tokens.
-    pub(crate) fn of(headers: &HeaderMap) -> Option<Challenge> {
+    pub(crate) fn from_headers(headers: &HeaderMap) -> Option<Challenge> {
         let texts = headers.get_all(WWW_AUTHENTICATE).iter();
         let challenges = texts.filter_map(|value| value.to_str().ok());
         let mut challenges: Vec<Challenge> = challenges.flat_map(parse).collect();
@@ -70,7 +70,7 @@ fn parameters(text: &str) -> (Vec<(&str, String)>, &str) {
         if name.is_empty() {
             return (found, "");
         }
-        let (value, after) = value_of(value.trim_start());
+        let (value, after) = parse_param_value(value.trim_start());
         found.push((name, value));
         rest = after.trim_start_matches([' ', '\t', ',']);
     }
@@ -82,7 +82,7 @@ fn word(text: &str) -> (&str, &str) {
 }
 
 /// Parses a quoted string or a bare word. Returns the value and the remaining text.
-fn value_of(text: &str) -> (String, &str) {
+fn parse_param_value(text: &str) -> (String, &str) {
     let Some(quoted) = text.strip_prefix('"') else {
         let end = text.find([' ', '\t', ',']).unwrap_or(text.len());
         return (text[..end].to_owned(), &text[end..]);
@@ -146,8 +146,8 @@ mod tests {
         let mut headers = HeaderMap::new();
         headers.append(WWW_AUTHENTICATE, "Basic realm=x".parse().unwrap());
         headers.append(WWW_AUTHENTICATE, "Bearer realm=t".parse().unwrap());
-        assert_eq!(Challenge::of(&headers), Some(bearer("t", "")));
-        assert_eq!(Challenge::of(&HeaderMap::new()), None);
+        assert_eq!(Challenge::from_headers(&headers), Some(bearer("t", "")));
+        assert_eq!(Challenge::from_headers(&HeaderMap::new()), None);
     }
 
     proptest! {

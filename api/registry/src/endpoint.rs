@@ -8,7 +8,7 @@ use waxseal_cluster::Cidr;
 
 use crate::{
     Registries,
-    certificates::Files,
+    certificates::RegistryCertificates,
     error_text::{authority, innermost},
     proxy::Proxies,
     tls,
@@ -18,7 +18,7 @@ use crate::{
 pub(crate) const HUB: &str = "docker.io";
 const HUB_URL: &str = "https://registry-1.docker.io";
 /// Response timeout, the same as Docker Engine's.
-pub(crate) const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
+pub(crate) const REGISTRY_TIMEOUT: Duration = Duration::from_secs(15);
 /// Connection timeout, which leaves time to try the host's other addresses.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -126,7 +126,7 @@ impl Registries {
     ) -> Result<Client, RegistryError> {
         let dir = Some(self.certificates.join(named)).filter(|dir| dir.is_dir());
         let dir = dir.unwrap_or_else(|| self.certificates.join(authority));
-        let files = Files::read(&dir).map_err(|error| {
+        let files = RegistryCertificates::read(&dir).map_err(|error| {
             let dir = dir.display();
             RegistryError::Failed(format!("failed to load the certificates in {dir}: {error}"))
         })?;

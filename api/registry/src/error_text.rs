@@ -111,23 +111,25 @@ pub(crate) fn innermost(error: &dyn Error) -> String {
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct Errors {
-    errors: Vec<OneError>,
+    errors: Vec<ErrorEntry>,
     /// The error message from a token server, which doesn't send a list.
     details: String,
 }
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
-struct OneError {
+struct ErrorEntry {
     code: String,
     message: String,
 }
 
-pub(crate) fn of_answer(status: StatusCode, content: &[u8]) -> RegistryError {
+pub(crate) fn from_status_and_body(status: StatusCode, content: &[u8]) -> RegistryError {
     let errors: Errors = read_json(content).unwrap_or_default();
-    let texts: Vec<String> = errors.errors.iter().map(OneError::text).collect();
+    let texts: Vec<String> = errors.errors.iter().map(ErrorEntry::text).collect();
     let said = match texts.as_slice() {
-        [] if !errors.details.is_empty() => format!("unauthorized: {}", shown(&errors.details)),
+        [] if !errors.details.is_empty() => {
+            format!("unauthorized: {}", sanitize_text(&errors.details))
+        }
         [] => String::new(),
         [one] => one.clone(),
         several => format!("errors: {}", several.join("; ")),
@@ -157,15 +159,15 @@ pub(crate) fn of_answer(status: StatusCode, content: &[u8]) -> RegistryError {
     }
 }
 
-impl OneError {
+impl ErrorEntry {
     fn text(&self) -> String {
         let code = self.code.to_lowercase().replace('_', " ");
-        shown(&format!("{code}: {}", self.message))
+        sanitize_text(&format!("{code}: {}", self.message))
     }
 }
 
 /// Sanitizes text from a registry for logs and terminals.
-fn shown(text: &str) -> String {
+fn sanitize_text(text: &str) -> String {
     let printable = text.chars().map(|c| if c.is_control() { ' ' } else { c });
     printable.take(MAX_TEXT_CHARS).collect()
 }
@@ -177,7 +179,7 @@ mod tests {
     #[test]
     fn refusals_have_the_engines_words() {
         let of = |status: u16, body: &str| {
-            of_answer(StatusCode::from_u16(status).unwrap(), body.as_bytes())
+            from_status_and_body(StatusCode::from_u16(status).unwrap(), body.as_bytes())
         };
         let unknown = r#"{"errors":[{"code":"MANIFEST_UNKNOWN","message":"manifest unknown"}]}"#;
         for (status, body, expected) in [

@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use waxseal_api::RegistryError;
 
 use crate::{
-    endpoint::{ANSWER_TIMEOUT, Endpoint},
+    endpoint::{Endpoint, REGISTRY_TIMEOUT},
     error_text,
 };
 
@@ -48,7 +48,7 @@ impl Request<'_> {
         let method = if is_post { "Post" } else { "Get" };
         let first = self.url;
         let failed = |why: &str| RegistryError::Failed(format!("{method} \"{first}\": {why}"));
-        let deadline = Instant::now() + ANSWER_TIMEOUT;
+        let deadline = Instant::now() + REGISTRY_TIMEOUT;
         let (mut url, mut shown) = (first.clone(), first.clone());
         for _ in 0..MAX_REQUESTS {
             let proxy = endpoint.proxies.for_url(&url);
@@ -114,7 +114,7 @@ impl Request<'_> {
 pub(crate) async fn refused(response: Response) -> RegistryError {
     let status = response.status();
     let content = body(response, MAX_ERROR_BYTES).await.unwrap_or_default();
-    error_text::of_answer(status, &content)
+    error_text::from_status_and_body(status, &content)
 }
 
 /// Reads a response body, failing if it exceeds `limit` bytes.

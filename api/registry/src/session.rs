@@ -68,7 +68,7 @@ impl<'c> Session<'c> {
         };
         let answer = session.call(&session.url("/v2/"), "").await?;
         if answer.status() == StatusCode::UNAUTHORIZED {
-            session.challenge = Challenge::of(answer.headers());
+            session.challenge = Challenge::from_headers(answer.headers());
             session.challenger = answer.url().clone();
         }
         Ok(session)

@@ -84,7 +84,7 @@ fn authorities(
 }
 
 /// Checks the name and validity period of a server certificate from the registry's directory.
-fn check_own(
+fn check_pinned_certificate(
     certificate: &CertificateDer<'_>,
     name: &ServerName<'_>,
     now: UnixTime,
@@ -112,7 +112,7 @@ impl ServerCertVerifier for Verifier {
             return Ok(ServerCertVerified::assertion());
         };
         if self.own.iter().any(|own| own == end_entity) {
-            return check_own(end_entity, server_name, now)
+            return check_pinned_certificate(end_entity, server_name, now)
                 .map(|()| ServerCertVerified::assertion());
         }
         authorities.verify_server_cert(end_entity, intermediates, server_name, ocsp_response, now)

@@ -114,7 +114,7 @@ pub struct LocalNode {
     /// The Docker Engine that runs this node's containers, if the daemon has one.
     pub engine: Option<HostEngine>,
     /// The enabled methods for unlocking this node's manager.
-    pub unlock_ways: Vec<UnlockWay>,
+    pub unlock_ways: Vec<UnlockMethodInfo>,
     /// Warnings for the operator, such as TLS 1.2 being enabled or memory being swappable.
     pub warnings: Vec<Warning>,
     /// Suggested next steps, for cases where the state alone doesn't determine them.
@@ -123,7 +123,7 @@ pub struct LocalNode {
 
 /// An enabled method for unlocking a manager.
 #[derive(Clone, Debug, Default)]
-pub struct UnlockWay {
+pub struct UnlockMethodInfo {
     /// The method name: `key file`, `command`, `shares`, or `managers`.
     pub way: &'static str,
     /// The source of the key, such as `the key in /FILE`.

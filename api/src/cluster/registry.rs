@@ -12,7 +12,7 @@ use zeroize::Zeroizing;
 
 use crate::json::{
     common::LINE_ENDS,
-    decode::{DecodeError, Rest, decode},
+    decode::{DecodeError, TrailingBytes, decode},
 };
 
 /// Clients encode the header both with and without padding.
@@ -59,7 +59,7 @@ pub enum JsonError {
 /// # Errors
 /// Returns a [`JsonError`] if the input is empty, malformed, or has a value of the wrong type.
 pub fn read_json<'de, T: Deserialize<'de>>(text: &'de [u8]) -> Result<T, JsonError> {
-    decode(text, Rest::Ignored).map_err(|error| {
+    decode(text, TrailingBytes::Ignored).map_err(|error| {
         if error == DecodeError::Empty {
             return JsonError::Empty;
         }

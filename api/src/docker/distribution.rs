@@ -22,7 +22,7 @@ use crate::{
         error::ApiError,
         extract::Json,
         respond,
-        routes::{Extracted, Routes, Takes, doc},
+        routes::{Extracted, HandlerInputs, Routes, doc},
         shared::Shared,
         version::ApiVersion,
     },
@@ -47,12 +47,12 @@ pub(crate) fn routes() -> Routes {
     Routes::new()
         .get(
             "/distribution/{*image}",
-            doc("Look up an image in its registry").answers::<ImageDescription>(),
+            doc("Look up an image in its registry").returns::<ImageDescription>(),
             inspect,
         )
         .post(
             "/auth",
-            doc("Check the credentials for a registry").answers::<Login>(),
+            doc("Check the credentials for a registry").returns::<Login>(),
             log_in,
         )
 }
@@ -85,7 +85,7 @@ impl<S: Send + Sync> FromRequestParts<S> for RegistryAuth {
 }
 
 impl Extracted for RegistryAuth {
-    fn describe(takes: &mut Takes) {
+    fn describe(takes: &mut HandlerInputs) {
         takes.headers.push(REGISTRY_AUTH);
     }
 }
@@ -107,7 +107,7 @@ async fn inspect(
     let described = api
         .registry
         .describe_image(image.to_owned(), credentials.unwrap_or_default());
-    respond::ok(&described.await.map_err(refused)?)
+    respond::ok(&described.await.map_err(registry_api_error)?)
 }
 
 /// Pins the image to its digest for older clients, which don't look it up themselves. Returns a
@@ -180,14 +180,14 @@ async fn log_in(
     Json(credentials): Json<RegistryCredentials>,
 ) -> Result<Response, ApiError> {
     let accepted = api.registry.log_in(credentials.normalized());
-    let token = accepted.await.map_err(refused)?;
+    let token = accepted.await.map_err(registry_api_error)?;
     respond::ok(&Login {
         identity_token: token,
         status: "Login Succeeded",
     })
 }
 
-fn refused(error: RegistryError) -> ApiError {
+fn registry_api_error(error: RegistryError) -> ApiError {
     let status = match &error {
         RegistryError::NotFound(_) => StatusCode::NOT_FOUND,
         RegistryError::Unauthorized(_) => StatusCode::UNAUTHORIZED,

@@ -187,7 +187,7 @@ pub(crate) async fn info(
         // Reading the state would wait for a leader.
         local.error = ApiError::from(ClusterError::NoLeader).message;
     } else if local.control_available {
-        match view_of(&*api.store).await {
+        match read_manager_view(&*api.store).await {
             Ok(seen) => view = Some(seen),
             // The node may have just been demoted, or the swarm may have no leader.
             Err(error) => local.error = ApiError::from(error).message,
@@ -217,7 +217,7 @@ pub(crate) async fn info(
     let info = SystemInfo {
         swarm: Some(swarm),
         warnings,
-        ..engine_facts(&daemon, &api.hub, Time::from(now))
+        ..engine_info_fields(&daemon, &api.hub, Time::from(now))
     };
     let Ok(Value::Object(mut answer)) = serde_json::to_value(info) else {
         return Err(ApiError::internal(
@@ -238,12 +238,12 @@ fn signer_warning(view: &ManagerView) -> Option<String> {
     Some(format!(
         "WARNING: no certificates have been signed since {}: {}; nodes keep using their current \
          certificates while the external CA is retried",
-        Time::of(trouble.since.as_ref()),
+        Time::from_timestamp(trouble.since.as_ref()),
         trouble.error
     ))
 }
 
-async fn view_of(store: &dyn Store) -> Result<ManagerView, ClusterError> {
+async fn read_manager_view(store: &dyn Store) -> Result<ManagerView, ClusterError> {
     store
         .read(|state| ManagerView {
             nodes: state.nodes().count(),
@@ -270,7 +270,7 @@ fn swarm_info<'a>(
     SwarmInfo {
         node_id: if out { "" } else { &local.node_id },
         node_addr: &local.node_addr,
-        local_node_state: state_word(local.state),
+        local_node_state: local_state_name(local.state),
         control_available: local.control_available,
         error: &local.error,
         remote_managers: (!out && !managers.is_empty()).then(|| {
@@ -292,7 +292,7 @@ fn swarm_info<'a>(
 }
 
 /// Returns the Engine API name of a state.
-pub(crate) fn state_word(state: LocalNodeState) -> &'static str {
+pub(crate) fn local_state_name(state: LocalNodeState) -> &'static str {
     match state {
         LocalNodeState::Inactive => "inactive",
         LocalNodeState::Pending => "pending",
@@ -304,7 +304,7 @@ pub(crate) fn state_word(state: LocalNodeState) -> &'static str {
 
 /// Returns the fields that are unrelated to the swarm. Every field that Docker Engine returns is
 /// included, since clients print whatever they find. Engine-only fields are empty.
-fn engine_facts<'a>(daemon: &'a DaemonInfo, hub: &Hub, now: Time) -> SystemInfo<'a> {
+fn engine_info_fields<'a>(daemon: &'a DaemonInfo, hub: &Hub, now: Time) -> SystemInfo<'a> {
     let offers: Vec<_> = daemon.generic_resources.iter().map(generic).collect();
     // Docker Engine returns `null` if there are no generic resources.
     let offers = (!offers.is_empty()).then_some(offers);

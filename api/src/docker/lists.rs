@@ -77,7 +77,7 @@ pub(crate) fn routes() -> Routes {
             "/volumes",
             doc("List volumes (always empty)")
                 .query(&["filters"])
-                .answers::<Volumes>(),
+                .returns::<Volumes>(),
             volumes,
         )
         .get(
@@ -131,7 +131,7 @@ async fn disk_usage(version: ApiVersion, params: Params) -> Result<Response, Api
     }
     let has_sums = version >= SUMS_SINCE;
     // A client that requests the new verbose format doesn't read the old one.
-    let has_lists = !has_sums || !params.loose("verbose");
+    let has_lists = !has_sums || !params.lenient_bool("verbose");
     let mut usage = Map::new();
     for (_, list, sums) in DISK_USAGE_TYPES
         .into_iter()

@@ -90,12 +90,12 @@ async fn of_service(
     Id(id): Id,
     params: Params,
 ) -> Result<Response, ApiError> {
-    let mut query = Query::of(&params)?;
+    let mut query = Query::from_params(&params)?;
     let lookup = api.store.read(|state| state.find_service(&id)).await?;
     let service = found(lookup, "service", &id)?;
     query.request.service_ids = vec![service.id.clone()];
     let task = service.spec.as_ref().and_then(|spec| spec.task.as_deref());
-    answer(&api, version, has_tty(task), query).await
+    stream_logs(&api, version, has_tty(task), query).await
 }
 
 async fn of_task(
@@ -104,11 +104,11 @@ async fn of_task(
     Id(id): Id,
     params: Params,
 ) -> Result<Response, ApiError> {
-    let mut query = Query::of(&params)?;
+    let mut query = Query::from_params(&params)?;
     let lookup = api.store.read(|state| state.find_task(&id)).await?;
     let task = found(lookup, "task", &id)?;
     query.request.task_ids = vec![task.id.clone()];
-    answer(&api, version, has_tty(task.spec.as_deref()), query).await
+    stream_logs(&api, version, has_tty(task.spec.as_deref()), query).await
 }
 
 fn has_tty(spec: Option<&TaskSpec>) -> bool {
@@ -118,7 +118,7 @@ fn has_tty(spec: Option<&TaskSpec>) -> bool {
 
 /// Requests log lines and streams them to the client. If the client disconnects, the body is
 /// dropped, which cancels the log request.
-async fn answer(
+async fn stream_logs(
     api: &Shared,
     version: ApiVersion,
     tty: bool,
@@ -240,8 +240,8 @@ struct Query {
 
 impl Query {
     /// Parses the query. Error statuses and messages match Docker Engine's.
-    fn of(params: &Params) -> Result<Query, ApiError> {
-        let (stdout, stderr) = (params.loose("stdout"), params.loose("stderr"));
+    fn from_params(params: &Params) -> Result<Query, ApiError> {
+        let (stdout, stderr) = (params.lenient_bool("stdout"), params.lenient_bool("stderr"));
         if !(stdout || stderr) {
             return Err(ApiError::internal(
                 "Bad parameters: you must choose at least one stream",
@@ -253,13 +253,13 @@ impl Query {
                 task_ids: Vec::new(),
                 stdout,
                 stderr,
-                follow: params.loose("follow"),
+                follow: params.lenient_bool("follow"),
                 tail: tail(params.text("tail"))?,
                 since: unix_time("since", params)?,
             },
             until: unix_time("until", params)?,
-            timestamps: params.loose("timestamps"),
-            details: params.loose("details"),
+            timestamps: params.lenient_bool("timestamps"),
+            details: params.lenient_bool("details"),
         })
     }
 
@@ -455,7 +455,7 @@ mod tests {
 
     fn refused(query: &str) -> String {
         let params = Params::parse(query).unwrap();
-        match Query::of(&params) {
+        match Query::from_params(&params) {
             Ok(_) => panic!("{query} was taken"),
             Err(error) => format!("{} {}", error.status.as_u16(), error.message),
         }
@@ -493,7 +493,7 @@ mod tests {
     #[test]
     fn queries_are_parsed() {
         let text = "details=1&follow=1&since=10.5&until=11&stderr=True&stdout=1&tail=2";
-        let query = Query::of(&Params::parse(text).unwrap()).unwrap();
+        let query = Query::from_params(&Params::parse(text).unwrap()).unwrap();
         assert!(query.details && !query.timestamps);
         assert_eq!(query.until.unwrap().unix_timestamp(), 11);
         let request = query.request;
@@ -501,7 +501,8 @@ mod tests {
         assert_eq!(request.tail, Some(2));
         let since = request.since.unwrap();
         assert_eq!(since.unix_timestamp_nanos(), 10_500_000_000);
-        let all = Query::of(&Params::parse("stdout=1&tail=all&since=0&until=0").unwrap()).unwrap();
+        let all = Query::from_params(&Params::parse("stdout=1&tail=all&since=0&until=0").unwrap())
+            .unwrap();
         assert_eq!(
             (all.request.tail, all.request.since, all.until),
             (None, None, None)

@@ -43,7 +43,7 @@ pub(crate) fn routes() -> Routes {
         )
         .get(
             "/nodes/{id}",
-            doc("Inspect a node").answers::<crate::json::node::Node>(),
+            doc("Inspect a node").returns::<crate::json::node::Node>(),
             inspect,
         )
         .delete(
@@ -60,13 +60,13 @@ pub(crate) fn routes() -> Routes {
 
 async fn list(State(api): State<Shared>, params: Params) -> Result<Response, ApiError> {
     let filters = params.filters(FILTERS)?;
-    check_values(&filters)?;
+    check_filter_values(&filters)?;
     let now = timestamp(api.node.now());
     let nodes = api
         .read(move |state| {
             let shown = state.nodes().filter(|node| passes(&filters, node));
             shown
-                .map(|node| (Arc::clone(node), standing(state, node, &now)))
+                .map(|node| (Arc::clone(node), certificate_message(state, node, &now)))
                 .collect::<Vec<_>>()
         })
         .await?;
@@ -78,16 +78,16 @@ async fn list(State(api): State<Shared>, params: Params) -> Result<Response, Api
 }
 
 /// Returns the status message about a node's certificate, if any.
-fn standing(
+fn certificate_message(
     state: &waxseal_cluster::State,
     node: &objects::Node,
     now: &prost_types::Timestamp,
 ) -> Option<String> {
-    reclaim::standing(node, state.cluster()?, now)
+    reclaim::certificate_message(node, state.cluster()?, now)
 }
 
 /// Rejects invalid `role` and `membership` filter values.
-fn check_values(filters: &Filters) -> Result<(), ApiError> {
+fn check_filter_values(filters: &Filters) -> Result<(), ApiError> {
     let allowed: [(&str, &[&str]); 2] = [
         ("role", &["manager", "worker"]),
         ("membership", &["accepted", "pending"]),
@@ -129,7 +129,9 @@ fn passes(filters: &Filters, node: &objects::Node) -> bool {
 async fn inspect(State(api): State<Shared>, Id(id): Id) -> Result<Response, ApiError> {
     let node = api.find(KIND, &id, |state, id| state.find_node(id)).await?;
     let now = timestamp(api.node.now());
-    let standing = api.read(|state| standing(state, &node, &now)).await?;
+    let standing = api
+        .read(|state| certificate_message(state, &node, &now))
+        .await?;
     respond::ok(&Node::from(&*node).with_message(standing.as_deref()))
 }
 
@@ -184,7 +186,7 @@ async fn remove(
     });
     let op = Op::RemoveNode(RemoveNode {
         node_id: node.id.clone(),
-        force: params.loose("force"),
+        force: params.lenient_bool("force"),
         ban_expires_at: Some(ban_expires_at),
     });
     api.propose(actor, op).await?;

@@ -51,7 +51,7 @@ pub(crate) fn routes() -> Routes {
         )
         .get(
             "/secrets/{id}",
-            doc("Inspect a secret").answers::<PayloadJson>(),
+            doc("Inspect a secret").returns::<PayloadJson>(),
             inspect::<Secret>,
         )
         .delete(
@@ -80,7 +80,7 @@ pub(crate) fn routes() -> Routes {
         )
         .get(
             "/configs/{id}",
-            doc("Inspect a config").answers::<PayloadJson>(),
+            doc("Inspect a config").returns::<PayloadJson>(),
             inspect::<Config>,
         )
         .delete(

@@ -29,12 +29,12 @@ pub(crate) fn routes() -> Routes {
         .head("/_ping", doc("Ping the daemon").empty(), head_ping)
         .get(
             "/version",
-            doc("Show the daemon and API versions").answers::<VersionAnswer>(),
+            doc("Show the daemon and API versions").returns::<SystemVersionJson>(),
             version,
         )
         .get(
             "/info",
-            doc("Show information about the daemon and its node").answers::<info::SystemInfo>(),
+            doc("Show information about the daemon and its node").returns::<info::SystemInfo>(),
             info::info,
         )
 }
@@ -73,7 +73,7 @@ fn swarm_header(local: Membership) -> &'static str {
     match local.state {
         LocalNodeState::Active if local.control_available => "active/manager",
         LocalNodeState::Active => "active/worker",
-        state => info::state_word(state),
+        state => info::local_state_name(state),
     }
 }
 
@@ -104,7 +104,7 @@ fn build_time(epoch: Option<&str>) -> String {
 #[derive(Serialize, JsonSchema)]
 #[serde(rename_all = "PascalCase")]
 #[schemars(rename = "SystemVersion")]
-struct VersionAnswer<'a> {
+struct SystemVersionJson<'a> {
     platform: Platform,
     components: [Component<'a>; 1],
     version: &'a str,
@@ -157,7 +157,7 @@ async fn version(State(api): State<Shared>) -> Result<Response, ApiError> {
     let arch = go_arch(&daemon.architecture);
     let kernel_version = &daemon.kernel_version;
     let build_time = &build_time(option_env!("SOURCE_DATE_EPOCH"));
-    respond::ok(&VersionAnswer {
+    respond::ok(&SystemVersionJson {
         platform: Platform { name: "Waxseal" },
         components: [Component {
             // Clients look for a component with this name.

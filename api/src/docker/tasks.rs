@@ -52,7 +52,7 @@ pub(crate) fn routes() -> Routes {
         )
         .get(
             "/tasks/{id}",
-            doc("Inspect a task").answers::<TaskJson>(),
+            doc("Inspect a task").returns::<TaskJson>(),
             inspect,
         )
 }
@@ -211,7 +211,7 @@ fn ipam_options(ipam: Option<&IpamOptions>) -> Option<IpamOptionsJson> {
 fn task_json(networks: &NetworkTable, task: &Task, version: ApiVersion) -> TaskJson {
     TaskJson {
         id: task.id.clone(),
-        meta: Meta::of(task.meta.as_ref()),
+        meta: Meta::from_object(task.meta.as_ref()),
         labels: task
             .annotations
             .as_ref()
@@ -239,7 +239,7 @@ fn task_json(networks: &NetworkTable, task: &Task, version: ApiVersion) -> TaskJ
 
 fn status_json(status: &TaskStatus) -> TaskStatusJson {
     TaskStatusJson {
-        timestamp: Time::of(status.timestamp.as_ref()),
+        timestamp: Time::from_timestamp(status.timestamp.as_ref()),
         state: status.state().json_name(),
         message: node_text(&status.message).into_owned(),
         err: node_text(&status.err).into_owned(),
@@ -284,7 +284,7 @@ fn attachment(attachment: &NetworkAttachment) -> Option<NetworkAttachmentJson> {
     Some(NetworkAttachmentJson {
         network: NetworkJson {
             id: network.id.clone(),
-            meta: Meta::of(network.meta.as_ref()),
+            meta: Meta::from_object(network.meta.as_ref()),
             spec: NetworkSpecJson {
                 name: annotations.name,
                 labels: annotations.labels,
@@ -342,7 +342,7 @@ fn select(state: &State, filters: &Filters) -> Result<Vec<Arc<Task>>, ApiError> 
         .iter()
         .map(|input| {
             let lookup = match input.as_str() {
-                "" => any_of(state.services()),
+                "" => lookup_empty_prefix(state.services()),
                 input => state.find_service(input),
             };
             Ok(found(lookup, "service", input)?.id.clone())
@@ -353,7 +353,7 @@ fn select(state: &State, filters: &Filters) -> Result<Vec<Arc<Task>>, ApiError> 
         .iter()
         .map(|input| {
             let lookup = match input.as_str() {
-                "" => any_of(state.nodes()),
+                "" => lookup_empty_prefix(state.nodes()),
                 input => state.find_node(input),
             };
             Ok(found(lookup, "node", input)?.id.clone())
@@ -381,7 +381,7 @@ fn select(state: &State, filters: &Filters) -> Result<Vec<Arc<Task>>, ApiError> 
 }
 
 /// Resolves an empty filter value, which is a prefix of every ID.
-fn any_of<'a, T: 'a>(mut all: impl Iterator<Item = &'a Arc<T>>) -> Lookup<T> {
+fn lookup_empty_prefix<'a, T: 'a>(mut all: impl Iterator<Item = &'a Arc<T>>) -> Lookup<T> {
     match (all.next(), all.count()) {
         (None, _) => Lookup::NotFound,
         (Some(only), 0) => Lookup::Found(Arc::clone(only)),

@@ -9,7 +9,7 @@ use http::{HeaderMap, HeaderValue, header};
 use serde::Deserialize;
 use tokio::time::timeout;
 
-use super::{WholeApi, lines::lines, question::Question};
+use super::{CombinedApi, lines::lines, question::Question};
 use crate::http::{extract::Params, respond::Streamed};
 
 /// The media type in which a separator precedes each event.
@@ -20,24 +20,24 @@ const MAX_PAST_EVENTS: usize = 256;
 /// A pause this long means that the engine has finished sending past events.
 const PAST_PAUSE: Duration = Duration::from_millis(100);
 /// Interval between attempts to reach a stopped engine.
-const RETURN_INTERVAL: Duration = Duration::from_secs(1);
+const ENGINE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 type Lines = BoxStream<'static, Bytes>;
 
 /// Streams events until the engine's stream ends. If the engine is down, the stream ends when the
 /// engine starts or at `until`. Clients then reconnect, as they do after any engine restart.
 pub(super) async fn events(
-    State(api): State<Arc<WholeApi>>,
+    State(api): State<Arc<CombinedApi>>,
     mut question: Question,
     params: Params,
 ) -> Response {
-    let engine = match api.ask_engine(&question).await {
+    let engine = match api.query_engine(&question).await {
         Ok(answer) if !answer.status().is_success() => return answer,
         Ok(answer) => Some(answer),
         Err(_) => None,
     };
     if let Some(answer) = &engine {
-        write_as(answer.headers(), question.headers_mut());
+        match_engine_format(answer.headers(), question.headers_mut());
     }
     let swarm = api.swarm.answer(question.request()).await;
     if !swarm.status().is_success() {
@@ -52,7 +52,7 @@ pub(super) async fn events(
             head = engine_head;
             lines(body)
         }
-        None => returned(Arc::clone(&api)),
+        None => until_engine_starts(Arc::clone(&api)),
     };
     let asks_for = |key: &str| !params.text(key).is_empty();
     let (has_past, has_end) = (asks_for("since") || asks_for("until"), asks_for("until"));
@@ -76,7 +76,7 @@ pub(super) async fn events(
 
 /// Requests swarm events in the format that the engine chose. Engines before 29 have only one
 /// format, and the newer formats differ only in their separators.
-fn write_as(engine: &HeaderMap, asked: &mut HeaderMap) {
+fn match_engine_format(engine: &HeaderMap, asked: &mut HeaderMap) {
     match engine.get(header::CONTENT_TYPE) {
         Some(media_type) if media_type == JSON_SEQUENCE => {
             asked.insert(header::ACCEPT, HeaderValue::from_static(JSON_SEQUENCE));
@@ -98,12 +98,12 @@ async fn past(swarm: &mut Lines, engine: &mut Lines) -> Vec<Bytes> {
             Ok(None) | Err(_) => break,
         }
     }
-    past.sort_by_key(time_of);
+    past.sort_by_key(event_time_nanos);
     past
 }
 
 /// Returns an event's timestamp in nanoseconds.
-fn time_of(line: &Bytes) -> i64 {
+fn event_time_nanos(line: &Bytes) -> i64 {
     #[derive(Deserialize)]
     struct Event {
         #[serde(rename = "timeNano")]
@@ -122,10 +122,10 @@ fn until_one_ends(one: Lines, other: Lines) -> Lines {
 }
 
 /// Returns an empty stream that ends when the engine accepts connections again.
-fn returned(api: Arc<WholeApi>) -> Lines {
+fn until_engine_starts(api: Arc<CombinedApi>) -> Lines {
     let waiting = async move {
-        while !api.engine.is_there().await {
-            tokio::time::sleep(RETURN_INTERVAL).await;
+        while !api.engine.is_listening().await {
+            tokio::time::sleep(ENGINE_POLL_INTERVAL).await;
         }
         None
     };
@@ -154,7 +154,7 @@ mod tests {
         let times: Vec<_> = past(&mut swarm, &mut engine)
             .await
             .iter()
-            .map(time_of)
+            .map(event_time_nanos)
             .collect();
         assert_eq!(times, [1, 2, 3, 4]);
     }

@@ -15,8 +15,8 @@ use tokio::{
 use tracing::debug;
 
 use super::{
-    client::{Connection, EngineClient, IfDown, NoAnswer},
-    json::JsonAnswer,
+    client::{Connection, EngineClient, EngineUnreachable, IfDown},
+    json::BufferedJson,
     negotiation::Negotiation,
 };
 use crate::http::version::{self, ApiVersion, VersionRange};
@@ -33,14 +33,14 @@ const PING_HEADERS: [HeaderName; 5] = [
 /// Headers that appear in every engine response and change when the engine is upgraded.
 const VERSION_HEADERS: [HeaderName; 2] = [API_VERSION, header::SERVER];
 /// How long pings wait for the engine's first response after the daemon starts.
-const FIRST_ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+const FIRST_RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long the first ping after an engine restart waits for the engine's versions.
 const RESTART_TIMEOUT: Duration = Duration::from_millis(500);
 /// Retry interval while the engine isn't responding.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The engine's cached headers and versions.
-pub(super) struct Facts {
+pub(super) struct EngineInfoCache {
     headers: watch::Sender<HeaderMap>,
     pub(super) versions: Negotiation,
     /// True while `versions` describes the engine that is running.
@@ -48,14 +48,14 @@ pub(super) struct Facts {
     is_outdated: Notify,
     /// True from an engine's exit until its successor, whose version may differ, is queried.
     has_ended: watch::Sender<bool>,
-    /// The deadline for [`FIRST_ANSWER_TIMEOUT`], measured from the first ping.
+    /// The deadline for [`FIRST_RESPONSE_TIMEOUT`], measured from the first ping.
     first_answer_until: Mutex<Option<Instant>>,
 }
 
-impl Facts {
+impl EngineInfoCache {
     /// Creates an empty cache. `versions` is updated once the engine responds.
-    pub(super) fn new(versions: Negotiation) -> Facts {
-        Facts {
+    pub(super) fn new(versions: Negotiation) -> EngineInfoCache {
+        EngineInfoCache {
             headers: watch::Sender::default(),
             versions,
             is_current: AtomicBool::new(false),
@@ -79,7 +79,7 @@ impl Facts {
         }
         let mut headers = self.headers.subscribe();
         if headers.borrow().is_empty() {
-            let until = Instant::now() + FIRST_ANSWER_TIMEOUT;
+            let until = Instant::now() + FIRST_RESPONSE_TIMEOUT;
             let until = *self.first_answer_until.lock().get_or_insert(until);
             // On timeout, continue without the headers, as if the engine were down.
             let _ = timeout_at(until, headers.wait_for(|headers| !headers.is_empty())).await;
@@ -95,13 +95,13 @@ impl Facts {
     /// Changes the request's API version to one that the running engine supports, if necessary.
     ///
     /// # Errors
-    /// Returns [`NoAnswer`] if the engine's versions are unknown and it is unreachable.
+    /// Returns [`EngineUnreachable`] if the engine's versions are unknown and it is unreachable.
     pub(super) async fn adapt(
         &self,
         engine: &EngineClient,
         request: &mut Request<Body>,
         if_down: IfDown,
-    ) -> Result<(), NoAnswer> {
+    ) -> Result<(), EngineUnreachable> {
         let has_version = version::split(request.uri().path()).is_some();
         if has_version && !self.is_current.load(Ordering::Relaxed) {
             // Boxed because this future is large and rarely needed.
@@ -118,13 +118,13 @@ impl Facts {
     /// Sends a client's request to the engine and checks the response for a version change.
     ///
     /// # Errors
-    /// Returns [`NoAnswer`] if the engine is unreachable or closes the connection.
+    /// Returns [`EngineUnreachable`] if the engine is unreachable or closes the connection.
     pub(super) async fn send(
         &self,
         engine: &EngineClient,
         mut request: Request<Body>,
         if_down: IfDown,
-    ) -> Result<(Response, Connection), NoAnswer> {
+    ) -> Result<(Response, Connection), EngineUnreachable> {
         self.adapt(engine, &mut request, if_down).await?;
         let answer = engine.send(request, if_down).await?;
         self.compare(answer.0.headers());
@@ -155,7 +155,7 @@ impl Facts {
             }
             tokio::select! {
                 () = self.is_outdated.notified() => {}
-                () = engine.ended() => {
+                () = engine.wait_for_exit() => {
                     // Wait for a client first, since a query would make systemd start the engine.
                     self.is_current.store(false, Ordering::Relaxed);
                     self.has_ended.send_replace(true);
@@ -166,7 +166,7 @@ impl Facts {
     }
 
     /// Reads the engine's headers and versions. Returns false if its responses don't have them.
-    async fn ask(&self, engine: &EngineClient, if_down: IfDown) -> Result<bool, NoAnswer> {
+    async fn ask(&self, engine: &EngineClient, if_down: IfDown) -> Result<bool, EngineUnreachable> {
         let get = |path: &'static str| {
             let mut request = Request::new(Body::empty());
             *request.uri_mut() = http::Uri::from_static(path);
@@ -181,7 +181,7 @@ impl Facts {
             })
         });
         let (versions, _connection) = get("/version").await?;
-        let Some(versions) = versions_of(versions).await.or(in_header) else {
+        let Some(versions) = read_version_range(versions).await.or(in_header) else {
             return Ok(false);
         };
         self.versions.set_engine(versions).await;
@@ -193,8 +193,8 @@ impl Facts {
     }
 }
 
-async fn versions_of(answer: Response) -> Option<VersionRange> {
-    let value = JsonAnswer::read(answer).await.ok()?.value;
+async fn read_version_range(answer: Response) -> Option<VersionRange> {
+    let value = BufferedJson::read(answer).await.ok()?.value;
     let version = |field: &str| Some(ApiVersion::parse(value.get(field)?.as_str()?));
     Some(VersionRange {
         oldest: version("MinAPIVersion")?,

@@ -6,7 +6,7 @@ use hyper::client::conn::http2;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use tokio::net::UnixStream;
 
-use super::{WholeApi, client::IfDown};
+use super::{CombinedApi, client::IfDown};
 use crate::http::{
     error::ApiError,
     socket::{CONNECTION_WINDOW_BYTES, STREAM_WINDOW_BYTES},
@@ -19,17 +19,17 @@ pub(super) fn is_grpc(request: &Request) -> bool {
         && media_type.is_some_and(|text| text.as_bytes().starts_with(b"application/grpc"))
 }
 
-impl WholeApi {
+impl CombinedApi {
     /// Forwards one call over a new HTTP/2 connection, streaming in both directions.
     pub(super) async fn pass_grpc(&self, mut request: Request) -> Result<Response, ApiError> {
         let target = Uri::try_from(format!("http://docker{}", request.uri()));
         *request.uri_mut() = target.map_err(|_| ApiError::page_not_found())?;
         request.headers_mut().remove(header::HOST);
         let socket = UnixStream::from_std(self.engine.open(IfDown::Wait).await?);
-        let socket = socket.map_err(|error| self.engine.no_answer(error))?;
+        let socket = socket.map_err(|error| self.engine.unreachable_error(error))?;
         let failed = |error: hyper::Error| {
             let cause = format!("{error} (gRPC over HTTP/2 requires Docker Engine 29.2 or later)");
-            self.engine.no_answer(cause)
+            self.engine.unreachable_error(cause)
         };
         let (mut sender, connection) = http2::Builder::new(TokioExecutor::new())
             .initial_stream_window_size(STREAM_WINDOW_BYTES)

@@ -10,16 +10,16 @@ use serde_json::Value;
 use crate::http::error::ApiError;
 
 /// Maximum size of a response to merge. A list of 10,000 networks is about 10 MB.
-const MAX_ANSWER_BYTES: usize = 64 << 20;
+const MAX_MERGED_BYTES: usize = 64 << 20;
 
-pub(super) struct JsonAnswer {
+pub(super) struct BufferedJson {
     head: Parts,
     pub(super) value: Value,
 }
 
-impl JsonAnswer {
+impl BufferedJson {
     /// Reads a JSON response. Returns `Err` if the response is an error or is not JSON.
-    pub(super) async fn read(answer: Response) -> Result<JsonAnswer, Response> {
+    pub(super) async fn read(answer: Response) -> Result<BufferedJson, Response> {
         if !answer.status().is_success() {
             return Err(answer);
         }
@@ -28,10 +28,10 @@ impl JsonAnswer {
             let text = format!("failed to read a response: {error}");
             ApiError::new(StatusCode::BAD_GATEWAY, text).into_response()
         };
-        let bytes = to_bytes(body, MAX_ANSWER_BYTES).await;
+        let bytes = to_bytes(body, MAX_MERGED_BYTES).await;
         let bytes = bytes.map_err(|error| broken(&error))?;
         let value = serde_json::from_slice(&bytes).map_err(|error| broken(&error))?;
-        Ok(JsonAnswer { head, value })
+        Ok(BufferedJson { head, value })
     }
 }
 
@@ -53,7 +53,7 @@ pub(super) fn list_or_null(items: Vec<Value>) -> Value {
     (!items.is_empty()).then_some(items).into()
 }
 
-impl IntoResponse for JsonAnswer {
+impl IntoResponse for BufferedJson {
     fn into_response(self) -> Response {
         let mut head = self.head;
         // These headers described the original body.

@@ -35,8 +35,11 @@ use http::Method;
 use tower::Service;
 use waxseal_cluster::plan::is_host_image;
 
-use self::{client::EngineClient, facts::Facts, negotiation::Negotiation, question::Sent};
-use crate::http::{socket::raw_answer::RawAnswer, swarm_api::SwarmApi, version::unversioned};
+use self::{
+    client::EngineClient, facts::EngineInfoCache, negotiation::Negotiation,
+    question::OriginalRequest,
+};
+use crate::http::{socket::raw_answer::RawHandoff, swarm_api::SwarmApi, version::unversioned};
 
 /// First path segments that the swarm handles.
 const SWARM_PATHS: [&str; 7] = [
@@ -47,27 +50,27 @@ const SWARM_PATHS: [&str; 7] = [
 const SHARED_PATHS: [&str; 5] = ["distribution", "events", "info", "networks", "version"];
 
 /// The swarm API combined with the engine that handles all other requests.
-pub(crate) struct WholeApi {
+pub(crate) struct CombinedApi {
     swarm: SwarmApi,
     engine: EngineClient,
-    facts: Arc<Facts>,
+    facts: Arc<EngineInfoCache>,
     /// True if the engine timed out on the last request that went to both sides.
     is_hung: Arc<AtomicBool>,
 }
 
 /// Routes each request to the swarm, the engine, or both. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct WholeRouter {
-    api: Arc<WholeApi>,
+pub(crate) struct CombinedRouter {
+    api: Arc<CombinedApi>,
     routes: Router,
 }
 
-impl WholeApi {
+impl CombinedApi {
     /// `socket` is the engine's socket, and `version_file` stores the engine's API version.
-    pub(crate) fn new(swarm: SwarmApi, socket: PathBuf, version_file: PathBuf) -> WholeApi {
+    pub(crate) fn new(swarm: SwarmApi, socket: PathBuf, version_file: PathBuf) -> CombinedApi {
         let versions = Negotiation::new(swarm.versions.clone(), version_file);
-        WholeApi {
-            facts: Arc::new(Facts::new(versions)),
+        CombinedApi {
+            facts: Arc::new(EngineInfoCache::new(versions)),
             engine: EngineClient::new(socket),
             is_hung: Arc::default(),
             swarm,
@@ -79,7 +82,7 @@ impl WholeApi {
         self.facts.follow(&self.engine).await;
     }
 
-    pub(crate) fn router(self: &Arc<WholeApi>) -> WholeRouter {
+    pub(crate) fn router(self: &Arc<CombinedApi>) -> CombinedRouter {
         let routes = Router::new()
             .route("/version", get(system::version))
             .route("/info", get(system::info))
@@ -96,20 +99,20 @@ impl WholeApi {
             .fallback(engine)
             .method_not_allowed_fallback(engine)
             .with_state(Arc::clone(self));
-        WholeRouter {
+        CombinedRouter {
             api: Arc::clone(self),
             routes,
         }
     }
 
     /// Forwards a request that only the engine handles.
-    async fn leave_to_engine(&self, mut request: Request) -> Response {
+    async fn forward_to_engine(&self, mut request: Request) -> Response {
         if grpc::is_grpc(&request) {
             // Boxed, so that the futures of other requests stay small.
             return Box::pin(self.pass_grpc(request)).await.into_response();
         }
         let raw = raw::traffic(&request)
-            .and_then(|traffic| Some((request.extensions_mut().remove::<RawAnswer>()?, traffic)));
+            .and_then(|traffic| Some((request.extensions_mut().remove::<RawHandoff>()?, traffic)));
         let answer = match raw {
             Some((answer, traffic)) => self.pass_raw(request, answer, traffic).await,
             None => self.pass(request).await,
@@ -118,9 +121,9 @@ impl WholeApi {
     }
 }
 
-impl WholeRouter {
+impl CombinedRouter {
     /// Routes a request. Most requests are routed by their first path segment, which avoids the
-    /// copies that [`Sent`] and the router make.
+    /// copies that [`OriginalRequest`] and the router make.
     pub(crate) fn answer(&self, mut request: Request) -> BoxFuture<'static, Response> {
         let api = Arc::clone(&self.api);
         let path = unversioned(request.uri().path());
@@ -130,27 +133,28 @@ impl WholeRouter {
         } else if SWARM_PATHS.contains(&first) {
             api.swarm.answer(request).boxed()
         } else if SHARED_PATHS.contains(&first) {
-            Sent::keep(&mut request);
+            OriginalRequest::keep(&mut request);
             let answer = self.routes.clone().call(request);
             answer.map(|Ok(answer)| answer).boxed()
         } else {
-            async move { api.leave_to_engine(request).await }.boxed()
+            async move { api.forward_to_engine(request).await }.boxed()
         }
     }
 }
 
-async fn engine(State(api): State<Arc<WholeApi>>, request: Request) -> Response {
-    api.leave_to_engine(Sent::restore(request)).await
+async fn engine(State(api): State<Arc<CombinedApi>>, request: Request) -> Response {
+    api.forward_to_engine(OriginalRequest::restore(request))
+        .await
 }
 
 /// Sends image lookups to the engine, except for the `host` image of native tasks.
 async fn distribution(
-    State(api): State<Arc<WholeApi>>,
+    State(api): State<Arc<CombinedApi>>,
     Path(path): Path<String>,
     request: Request,
 ) -> Response {
     if path.strip_suffix("/json").is_some_and(is_host_image) {
-        api.swarm.answer(Sent::restore(request)).await
+        api.swarm.answer(OriginalRequest::restore(request)).await
     } else {
         engine(State(api), request).await
     }

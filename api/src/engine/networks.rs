@@ -20,15 +20,15 @@ use tokio::time::timeout;
 
 use self::find::{Network, Purpose, SWARM, find};
 use super::{
-    WholeApi,
-    client::{IfDown, NoAnswer},
-    json::{JsonAnswer, list_of, list_or_null, take_list},
+    CombinedApi,
+    client::{EngineUnreachable, IfDown},
+    json::{BufferedJson, list_of, list_or_null, take_list},
     question::Question,
 };
 use crate::{
-    docker::networks::{CompleteList, taken},
+    docker::networks::{CompleteList, name_conflict},
     http::{error::ApiError, extract::Params, respond, shared::MAX_BODY_BYTES},
-    json::decode::{Rest, decode},
+    json::decode::{TrailingBytes, decode},
 };
 
 /// The scope of the engine's own networks.
@@ -36,7 +36,7 @@ const LOCAL: &str = "local";
 /// The driver for networks that span hosts.
 const OVERLAY: &str = "overlay";
 /// Lists only cluster networks, using the filter `{"scope":["swarm"]}`.
-const OF_CLUSTER: &str = "/networks?filters=%7B%22scope%22:[%22swarm%22]%7D";
+const CLUSTER_NETWORKS_PATH: &str = "/networks?filters=%7B%22scope%22:[%22swarm%22]%7D";
 /// Timeout for listing cluster networks. Without a leader, the list contains only the engine's
 /// networks, which is enough for this host's containers.
 const CLUSTER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -49,11 +49,11 @@ const SHORT_ID_LENGTH: usize = 12;
 struct Networks {
     /// `None` on a worker, and on a manager that can't read the cluster's state.
     cluster: Option<Vec<Network>>,
-    engine: Result<Vec<Network>, NoAnswer>,
+    engine: Result<Vec<Network>, EngineUnreachable>,
 }
 
 /// The network that a client's name or ID resolved to.
-struct Named {
+struct ResolvedNetwork {
     id: String,
     is_in_cluster: bool,
     is_in_engine: bool,
@@ -61,7 +61,7 @@ struct Named {
     is_certain: bool,
 }
 
-impl WholeApi {
+impl CombinedApi {
     /// Lists the cluster networks that match the request, or `None` if they are unavailable.
     async fn cluster_networks(&self, question: &Question) -> Result<Option<Vec<Value>>, Response> {
         let answer = timeout(CLUSTER_TIMEOUT, self.swarm.answer(question.request()));
@@ -69,22 +69,27 @@ impl WholeApi {
             return Ok(None);
         };
         let is_complete = answer.extensions().get::<CompleteList>().is_some();
-        let mut networks = list_of(JsonAnswer::read(answer).await?.value);
+        let mut networks = list_of(BufferedJson::read(answer).await?.value);
         // Drop the placeholders for the engine's networks, since the real engine lists them.
         networks.retain(|network| network["Scope"] == SWARM);
         Ok(is_complete.then_some(networks))
     }
 
     async fn all_networks(&self, question: &Question) -> Result<Networks, Response> {
-        let (of_cluster, of_engine) = (question.get(OF_CLUSTER), question.get("/networks"));
+        let (of_cluster, of_engine) = (
+            question.get(CLUSTER_NETWORKS_PATH),
+            question.get("/networks"),
+        );
         let (cluster, engine) = tokio::join!(
             self.cluster_networks(&of_cluster),
-            self.ask_engine(&of_engine)
+            self.query_engine(&of_engine)
         );
         Ok(Networks {
-            cluster: cluster?.map(identified),
+            cluster: cluster?.map(parse_networks),
             engine: match engine {
-                Ok(answer) => Ok(identified(list_of(JsonAnswer::read(answer).await?.value))),
+                Ok(answer) => Ok(parse_networks(list_of(
+                    BufferedJson::read(answer).await?.value,
+                ))),
                 Err(error) => Err(error),
             },
         })
@@ -92,7 +97,7 @@ impl WholeApi {
 }
 
 impl Networks {
-    fn find(&self, input: &str, purpose: Purpose<'_>) -> Result<Named, ApiError> {
+    fn find(&self, input: &str, purpose: Purpose<'_>) -> Result<ResolvedNetwork, ApiError> {
         let cluster = self.cluster.as_deref().unwrap_or_default();
         let has = |networks: &[Network], id: &str| networks.iter().any(|other| other.id == id);
         let is_leftover = |network: &Network| {
@@ -107,7 +112,7 @@ impl Networks {
             Err(no_answer) if error.status == StatusCode::NOT_FOUND => no_answer.clone().into(),
             _ => error,
         })?;
-        Ok(Named {
+        Ok(ResolvedNetwork {
             id: found.id.clone(),
             is_in_cluster: has(cluster, &found.id),
             is_in_engine: has(&engine, &found.id),
@@ -116,28 +121,30 @@ impl Networks {
     }
 }
 
-fn identified(networks: Vec<Value>) -> Vec<Network> {
+fn parse_networks(networks: Vec<Value>) -> Vec<Network> {
     let networks = networks.into_iter().map(serde_json::from_value);
     networks.filter_map(Result::ok).collect()
 }
 
 /// Lists the cluster networks, followed by the networks that only the engine has.
 pub(super) async fn list(
-    State(api): State<Arc<WholeApi>>,
+    State(api): State<Arc<CombinedApi>>,
     question: Question,
 ) -> Result<Response, Response> {
     let mut networks = api.cluster_networks(&question).await?.unwrap_or_default();
-    let Ok(engine) = api.ask_engine(&question).await else {
+    let Ok(engine) = api.query_engine(&question).await else {
         return Ok(respond::list(networks).into_response());
     };
-    let mut answer = JsonAnswer::read(engine).await?;
+    let mut answer = BufferedJson::read(engine).await?;
     let id = |network: &Value| network["Id"].as_str().unwrap_or_default().to_owned();
     let known: HashSet<String> = networks.iter().map(id).collect();
     let mut of_engine = list_of(answer.value.take());
     of_engine.retain(|network| !known.contains(&id(network)));
     // A filter can match differently on each side, so detect leftovers without the filter.
     if of_engine.iter().any(|network| network["Scope"] == SWARM)
-        && let Some(all) = api.cluster_networks(&question.get(OF_CLUSTER)).await?
+        && let Some(all) = api
+            .cluster_networks(&question.get(CLUSTER_NETWORKS_PATH))
+            .await?
     {
         let existing: HashSet<String> = all.iter().map(id).collect();
         of_engine.retain(|network| network["Scope"] != SWARM || existing.contains(&id(network)));
@@ -149,7 +156,7 @@ pub(super) async fn list(
 
 /// Inspects a network. If it is in use on this host, the engine responds and adds its containers.
 pub(super) async fn inspect(
-    State(api): State<Arc<WholeApi>>,
+    State(api): State<Arc<CombinedApi>>,
     question: Question,
     Path(input): Path<String>,
     params: Params,
@@ -157,7 +164,7 @@ pub(super) async fn inspect(
     let scope = params.text("scope");
     // Clients send this request before attaching a service, which doesn't need the engine. The
     // predefined networks exist in both scopes.
-    if scope == SWARM && !params.loose("verbose") {
+    if scope == SWARM && !params.lenient_bool("verbose") {
         let answer = api.swarm.answer(question.request()).await;
         if answer.status() != StatusCode::NOT_FOUND {
             return Ok(answer);
@@ -175,9 +182,9 @@ pub(super) async fn inspect(
         return Ok(answer);
     }
     // Only the managers track how many addresses are in use.
-    let mut answer = JsonAnswer::read(answer).await?;
+    let mut answer = BufferedJson::read(answer).await?;
     if let Ok(swarm) = timeout(CLUSTER_TIMEOUT, api.swarm.answer(question.request())).await
-        && let Ok(mut swarm) = JsonAnswer::read(swarm).await
+        && let Ok(mut swarm) = BufferedJson::read(swarm).await
         && let Some(status) = swarm.value.get_mut("Status")
         && let Value::Object(fields) = &mut answer.value
     {
@@ -188,7 +195,7 @@ pub(super) async fn inspect(
 
 /// Removes a network. A short ID prefix is accepted only if it can't be a name on either side.
 pub(super) async fn remove(
-    State(api): State<Arc<WholeApi>>,
+    State(api): State<Arc<CombinedApi>>,
     question: Question,
     Path(input): Path<String>,
 ) -> Result<Response, Response> {
@@ -202,7 +209,7 @@ pub(super) async fn remove(
     if networks.cluster.is_none() && !named.as_ref().is_ok_and(|named| named.is_certain) {
         // A worker responds with 404. A manager either returns an error or was just slow.
         let probe = question.get(&format!("{}?scope={SWARM}", question.path()));
-        match JsonAnswer::read(api.swarm.answer(probe.request()).await).await {
+        match BufferedJson::read(api.swarm.answer(probe.request()).await).await {
             Ok(found) if found.value["Name"] == input || found.value["Id"] == input => {
                 return Ok(api.swarm.answer(question.request()).await);
             }
@@ -224,7 +231,7 @@ pub(super) async fn remove(
 /// The request fields that decide whether the cluster or the engine creates a network.
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
-struct Wanted {
+struct CreateRouting {
     name: String,
     driver: String,
     scope: String,
@@ -233,30 +240,32 @@ struct Wanted {
 
 /// Creates multi-host and service networks in the cluster, and all others in the engine.
 pub(super) async fn create(
-    State(api): State<Arc<WholeApi>>,
+    State(api): State<Arc<CombinedApi>>,
     question: Question,
     request: Request,
 ) -> Result<Response, Response> {
     let body = to_bytes(request.into_body(), MAX_BODY_BYTES).await;
     let body = body.map_err(|error| ApiError::bad_request(error.to_string()).into_response())?;
     // Let the engine reject a malformed body.
-    let wanted = decode::<Wanted>(&body, Rest::Ignored).unwrap_or_default();
+    let wanted = decode::<CreateRouting>(&body, TrailingBytes::Ignored).unwrap_or_default();
     let is_taken = |networks: Vec<Value>, scope: &str| {
-        let mut networks = identified(networks).into_iter();
+        let mut networks = parse_networks(networks).into_iter();
         networks.any(|network| network.name == wanted.name && network.scope == scope)
     };
     if wanted.driver == OVERLAY || wanted.scope == SWARM || wanted.ingress {
         let of_engine = question.get("/networks");
-        if let Ok(answer) = api.ask_engine(&of_engine).await
-            && is_taken(list_of(JsonAnswer::read(answer).await?.value), LOCAL)
+        if let Ok(answer) = api.query_engine(&of_engine).await
+            && is_taken(list_of(BufferedJson::read(answer).await?.value), LOCAL)
         {
-            return Err(taken(&wanted.name).into_response());
+            return Err(name_conflict(&wanted.name).into_response());
         }
         return Ok(api.swarm.answer(question.with_body(body)).await);
     }
-    let of_cluster = api.cluster_networks(&question.get(OF_CLUSTER)).await?;
+    let of_cluster = api
+        .cluster_networks(&question.get(CLUSTER_NETWORKS_PATH))
+        .await?;
     if is_taken(of_cluster.unwrap_or_default(), SWARM) {
-        return Err(taken(&wanted.name).into_response());
+        return Err(name_conflict(&wanted.name).into_response());
     }
     let answer = api.pass(question.with_body(body.clone())).await;
     let answer = answer.map_err(ApiError::into_response)?;
@@ -275,11 +284,11 @@ pub(super) async fn create(
 
 /// Removes unused networks from both the cluster and the engine.
 pub(super) async fn prune(
-    State(api): State<Arc<WholeApi>>,
+    State(api): State<Arc<CombinedApi>>,
     question: Question,
 ) -> Result<Response, Response> {
     const REMOVED: &str = "NetworksDeleted";
-    let mut swarm = JsonAnswer::read(api.swarm.answer(question.request()).await).await?;
+    let mut swarm = BufferedJson::read(api.swarm.answer(question.request()).await).await?;
     // A timeout would cancel the prune, and removing many networks takes the engine a while.
     let pruning = api
         .facts
@@ -288,7 +297,7 @@ pub(super) async fn prune(
         return Ok(swarm.into_response());
     };
     let mut removed = take_list(&mut swarm.value, REMOVED);
-    let mut engine = match JsonAnswer::read(engine).await {
+    let mut engine = match BufferedJson::read(engine).await {
         Ok(engine) => engine,
         Err(error) if removed.is_empty() => return Err(error),
         Err(error) => return Err(partly_pruned(&removed, error).await.into_response()),

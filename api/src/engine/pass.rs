@@ -7,7 +7,7 @@ use hyper_util::rt::TokioIo;
 use tracing::debug;
 
 use super::{
-    WholeApi,
+    CombinedApi,
     client::{Connection, IfDown},
 };
 use crate::http::{
@@ -16,7 +16,7 @@ use crate::http::{
     socket::{tunnel::tunnel, upgrade::AfterUpgrade},
 };
 
-impl WholeApi {
+impl CombinedApi {
     /// Forwards a request and its response, streaming both.
     pub(super) async fn pass(&self, mut request: Request<Body>) -> Result<Response, ApiError> {
         let after_upgrade = request.extensions_mut().remove::<AfterUpgrade>();

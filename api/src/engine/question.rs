@@ -18,15 +18,15 @@ use crate::http::version;
 /// A request's original URI and extensions. The local router matches the path without its version,
 /// and the extensions that it adds would confuse the swarm's router.
 #[derive(Clone)]
-pub(super) struct Sent {
+pub(super) struct OriginalRequest {
     uri: Uri,
     extensions: Extensions,
 }
 
-impl Sent {
+impl OriginalRequest {
     /// Saves the original request, then strips the version from the path for routing.
     pub(super) fn keep(request: &mut Request) {
-        let sent = Sent {
+        let sent = OriginalRequest {
             uri: request.uri().clone(),
             extensions: request.extensions().clone(),
         };
@@ -40,7 +40,7 @@ impl Sent {
 
     /// Restores the request to its original form.
     pub(super) fn restore(mut request: Request) -> Request {
-        if let Some(sent) = request.extensions_mut().remove::<Sent>() {
+        if let Some(sent) = request.extensions_mut().remove::<OriginalRequest>() {
             *request.uri_mut() = sent.uri;
             *request.extensions_mut() = sent.extensions;
         }
@@ -62,7 +62,7 @@ impl<S: Send + Sync> FromRequestParts<S> for Question {
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Question, Infallible> {
         let mut parts = parts.clone();
         let mut prefix = String::new();
-        if let Some(sent) = parts.extensions.remove::<Sent>() {
+        if let Some(sent) = parts.extensions.remove::<OriginalRequest>() {
             let path = sent.uri.path();
             let end = path.len().saturating_sub(parts.uri.path().len());
             prefix = path[..end].to_owned();

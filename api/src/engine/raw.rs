@@ -6,10 +6,10 @@ use bytes::{BufMut, BytesMut};
 use http::{HeaderValue, Method, header, request::Parts};
 use hyper::body::Body;
 
-use super::{WholeApi, client::IfDown};
+use super::{CombinedApi, client::IfDown};
 use crate::http::{
     error::ApiError,
-    socket::raw_answer::{RawAnswer, Traffic},
+    socket::raw_answer::{RawHandoff, Traffic},
     version::unversioned,
 };
 
@@ -34,12 +34,12 @@ pub(super) fn traffic(request: &Request) -> Option<Traffic> {
     (is_short && !has(header::UPGRADE) && !has(header::EXPECT)).then_some(traffic)
 }
 
-impl WholeApi {
+impl CombinedApi {
     /// Lets the engine respond directly on the client's connection, which is then closed.
     pub(super) async fn pass_raw(
         &self,
         mut request: Request,
-        answer: RawAnswer,
+        answer: RawHandoff,
         traffic: Traffic,
     ) -> Result<Response, ApiError> {
         self.facts
@@ -55,7 +55,7 @@ impl WholeApi {
         let host = head.headers.entry(header::HOST);
         host.or_insert(HeaderValue::from_static("docker"));
         let source = self.engine.ask(&encode(&head, &body)).await?;
-        match answer.leave_to(source, traffic).await {}
+        match answer.hand_off(source, traffic).await {}
     }
 }
 

@@ -14,20 +14,20 @@ use serde_json::{Value, json};
 use tokio::time::timeout;
 
 use super::{
-    WholeApi,
-    client::{IfDown, NoAnswer},
-    json::{JsonAnswer, list_or_null, take_list},
+    CombinedApi,
+    client::{EngineUnreachable, IfDown},
+    json::{BufferedJson, list_or_null, take_list},
     question::Question,
 };
 use crate::{cluster::authorization_warning, http::version::ApiVersion};
 
 /// Timeout for the engine's part of a response.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
+const ENGINE_RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// A shorter timeout for an engine that has already timed out, so that a hung engine doesn't delay
 /// every swarm command.
 const HUNG_TIMEOUT: Duration = Duration::from_millis(500);
 
-impl WholeApi {
+impl CombinedApi {
     /// Responds to a ping without waiting for the engine, since clients ping before every command.
     pub(super) async fn ping(&self, request: Request) -> Response {
         let mut answer = self.swarm.answer(request).await;
@@ -39,11 +39,14 @@ impl WholeApi {
 
     /// Sends the engine a request that the swarm also handles. Fails immediately if the engine is
     /// not running.
-    pub(super) async fn ask_engine(&self, question: &Question) -> Result<Response, NoAnswer> {
+    pub(super) async fn query_engine(
+        &self,
+        question: &Question,
+    ) -> Result<Response, EngineUnreachable> {
         let limit = if self.is_hung.load(Ordering::Relaxed) {
             HUNG_TIMEOUT
         } else {
-            ANSWER_TIMEOUT
+            ENGINE_RESPONSE_TIMEOUT
         };
         let (engine, request) = (self.engine.clone(), question.request());
         let facts = Arc::clone(&self.facts);
@@ -57,25 +60,28 @@ impl WholeApi {
         // flag.
         let is_hung = Arc::clone(&self.is_hung);
         tokio::spawn(async move {
-            if timeout(ANSWER_TIMEOUT - limit, asking).await.is_ok() {
+            if timeout(ENGINE_RESPONSE_TIMEOUT - limit, asking)
+                .await
+                .is_ok()
+            {
                 is_hung.store(false, Ordering::Relaxed);
             }
         });
         Err(self
             .engine
-            .no_answer("it accepted the request but did not respond in time"))
+            .unreachable_error("it accepted the request but did not respond in time"))
     }
 
     /// Sends a request to both sides. If either rejects it, that response goes to the client.
-    async fn ask_both(
+    async fn query_both(
         &self,
         question: &Question,
-    ) -> Result<(JsonAnswer, Result<JsonAnswer, NoAnswer>), Response> {
+    ) -> Result<(BufferedJson, Result<BufferedJson, EngineUnreachable>), Response> {
         let swarm = self.swarm.answer(question.request());
-        let (swarm, engine) = tokio::join!(swarm, self.ask_engine(question));
-        let swarm = JsonAnswer::read(swarm).await?;
+        let (swarm, engine) = tokio::join!(swarm, self.query_engine(question));
+        let swarm = BufferedJson::read(swarm).await?;
         Ok(match engine {
-            Ok(engine) => (swarm, Ok(JsonAnswer::read(engine).await?)),
+            Ok(engine) => (swarm, Ok(BufferedJson::read(engine).await?)),
             Err(error) => (swarm, Err(error)),
         })
     }
@@ -83,10 +89,10 @@ impl WholeApi {
 
 /// Returns the engine's version information with Waxseal added as a component.
 pub(super) async fn version(
-    State(api): State<Arc<WholeApi>>,
+    State(api): State<Arc<CombinedApi>>,
     question: Question,
 ) -> Result<Response, Response> {
-    let (mut swarm, engine) = api.ask_both(&question).await?;
+    let (mut swarm, engine) = api.query_both(&question).await?;
     let Ok(mut engine) = engine else {
         let newest = api.facts.versions.announce().newest.to_string();
         for place in ["/ApiVersion", "/Components/0/Details/ApiVersion"] {
@@ -111,10 +117,10 @@ pub(super) async fn version(
 
 /// Returns the engine's info with the swarm state and the warnings from both sides.
 pub(super) async fn info(
-    State(api): State<Arc<WholeApi>>,
+    State(api): State<Arc<CombinedApi>>,
     question: Question,
 ) -> Result<Response, Response> {
-    let (mut swarm, engine) = api.ask_both(&question).await?;
+    let (mut swarm, engine) = api.query_both(&question).await?;
     let mut warnings = take_list(&mut swarm.value, "Warnings");
     let (mut answer, swarm) = match engine {
         Ok(engine) => (engine, swarm.value.get_mut("Swarm").map(Value::take)),

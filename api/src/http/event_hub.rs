@@ -107,7 +107,7 @@ impl Hub {
 
     fn publish(&self, record: &ChangeRecord) {
         let mut inner = self.inner.lock();
-        for event in Event::of_record(record) {
+        for event in Event::from_record(record) {
             inner.publish(event);
         }
     }
@@ -126,7 +126,7 @@ impl EventFilter {
         self.since.is_some() || self.until.is_some()
     }
 
-    fn in_time(&self, event: &Event) -> bool {
+    fn is_in_time_range(&self, event: &Event) -> bool {
         let time = event.time;
         self.since.is_none_or(|since| time >= since) && self.until.is_none_or(|until| time <= until)
     }
@@ -154,7 +154,7 @@ impl Inner {
         }
         self.recent
             .iter()
-            .filter(|event| wanted.in_time(event) && wanted.passes(event))
+            .filter(|event| wanted.is_in_time_range(event) && wanted.passes(event))
             .map(line)
             .collect()
     }

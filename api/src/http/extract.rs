@@ -29,14 +29,14 @@ use crate::{
         shared::{Api, MAX_BODY_BYTES, Shared},
         version::ApiVersion,
     },
-    json::decode::{DecodeError, Rest, decode},
+    json::decode::{DecodeError, TrailingBytes, decode},
 };
 
 /// Timeout for an entire body, since it holds part of a budget that other requests wait for.
 const BODY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum pause between parts of a body.
 const BODY_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
-const BODY_TOO_LATE: &str = "timed out waiting for the request body; send it without long pauses";
+const BODY_TIMED_OUT: &str = "timed out waiting for the request body; send it without long pauses";
 
 /// Transport information that the server stores in a request's extensions.
 #[derive(Clone, Copy, Debug)]
@@ -59,7 +59,7 @@ pub(crate) enum Peer {
 }
 
 impl RequestInfo {
-    fn of(parts: &Parts) -> RequestInfo {
+    fn from_parts(parts: &Parts) -> RequestInfo {
         parts
             .extensions
             .get::<RequestInfo>()
@@ -90,7 +90,7 @@ impl<S: Send + Sync> FromRequestParts<S> for ApiVersion {
     type Rejection = std::convert::Infallible;
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<ApiVersion, Self::Rejection> {
-        Ok(RequestInfo::of(parts).version)
+        Ok(RequestInfo::from_parts(parts).version)
     }
 }
 
@@ -101,7 +101,7 @@ impl<S: Send + Sync> FromRequestParts<S> for NamedVersion {
     type Rejection = std::convert::Infallible;
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<NamedVersion, Self::Rejection> {
-        let info = RequestInfo::of(parts);
+        let info = RequestInfo::from_parts(parts);
         Ok(NamedVersion(info.names_version.then_some(info.version)))
     }
 }
@@ -113,7 +113,7 @@ impl<S: Send + Sync> FromRequestParts<S> for Caller {
     type Rejection = std::convert::Infallible;
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Caller, Self::Rejection> {
-        let who = match RequestInfo::of(parts).peer {
+        let who = match RequestInfo::from_parts(parts).peer {
             Some(Peer::Uid(uid)) => Who::SocketUid(uid),
             Some(Peer::Certificate(digest)) => {
                 let digest = u64::from_be_bytes(digest);
@@ -137,7 +137,7 @@ impl<S: Send + Sync> FromRequestParts<S> for Params {
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Params, ApiError> {
         let mut params = Params::parse(parts.uri.query().unwrap_or(""))?;
-        params.version = Some(RequestInfo::of(parts).version);
+        params.version = Some(RequestInfo::from_parts(parts).version);
         Ok(params)
     }
 }
@@ -178,7 +178,7 @@ impl Params {
 
     /// Parses a lenient boolean, such as `force`, `stdout`, or `follow`. An empty value, `0`, `no`,
     /// `false`, and `none` are false (ignoring case), and everything else is true.
-    pub(crate) fn loose(&self, key: &str) -> bool {
+    pub(crate) fn lenient_bool(&self, key: &str) -> bool {
         let value = self.text(key).trim();
         !["", "0", "no", "false", "none"]
             .iter()
@@ -289,9 +289,13 @@ impl<T: DeserializeOwned + Default> FromRequest<Shared> for Json<T> {
 
     async fn from_request(request: Request<Body>, api: &Shared) -> Result<Json<T>, ApiError> {
         let (parts, body) = request.into_parts();
-        let modern = RequestInfo::of(&parts).version.is_modern();
+        let modern = RequestInfo::from_parts(&parts).version.is_modern();
         let (bytes, _room) = read_json_body(api, &parts.headers, body, modern).await?;
-        let rest = if modern { Rest::Refused } else { Rest::Ignored };
+        let rest = if modern {
+            TrailingBytes::Refused
+        } else {
+            TrailingBytes::Ignored
+        };
         let decoded = decode::<T>(&bytes, rest);
         wipe(bytes);
         match decoded {
@@ -363,7 +367,7 @@ async fn read_body(mut body: Body, length: Option<usize>) -> Result<Bytes, ApiEr
     if length.is_some_and(|length| length > MAX_BODY_BYTES) {
         return Err(too_large());
     }
-    let too_late = || ApiError::new(StatusCode::REQUEST_TIMEOUT, BODY_TOO_LATE);
+    let too_late = || ApiError::new(StatusCode::REQUEST_TIMEOUT, BODY_TIMED_OUT);
     let end = Instant::now() + BODY_TIMEOUT;
     let mut gathered: Option<BytesMut> = None;
     loop {

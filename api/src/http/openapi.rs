@@ -27,7 +27,7 @@ const WAXSEAL_PREFIX: &str = "/waxseal/";
 pub(crate) fn routes() -> Routes {
     Routes::new().get(
         "/waxseal/v1/openapi.json",
-        doc("Get the OpenAPI document that describes this API").answers::<Map<String, Value>>(),
+        doc("Get the OpenAPI document that describes this API").returns::<Map<String, Value>>(),
         document,
     )
 }

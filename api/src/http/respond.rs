@@ -9,7 +9,7 @@ use serde::{Serialize, Serializer as _};
 use crate::http::{APPLICATION_JSON, error::ApiError};
 
 /// Initial buffer size. Most objects fit after it grows once or twice.
-const USUAL_BYTES: usize = 512;
+const INITIAL_BUFFER_BYTES: usize = 512;
 
 /// Responds with `value` as JSON followed by a newline, as Docker Engine does.
 pub(crate) fn json<T: Serialize>(status: StatusCode, value: &T) -> Result<Response, ApiError> {
@@ -28,7 +28,7 @@ fn rendered(
     status: StatusCode,
     write: impl FnOnce(&mut serde_json::Serializer<&mut Vec<u8>>) -> serde_json::Result<()>,
 ) -> Result<Response, ApiError> {
-    let mut body = Vec::with_capacity(USUAL_BYTES);
+    let mut body = Vec::with_capacity(INITIAL_BUFFER_BYTES);
     write(&mut serde_json::Serializer::new(&mut body)).map_err(|error| {
         ApiError::internal(format!("failed to serialize the response: {error}"))
     })?;

@@ -40,7 +40,7 @@ pub(crate) struct Operation {
     pub(crate) path: &'static str,
     pub(crate) doc: Doc,
     /// The inputs that the handler reads.
-    pub(crate) takes: Takes,
+    pub(crate) takes: HandlerInputs,
 }
 
 /// The description of an operation.
@@ -60,7 +60,7 @@ pub(crate) struct Doc {
 
 /// The inputs that a handler reads from a request.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Takes {
+pub(crate) struct HandlerInputs {
     /// True if the handler reads the query.
     pub(crate) query: bool,
     /// The names of the headers that the handler reads.
@@ -92,7 +92,7 @@ impl Doc {
     }
 
     /// Sets the type of the response.
-    pub(crate) const fn answers<T: JsonSchema>(self) -> Doc {
+    pub(crate) const fn returns<T: JsonSchema>(self) -> Doc {
         self.answers_with(SchemaGenerator::subschema_for::<T>)
     }
 
@@ -104,7 +104,7 @@ impl Doc {
 
     /// Sets the response to a list of the named type.
     pub(crate) const fn lists<T: JsonSchema>(self) -> Doc {
-        self.answers::<Vec<T>>()
+        self.returns::<Vec<T>>()
     }
 
     /// Marks the response as having no body.
@@ -115,7 +115,7 @@ impl Doc {
 
     /// Sets the response to 201 with the named type.
     pub(crate) const fn creates<T: JsonSchema>(self) -> Doc {
-        self.success(StatusCode::CREATED).answers::<T>()
+        self.success(StatusCode::CREATED).returns::<T>()
     }
 
     /// Sets the response to 204.
@@ -176,7 +176,7 @@ impl Routes {
         filter: MethodFilter,
         path: &'static str,
         doc: Doc,
-        (handler, takes): (BoxedHandler, Takes),
+        (handler, takes): (BoxedHandler, HandlerInputs),
     ) -> Routes {
         self.operations.push(Operation {
             method,
@@ -202,12 +202,12 @@ impl Routes {
 /// A handler function whose parameters `T` can be described.
 pub(crate) trait Endpoint<T> {
     /// Returns the handler without its type, and the description of its parameters.
-    fn erase(self) -> (BoxedHandler, Takes);
+    fn erase(self) -> (BoxedHandler, HandlerInputs);
 }
 
 impl<T: Extracted, H: Handler<T, Shared, Future = ResponseFuture>> Endpoint<T> for H {
-    fn erase(self) -> (BoxedHandler, Takes) {
-        let mut takes = Takes::default();
+    fn erase(self) -> (BoxedHandler, HandlerInputs) {
+        let mut takes = HandlerInputs::default();
         T::describe(&mut takes);
         let call = move |request, api| self.clone().call(request, api);
         (BoxedHandler(Arc::new(call)), takes)
@@ -231,7 +231,7 @@ impl Handler<(), Shared> for BoxedHandler {
 /// A handler's parameters: an extractor or a tuple of extractors.
 pub(crate) trait Extracted {
     /// Adds the inputs that this extractor reads to the description.
-    fn describe(_: &mut Takes) {}
+    fn describe(_: &mut HandlerInputs) {}
 }
 
 impl<S> Extracted for State<S> {}
@@ -245,13 +245,13 @@ impl Extracted for Uri {}
 impl Extracted for Request {}
 
 impl Extracted for Params {
-    fn describe(takes: &mut Takes) {
+    fn describe(takes: &mut HandlerInputs) {
         takes.query = true;
     }
 }
 
 impl<T: JsonSchema> Extracted for Json<T> {
-    fn describe(takes: &mut Takes) {
+    fn describe(takes: &mut HandlerInputs) {
         takes.body = Some(SchemaGenerator::subschema_for::<T>);
     }
 }
@@ -261,7 +261,7 @@ impl Extracted for ((),) {}
 macro_rules! extracted {
     ($($extractor:ident)*) => {
         impl<Via, $($extractor: Extracted),*> Extracted for (Via, $($extractor),*) {
-            fn describe(takes: &mut Takes) {
+            fn describe(takes: &mut HandlerInputs) {
                 $($extractor::describe(takes);)*
             }
         }

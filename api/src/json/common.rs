@@ -33,7 +33,7 @@ pub(crate) struct Meta {
 
 impl Meta {
     /// Converts an object's metadata, using zero values for missing parts.
-    pub(crate) fn of(meta: Option<&objects::Meta>) -> Meta {
+    pub(crate) fn from_object(meta: Option<&objects::Meta>) -> Meta {
         let Some(meta) = meta else {
             return Meta::default();
         };
@@ -41,8 +41,8 @@ impl Meta {
             version: Version {
                 index: meta.version.as_ref().map_or(0, |version| version.index),
             },
-            created_at: Time::of(meta.created_at.as_ref()),
-            updated_at: Time::of(meta.updated_at.as_ref()),
+            created_at: Time::from_timestamp(meta.created_at.as_ref()),
+            updated_at: Time::from_timestamp(meta.updated_at.as_ref()),
         }
     }
 }
@@ -55,7 +55,7 @@ pub(crate) struct Time(#[schemars(with = "DateTime")] pub(crate) Option<OffsetDa
 
 impl Time {
     /// Converts a timestamp, using `None` if it is absent or outside the years 1 to 9999.
-    pub(crate) fn of(timestamp: Option<&Timestamp>) -> Time {
+    pub(crate) fn from_timestamp(timestamp: Option<&Timestamp>) -> Time {
         Time(timestamp.and_then(|timestamp| {
             let nanos = i128::from(timestamp.seconds) * 1_000_000_000 + i128::from(timestamp.nanos);
             let time = OffsetDateTime::from_unix_timestamp_nanos(nanos).ok()?;
@@ -79,13 +79,13 @@ impl fmt::Display for Time {
         let (hour, minute, second, nanos) = time.to_hms_nano();
         let mut text = *b"0000-00-00T00:00:00.000000000";
         // With format macros, this took 10% of the time to list 10,000 objects.
-        put(&mut text[..4], time.year().unsigned_abs());
-        put(&mut text[5..7], u8::from(time.month()).into());
-        put(&mut text[8..10], time.day().into());
-        put(&mut text[11..13], hour.into());
-        put(&mut text[14..16], minute.into());
-        put(&mut text[17..19], second.into());
-        put(&mut text[20..], nanos);
+        write_digits(&mut text[..4], time.year().unsigned_abs());
+        write_digits(&mut text[5..7], u8::from(time.month()).into());
+        write_digits(&mut text[8..10], time.day().into());
+        write_digits(&mut text[11..13], hour.into());
+        write_digits(&mut text[14..16], minute.into());
+        write_digits(&mut text[17..19], second.into());
+        write_digits(&mut text[20..], nanos);
         let text = str::from_utf8(&text).map_err(|_| fmt::Error)?;
         f.write_str(text.trim_end_matches('0').trim_end_matches('.'))?;
         f.write_str("Z")
@@ -93,7 +93,7 @@ impl fmt::Display for Time {
 }
 
 /// Fills `digits` with the least significant decimal digits of `number`.
-fn put(digits: &mut [u8], mut number: u32) {
+fn write_digits(digits: &mut [u8], mut number: u32) {
     for digit in digits.iter_mut().rev() {
         *digit = b'0' + (number % 10) as u8;
         number /= 10;
@@ -111,9 +111,9 @@ pub(crate) fn time_text(time: OffsetDateTime) -> DateTime {
     DateTime(Time::from(time).to_string())
 }
 
-/// Formats a stored timestamp for a `/waxseal/v1` response, in the same way as [`Time::of`].
+/// Formats a stored timestamp for a `/waxseal/v1` response, in the same way as [`Time::from_timestamp`].
 pub(crate) fn timestamp_text(timestamp: Option<&Timestamp>) -> DateTime {
-    DateTime(Time::of(timestamp).to_string())
+    DateTime(Time::from_timestamp(timestamp).to_string())
 }
 
 /// Returns true if a value is its type's default. Used to omit fields when serializing.
@@ -233,7 +233,7 @@ mod tests {
     use super::*;
 
     fn time(seconds: i64, nanos: i32) -> String {
-        Time::of(Some(&Timestamp { seconds, nanos })).to_string()
+        Time::from_timestamp(Some(&Timestamp { seconds, nanos })).to_string()
     }
 
     #[test]

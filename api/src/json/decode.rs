@@ -42,7 +42,7 @@ impl fmt::Display for DecodeError {
 
 /// How to handle bytes after the JSON value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Rest {
+pub(crate) enum TrailingBytes {
     /// Ignore them, as Docker 20.10 does.
     Ignored,
     /// Reject anything but whitespace, as Docker 28.x does.
@@ -55,7 +55,7 @@ pub(crate) enum Rest {
 /// See [`DecodeError`].
 pub(crate) fn decode<'de, T: Deserialize<'de>>(
     body: &'de [u8],
-    rest: Rest,
+    rest: TrailingBytes,
 ) -> Result<T, DecodeError> {
     if body.iter().all(u8::is_ascii_whitespace) {
         return Err(DecodeError::Empty);
@@ -67,7 +67,7 @@ pub(crate) fn decode<'de, T: Deserialize<'de>>(
     })
     .map_err(|error| decode_error(&error, body))?;
     match rest {
-        Rest::Refused if json.end().is_err() => Err(DecodeError::Trailing),
+        TrailingBytes::Refused if json.end().is_err() => Err(DecodeError::Trailing),
         _ => Ok(value),
     }
 }
@@ -101,13 +101,13 @@ fn decode_error(error: &serde_json::Error, body: &[u8]) -> DecodeError {
 
 /// The path of fields from the outermost struct to a value.
 #[derive(Clone, Copy)]
-struct Place<'p> {
-    outer: Option<&'p Place<'p>>,
+struct FieldPath<'p> {
+    outer: Option<&'p FieldPath<'p>>,
     structure: &'static str,
     field: &'static str,
 }
 
-impl Place<'_> {
+impl FieldPath<'_> {
     fn path(&self, out: &mut String) {
         if let Some(outer) = self.outer {
             outer.path(out);
@@ -119,7 +119,7 @@ impl Place<'_> {
 
 /// The type that the target expects, with its Go name.
 #[derive(Clone, Copy)]
-enum Want {
+enum ExpectedType {
     Any,
     Bool,
     Text,
@@ -132,17 +132,19 @@ enum Want {
     Struct(&'static str, &'static [&'static str]),
 }
 
-impl Want {
+impl ExpectedType {
     fn go_name(self) -> String {
         match self {
-            Want::Any => "interface {}".to_owned(),
-            Want::Bool => "bool".to_owned(),
-            Want::Text => "string".to_owned(),
-            Want::Bytes => "[]uint8".to_owned(),
-            Want::Signed(name, ..) | Want::Unsigned(name, _) | Want::Float(name) => name.to_owned(),
-            Want::Seq => "[]interface {}".to_owned(),
-            Want::Map => "map[string]string".to_owned(),
-            Want::Struct(name, _) => format!("swarm.{name}"),
+            ExpectedType::Any => "interface {}".to_owned(),
+            ExpectedType::Bool => "bool".to_owned(),
+            ExpectedType::Text => "string".to_owned(),
+            ExpectedType::Bytes => "[]uint8".to_owned(),
+            ExpectedType::Signed(name, ..)
+            | ExpectedType::Unsigned(name, _)
+            | ExpectedType::Float(name) => name.to_owned(),
+            ExpectedType::Seq => "[]interface {}".to_owned(),
+            ExpectedType::Map => "map[string]string".to_owned(),
+            ExpectedType::Struct(name, _) => format!("swarm.{name}"),
         }
     }
 }
@@ -150,11 +152,15 @@ impl Want {
 /// A deserializer that follows Docker Engine's rules.
 struct Lenient<'p, D> {
     inner: D,
-    at: Option<&'p Place<'p>>,
+    at: Option<&'p FieldPath<'p>>,
 }
 
 impl<'p, D> Lenient<'p, D> {
-    fn read<'de, V: Visitor<'de>>(self, want: Want, visitor: V) -> Result<V::Value, D::Error>
+    fn read<'de, V: Visitor<'de>>(
+        self,
+        want: ExpectedType,
+        visitor: V,
+    ) -> Result<V::Value, D::Error>
     where
         D: Deserializer<'de>,
     {
@@ -170,7 +176,7 @@ macro_rules! signed {
     ($($method:ident $type:ty, $go:literal;)*) => {$(
         fn $method<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, D::Error> {
             self.read(
-                Want::Signed($go, i64::from(<$type>::MIN), i64::from(<$type>::MAX)),
+                ExpectedType::Signed($go, i64::from(<$type>::MIN), i64::from(<$type>::MAX)),
                 visitor,
             )
         }
@@ -180,7 +186,7 @@ macro_rules! signed {
 macro_rules! unsigned {
     ($($method:ident $type:ty, $go:literal;)*) => {$(
         fn $method<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, D::Error> {
-            self.read(Want::Unsigned($go, u64::from(<$type>::MAX)), visitor)
+            self.read(ExpectedType::Unsigned($go, u64::from(<$type>::MAX)), visitor)
         }
     )*};
 }
@@ -209,19 +215,19 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for Lenient<'_, D> {
         deserialize_u64 u64, "uint64";
     }
     wanted! {
-        deserialize_any Want::Any;
-        deserialize_bool Want::Bool;
-        deserialize_f32 Want::Float("float32");
-        deserialize_f64 Want::Float("float64");
-        deserialize_char Want::Text;
-        deserialize_str Want::Text;
-        deserialize_string Want::Text;
-        deserialize_identifier Want::Text;
-        deserialize_bytes Want::Bytes;
-        deserialize_byte_buf Want::Bytes;
-        deserialize_unit Want::Any;
-        deserialize_seq Want::Seq;
-        deserialize_map Want::Map;
+        deserialize_any ExpectedType::Any;
+        deserialize_bool ExpectedType::Bool;
+        deserialize_f32 ExpectedType::Float("float32");
+        deserialize_f64 ExpectedType::Float("float64");
+        deserialize_char ExpectedType::Text;
+        deserialize_str ExpectedType::Text;
+        deserialize_string ExpectedType::Text;
+        deserialize_identifier ExpectedType::Text;
+        deserialize_bytes ExpectedType::Bytes;
+        deserialize_byte_buf ExpectedType::Bytes;
+        deserialize_unit ExpectedType::Any;
+        deserialize_seq ExpectedType::Seq;
+        deserialize_map ExpectedType::Map;
     }
 
     fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, D::Error> {
@@ -235,7 +241,7 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for Lenient<'_, D> {
         name: &'static str,
         visitor: V,
     ) -> Result<V::Value, D::Error> {
-        self.read(Want::Struct(name, &[]), visitor)
+        self.read(ExpectedType::Struct(name, &[]), visitor)
     }
     fn deserialize_newtype_struct<V: Visitor<'de>>(
         self,
@@ -249,7 +255,7 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for Lenient<'_, D> {
         _len: usize,
         visitor: V,
     ) -> Result<V::Value, D::Error> {
-        self.read(Want::Seq, visitor)
+        self.read(ExpectedType::Seq, visitor)
     }
     fn deserialize_tuple_struct<V: Visitor<'de>>(
         self,
@@ -257,7 +263,7 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for Lenient<'_, D> {
         _len: usize,
         visitor: V,
     ) -> Result<V::Value, D::Error> {
-        self.read(Want::Seq, visitor)
+        self.read(ExpectedType::Seq, visitor)
     }
     fn deserialize_struct<V: Visitor<'de>>(
         self,
@@ -265,7 +271,7 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for Lenient<'_, D> {
         fields: &'static [&'static str],
         visitor: V,
     ) -> Result<V::Value, D::Error> {
-        self.read(Want::Struct(name, fields), visitor)
+        self.read(ExpectedType::Struct(name, fields), visitor)
     }
     fn deserialize_enum<V: Visitor<'de>>(
         self,
@@ -283,12 +289,12 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for Lenient<'_, D> {
 /// Accepts values of the expected type, treats `null` as zero, and rejects everything else.
 struct Checked<'p, V> {
     visitor: V,
-    want: Want,
-    at: Option<&'p Place<'p>>,
+    want: ExpectedType,
+    at: Option<&'p FieldPath<'p>>,
 }
 
 impl<V> Checked<'_, V> {
-    fn wrong<E: de::Error, T>(&self, found: impl fmt::Display) -> Result<T, E> {
+    fn type_mismatch<E: de::Error, T>(&self, found: impl fmt::Display) -> Result<T, E> {
         let wanted = self.want.go_name();
         Err(E::custom(match self.at {
             Some(place) => {
@@ -313,83 +319,97 @@ impl<'de, V: Visitor<'de>> Visitor<'de> for Checked<'_, V> {
     }
     fn visit_unit<E: de::Error>(self) -> Result<V::Value, E> {
         match self.want {
-            Want::Any => self.visitor.visit_unit(),
-            Want::Bool => self.visitor.visit_bool(false),
-            Want::Text | Want::Bytes => self.visitor.visit_str(""),
-            Want::Signed(..) => self.visitor.visit_i64(0),
-            Want::Unsigned(..) => self.visitor.visit_u64(0),
-            Want::Float(_) => self.visitor.visit_f64(0.0),
-            Want::Seq => self.visitor.visit_seq(Nothing(std::marker::PhantomData)),
-            Want::Map | Want::Struct(..) => {
-                self.visitor.visit_map(Nothing(std::marker::PhantomData))
-            }
+            ExpectedType::Any => self.visitor.visit_unit(),
+            ExpectedType::Bool => self.visitor.visit_bool(false),
+            ExpectedType::Text | ExpectedType::Bytes => self.visitor.visit_str(""),
+            ExpectedType::Signed(..) => self.visitor.visit_i64(0),
+            ExpectedType::Unsigned(..) => self.visitor.visit_u64(0),
+            ExpectedType::Float(_) => self.visitor.visit_f64(0.0),
+            ExpectedType::Seq => self
+                .visitor
+                .visit_seq(EmptyAccess(std::marker::PhantomData)),
+            ExpectedType::Map | ExpectedType::Struct(..) => self
+                .visitor
+                .visit_map(EmptyAccess(std::marker::PhantomData)),
         }
     }
     fn visit_bool<E: de::Error>(self, value: bool) -> Result<V::Value, E> {
         match self.want {
-            Want::Any | Want::Bool => self.visitor.visit_bool(value),
-            _ => self.wrong("bool"),
+            ExpectedType::Any | ExpectedType::Bool => self.visitor.visit_bool(value),
+            _ => self.type_mismatch("bool"),
         }
     }
     fn visit_u64<E: de::Error>(self, value: u64) -> Result<V::Value, E> {
         match self.want {
-            Want::Any => self.visitor.visit_u64(value),
-            Want::Unsigned(_, max) if value <= max => self.visitor.visit_u64(value),
-            Want::Signed(_, _, max) if i64::try_from(value).is_ok_and(|v| v <= max) => {
+            ExpectedType::Any => self.visitor.visit_u64(value),
+            ExpectedType::Unsigned(_, max) if value <= max => self.visitor.visit_u64(value),
+            ExpectedType::Signed(_, _, max) if i64::try_from(value).is_ok_and(|v| v <= max) => {
                 self.visitor.visit_u64(value)
             }
-            Want::Float(_) => self.visitor.visit_u64(value),
-            Want::Unsigned(..) | Want::Signed(..) => self.wrong(format_args!("number {value}")),
-            _ => self.wrong("number"),
+            ExpectedType::Float(_) => self.visitor.visit_u64(value),
+            ExpectedType::Unsigned(..) | ExpectedType::Signed(..) => {
+                self.type_mismatch(format_args!("number {value}"))
+            }
+            _ => self.type_mismatch("number"),
         }
     }
     fn visit_i64<E: de::Error>(self, value: i64) -> Result<V::Value, E> {
         match self.want {
-            Want::Any | Want::Float(_) => self.visitor.visit_i64(value),
-            Want::Signed(_, min, max) if (min..=max).contains(&value) => {
+            ExpectedType::Any | ExpectedType::Float(_) => self.visitor.visit_i64(value),
+            ExpectedType::Signed(_, min, max) if (min..=max).contains(&value) => {
                 self.visitor.visit_i64(value)
             }
-            Want::Unsigned(..) | Want::Signed(..) => self.wrong(format_args!("number {value}")),
-            _ => self.wrong("number"),
+            ExpectedType::Unsigned(..) | ExpectedType::Signed(..) => {
+                self.type_mismatch(format_args!("number {value}"))
+            }
+            _ => self.type_mismatch("number"),
         }
     }
     fn visit_f64<E: de::Error>(self, value: f64) -> Result<V::Value, E> {
         match self.want {
-            Want::Any | Want::Float(_) => self.visitor.visit_f64(value),
-            Want::Unsigned(..) | Want::Signed(..) => self.wrong(format_args!("number {value}")),
-            _ => self.wrong("number"),
+            ExpectedType::Any | ExpectedType::Float(_) => self.visitor.visit_f64(value),
+            ExpectedType::Unsigned(..) | ExpectedType::Signed(..) => {
+                self.type_mismatch(format_args!("number {value}"))
+            }
+            _ => self.type_mismatch("number"),
         }
     }
     fn visit_str<E: de::Error>(self, value: &str) -> Result<V::Value, E> {
         match self.want {
-            Want::Any | Want::Text | Want::Bytes => self.visitor.visit_str(value),
-            _ => self.wrong("string"),
+            ExpectedType::Any | ExpectedType::Text | ExpectedType::Bytes => {
+                self.visitor.visit_str(value)
+            }
+            _ => self.type_mismatch("string"),
         }
     }
     fn visit_borrowed_str<E: de::Error>(self, value: &'de str) -> Result<V::Value, E> {
         match self.want {
-            Want::Any | Want::Text | Want::Bytes => self.visitor.visit_borrowed_str(value),
-            _ => self.wrong("string"),
+            ExpectedType::Any | ExpectedType::Text | ExpectedType::Bytes => {
+                self.visitor.visit_borrowed_str(value)
+            }
+            _ => self.type_mismatch("string"),
         }
     }
     fn visit_seq<A: SeqAccess<'de>>(self, inner: A) -> Result<V::Value, A::Error> {
         match self.want {
-            Want::Any | Want::Seq => self.visitor.visit_seq(Items { inner, at: self.at }),
-            _ => self.wrong("array"),
+            ExpectedType::Any | ExpectedType::Seq => {
+                self.visitor.visit_seq(Items { inner, at: self.at })
+            }
+            _ => self.type_mismatch("array"),
         }
     }
     fn visit_map<A: MapAccess<'de>>(self, inner: A) -> Result<V::Value, A::Error> {
         let (structure, fields) = match self.want {
-            Want::Struct(name, fields) => (name, fields),
-            Want::Any | Want::Map => ("", &[][..]),
-            _ => return self.wrong("object"),
+            ExpectedType::Struct(name, fields) => (name, fields),
+            ExpectedType::Any | ExpectedType::Map => ("", &[][..]),
+            _ => return self.type_mismatch("object"),
         };
         self.visitor.visit_map(Entries {
             inner,
             outer: self.at,
             structure,
             fields,
-            is_struct: matches!(self.want, Want::Struct(..)),
+            is_struct: matches!(self.want, ExpectedType::Struct(..)),
             field: None,
         })
     }
@@ -398,7 +418,7 @@ impl<'de, V: Visitor<'de>> Visitor<'de> for Checked<'_, V> {
 /// Decodes `null` as `None`, and anything else leniently.
 struct Optional<'p, V> {
     visitor: V,
-    at: Option<&'p Place<'p>>,
+    at: Option<&'p FieldPath<'p>>,
 }
 
 impl<'de, V: Visitor<'de>> Visitor<'de> for Optional<'_, V> {
@@ -420,7 +440,7 @@ impl<'de, V: Visitor<'de>> Visitor<'de> for Optional<'_, V> {
 
 struct Items<'p, A> {
     inner: A,
-    at: Option<&'p Place<'p>>,
+    at: Option<&'p FieldPath<'p>>,
 }
 
 impl<'de, A: SeqAccess<'de>> SeqAccess<'de> for Items<'_, A> {
@@ -437,7 +457,7 @@ impl<'de, A: SeqAccess<'de>> SeqAccess<'de> for Items<'_, A> {
 /// The entries of an object. For a struct, keys are matched to field names.
 struct Entries<'p, A> {
     inner: A,
-    outer: Option<&'p Place<'p>>,
+    outer: Option<&'p FieldPath<'p>>,
     structure: &'static str,
     fields: &'static [&'static str],
     is_struct: bool,
@@ -466,7 +486,7 @@ impl<'de, A: MapAccess<'de>> MapAccess<'de> for Entries<'_, A> {
     fn next_value_seed<T: DeserializeSeed<'de>>(&mut self, seed: T) -> Result<T::Value, A::Error> {
         match self.field {
             Some(field) => {
-                let place = Place {
+                let place = FieldPath {
                     outer: self.outer,
                     structure: self.structure,
                     field,
@@ -514,7 +534,7 @@ impl Visitor<'_> for FieldName {
 /// Reads a value leniently.
 struct Seed<'p, S> {
     seed: S,
-    at: Option<&'p Place<'p>>,
+    at: Option<&'p FieldPath<'p>>,
 }
 
 impl<'de, S: DeserializeSeed<'de>> DeserializeSeed<'de> for Seed<'_, S> {
@@ -526,9 +546,9 @@ impl<'de, S: DeserializeSeed<'de>> DeserializeSeed<'de> for Seed<'_, S> {
 }
 
 /// The empty array or object that `null` decodes to.
-struct Nothing<E>(std::marker::PhantomData<E>);
+struct EmptyAccess<E>(std::marker::PhantomData<E>);
 
-impl<'de, E: de::Error> SeqAccess<'de> for Nothing<E> {
+impl<'de, E: de::Error> SeqAccess<'de> for EmptyAccess<E> {
     type Error = E;
 
     fn next_element_seed<T: DeserializeSeed<'de>>(
@@ -539,7 +559,7 @@ impl<'de, E: de::Error> SeqAccess<'de> for Nothing<E> {
     }
 }
 
-impl<'de, E: de::Error> MapAccess<'de> for Nothing<E> {
+impl<'de, E: de::Error> MapAccess<'de> for EmptyAccess<E> {
     type Error = E;
 
     fn next_key_seed<K: DeserializeSeed<'de>>(&mut self, _seed: K) -> Result<Option<K::Value>, E> {
@@ -581,7 +601,7 @@ mod tests {
     }
 
     fn read(text: &str) -> Result<Target, DecodeError> {
-        decode(text.as_bytes(), Rest::Ignored)
+        decode(text.as_bytes(), TrailingBytes::Ignored)
     }
 
     fn refusal(text: &str) -> String {
@@ -635,15 +655,15 @@ mod tests {
         assert!(refusal("g").starts_with("invalid character 'g'"));
         assert!(refusal(r#"{"Name":"a","name":"b"}"#).contains("duplicate field"));
         let deep = "[".repeat(100_000);
-        assert!(decode::<serde_json::Value>(deep.as_bytes(), Rest::Ignored).is_err());
+        assert!(decode::<serde_json::Value>(deep.as_bytes(), TrailingBytes::Ignored).is_err());
     }
 
     #[test]
     fn trailing_bytes_are_refused_only_on_request() {
         assert!(read("{} x").is_ok());
-        let strict = decode::<Target>(b"{} x", Rest::Refused);
+        let strict = decode::<Target>(b"{} x", TrailingBytes::Refused);
         assert_eq!(strict.unwrap_err(), DecodeError::Trailing);
-        assert!(decode::<Target>(b"{} \n", Rest::Refused).is_ok());
+        assert!(decode::<Target>(b"{} \n", TrailingBytes::Refused).is_ok());
     }
 
     #[test]
@@ -667,7 +687,7 @@ mod tests {
     #[test]
     fn base64_is_standard_and_padded() {
         let bytes = |text: &str| {
-            decode::<Base64>(format!("\"{text}\"").as_bytes(), Rest::Refused)
+            decode::<Base64>(format!("\"{text}\"").as_bytes(), TrailingBytes::Refused)
                 .map(|bytes| bytes.0.to_vec())
                 .map_err(|error| error.to_string())
         };

@@ -144,7 +144,7 @@ impl<'a> From<&'a objects::Node> for Node<'a> {
         let manager = node.manager_status.as_ref();
         Node {
             id: &node.id,
-            meta: Meta::of(node.meta.as_ref()),
+            meta: Meta::from_object(node.meta.as_ref()),
             spec: ShownSpec::from(node.spec.as_ref()),
             description: node
                 .description
@@ -163,7 +163,10 @@ impl<'a> From<&'a objects::Node> for Node<'a> {
             }),
             clock: node.clock.as_ref().map(|clock| Clock {
                 ahead_millis: clock.ahead_millis,
-                measured_at: clock.measured_at.as_ref().map(|at| Time::of(Some(at))),
+                measured_at: clock
+                    .measured_at
+                    .as_ref()
+                    .map(|at| Time::from_timestamp(Some(at))),
             }),
         }
     }

@@ -5,7 +5,7 @@
 
 use std::borrow::Cow;
 
-use waxseal_cluster::is_harmless;
+use waxseal_cluster::is_safe_to_display;
 
 use super::common::Labels;
 
@@ -17,14 +17,14 @@ const MAX_NAME_BYTES: usize = 253;
 ///
 /// Line breaks and tabs become spaces, which is how Docker clients show them.
 pub(crate) fn node_text(text: &str) -> Cow<'_, str> {
-    if text.chars().all(is_harmless) {
+    if text.chars().all(is_safe_to_display) {
         return Cow::Borrowed(text);
     }
     let mut shown = String::with_capacity(text.len());
     for character in text.chars() {
         match character {
             '\n' | '\r' | '\t' => shown.push(' '),
-            character if is_harmless(character) => shown.push(character),
+            character if is_safe_to_display(character) => shown.push(character),
             character => shown.extend(character.escape_default()),
         }
     }
@@ -38,7 +38,7 @@ pub(crate) fn node_name(text: &str) -> Cow<'_, str> {
 
 /// Applies [`node_text`] to label keys and values.
 pub(crate) fn node_labels(labels: &Labels) -> Cow<'_, Labels> {
-    let is_clean = |text: &String| text.chars().all(is_harmless);
+    let is_clean = |text: &String| text.chars().all(is_safe_to_display);
     if labels
         .iter()
         .all(|(key, value)| is_clean(key) && is_clean(value))

@@ -62,7 +62,7 @@ impl<'a> PayloadView<'a> {
         }
         PayloadJson {
             id: self.id,
-            meta: Meta::of(self.meta),
+            meta: Meta::from_object(self.meta),
             spec: ShownSpec {
                 name: self.name(),
                 labels,

@@ -62,9 +62,9 @@ impl<'a> Swarm<'a> {
         }
         Swarm {
             id: &cluster.id,
-            meta: Meta::of(cluster.meta.as_ref()),
+            meta: Meta::from_object(cluster.meta.as_ref()),
             spec,
-            tls_info: ClusterTlsInfo::of(cluster, now),
+            tls_info: ClusterTlsInfo::from_cluster(cluster, now),
             root_rotation_in_progress: root_ca.is_some_and(|root| root.root_rotation.is_some()),
             default_addr_pool: (!pool.is_empty()).then_some(pool),
             subnet_size: cluster.subnet_size,
@@ -74,7 +74,7 @@ impl<'a> Swarm<'a> {
                 .signer_trouble
                 .as_ref()
                 .map(|trouble| SignerTrouble {
-                    since: Time::of(trouble.since.as_ref()),
+                    since: Time::from_timestamp(trouble.since.as_ref()),
                     error: &trouble.error,
                 }),
         }
@@ -115,7 +115,7 @@ struct ClusterTlsInfo<'a> {
 }
 
 impl<'a> ClusterTlsInfo<'a> {
-    fn of(cluster: &'a objects::Cluster, now: OffsetDateTime) -> ClusterTlsInfo<'a> {
+    fn from_cluster(cluster: &'a objects::Cluster, now: OffsetDateTime) -> ClusterTlsInfo<'a> {
         let root = cluster.root_ca.as_ref();
         let ca_cert: &[u8] = root.map_or(&[], |root| &root.ca_cert);
         // During a root rotation, the new root signs while the old one is still trusted. If the
@@ -308,7 +308,7 @@ impl From<&objects::ExternalCa> for ExternalCa {
 
 impl Spec {
     /// Converts the settings to a complete replacement, in which missing fields are zero.
-    pub(crate) fn replacing(self) -> objects::ClusterSpec {
+    pub(crate) fn into_replacement(self) -> objects::ClusterSpec {
         objects::ClusterSpec {
             annotations: Some(annotations(self.name, self.labels)),
             orchestration: Some(objects::OrchestrationConfig {
@@ -352,7 +352,7 @@ impl Spec {
         if let Some(count) = self.raft.keep_old_snapshots {
             spec.raft.get_or_insert_default().keep_old_snapshots = count;
         }
-        let given = self.replacing();
+        let given = self.into_replacement();
         if let (Some(over), Some(under)) = (given.annotations, &mut spec.annotations) {
             merge(&mut under.labels, over.labels);
         }

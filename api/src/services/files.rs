@@ -18,11 +18,11 @@ pub(super) fn check_files(
     let Some(task) = native_task(spec) else {
         return Ok(());
     };
-    let Err(error) = check_task_files(sizes(state, task)) else {
+    let Err(error) = check_task_files(file_sizes(state, task)) else {
         return Ok(());
     };
     let before = before.and_then(native_task);
-    let before = before.and_then(|task| check_task_files(sizes(state, task)).err());
+    let before = before.and_then(|task| check_task_files(file_sizes(state, task)).err());
     if before.is_some_and(|before| error.bytes <= before.bytes) {
         Ok(())
     } else {
@@ -35,7 +35,7 @@ fn native_task(spec: &ServiceSpec) -> Option<&TaskSpec> {
     is_host_image(&task.container.as_ref()?.image).then_some(task)
 }
 
-fn sizes(state: &State, task: &TaskSpec) -> Vec<usize> {
+fn file_sizes(state: &State, task: &TaskSpec) -> Vec<usize> {
     let secrets = secret_ids(task).filter_map(|id| state.secret_payload_bytes(id));
     let configs = config_ids(task)
         .filter_map(|id| state.config(id))

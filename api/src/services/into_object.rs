@@ -17,7 +17,7 @@ use waxseal_cluster::{
 
 use super::{
     container_into_object, native,
-    refuse::refuse_unsupported,
+    refuse::reject_unsupported,
     spec::{
         EndpointSpecJson, GenericResourceJson, NetworkAttachmentConfigJson, PlacementJson,
         PortConfigJson, ResourceRequirementsJson, RestartPolicyJson, ServiceModeJson,
@@ -43,7 +43,7 @@ const DEFAULT_REPLICAS: u64 = 1;
 pub(crate) fn service_spec(spec: ServiceSpecJson) -> Result<ServiceSpec, ApiError> {
     check_runtime(&spec.task_template)?;
     check_mode(&spec.mode)?;
-    refuse_unsupported(&spec)?;
+    reject_unsupported(&spec)?;
     native::check_command(&spec.task_template)?;
     check_constraints(&spec.task_template)?;
     let mut task = task_spec(spec.task_template)?;

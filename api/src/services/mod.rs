@@ -78,7 +78,7 @@ pub(crate) fn routes() -> Routes {
             "/services/{id}",
             doc("Inspect a service")
                 .query(&["insertDefaults"])
-                .answers::<view::ServiceJson>(),
+                .returns::<view::ServiceJson>(),
             inspect,
         )
         .delete("/services/{id}", doc("Remove a service").empty(), remove)
@@ -86,7 +86,7 @@ pub(crate) fn routes() -> Routes {
             "/services/{id}/update",
             doc("Update or roll back a service")
                 .query(&["version", "registryAuthFrom", "rollback"])
-                .answers::<Warnings>(),
+                .returns::<Warnings>(),
             update,
         )
 }
@@ -178,7 +178,7 @@ struct Warnings {
 }
 
 impl Warnings {
-    fn of(warnings: Vec<String>) -> Warnings {
+    fn from_list(warnings: Vec<String>) -> Warnings {
         Warnings {
             warnings: (!warnings.is_empty()).then_some(warnings),
         }
@@ -225,7 +225,7 @@ async fn create(
     });
     api.propose(actor, op).await?;
     warnings.extend(unpinned);
-    let warnings = Warnings::of(warnings);
+    let warnings = Warnings::from_list(warnings);
     let is_shown = version.is_modern() || warnings.warnings.is_some();
     respond::json(
         StatusCode::CREATED,
@@ -287,7 +287,7 @@ enum Auth {
 }
 
 impl Auth {
-    fn of(sent: Option<Zeroizing<String>>, params: &Params) -> Result<Auth, ApiError> {
+    fn from_request(sent: Option<Zeroizing<String>>, params: &Params) -> Result<Auth, ApiError> {
         if let Some(auth) = sent {
             return Ok(Auth::Header(auth));
         }
@@ -332,7 +332,7 @@ async fn update(
             check_native(&*api.node, &spec)?;
             let sent = auth.as_ref().map(|auth| auth.as_str());
             unpinned = pin_image(&*api.registry, version, &mut spec, sent).await;
-            Change::Replace(Box::new(spec), Auth::of(auth, &params)?)
+            Change::Replace(Box::new(spec), Auth::from_request(auth, &params)?)
         }
         "previous" => Change::Rollback,
         other => {
@@ -356,7 +356,7 @@ async fn update(
     };
     api.replace_spec(actor, read, present, op).await?;
     warnings.extend(unpinned);
-    respond::ok(&Warnings::of(warnings))
+    respond::ok(&Warnings::from_list(warnings))
 }
 
 /// Builds the update operation and the warnings for the client. The state machine later checks that

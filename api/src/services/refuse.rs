@@ -17,7 +17,7 @@ use crate::{docker::networks::predefined::find, http::error::ApiError};
 ///
 /// # Errors
 /// Returns 501 with each option and its alternative.
-pub(super) fn refuse_unsupported(spec: &ServiceSpecJson) -> Result<(), ApiError> {
+pub(super) fn reject_unsupported(spec: &ServiceSpecJson) -> Result<(), ApiError> {
     let mut faults = Vec::new();
     task(&spec.task_template, &mut faults);
     networks(&spec.task_template.networks, &mut faults);

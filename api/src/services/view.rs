@@ -138,19 +138,19 @@ pub(crate) fn service(
     let mut spec = service
         .spec
         .as_ref()
-        .map(|spec| spec_in(spec, version))
+        .map(|spec| spec_for_version(spec, version))
         .unwrap_or_default();
     if fill {
         insert_defaults(&mut spec);
     }
     ServiceJson {
         id: service.id.clone(),
-        meta: Meta::of(service.meta.as_ref()),
+        meta: Meta::from_object(service.meta.as_ref()),
         spec,
         previous_spec: service
             .previous_spec
             .as_ref()
-            .map(|spec| Box::new(spec_in(spec, version))),
+            .map(|spec| Box::new(spec_for_version(spec, version))),
         endpoint: endpoint(service, virtual_ips),
         update_status: service.update_status.as_ref().and_then(update_status_json),
         service_status: status,
@@ -160,7 +160,7 @@ pub(crate) fn service(
 
 /// Returns networks in the field where the client put them, if the API version still has that
 /// field. Newer clients would otherwise drop the networks in their next update.
-fn spec_in(spec: &ServiceSpec, version: ApiVersion) -> ServiceSpecJson {
+fn spec_for_version(spec: &ServiceSpec, version: ApiVersion) -> ServiceSpecJson {
     let mut json = from_object::service_spec(spec);
     if spec.networks_beside_task && version < ApiVersion::new(44) {
         json.networks = std::mem::take(&mut json.task_template.networks);
@@ -200,8 +200,14 @@ fn update_status_json(status: &UpdateStatus) -> Option<UpdateStatusJson> {
     };
     Some(UpdateStatusJson {
         state,
-        started_at: status.started_at.as_ref().map(|at| Time::of(Some(at))),
-        completed_at: status.completed_at.as_ref().map(|at| Time::of(Some(at))),
+        started_at: status
+            .started_at
+            .as_ref()
+            .map(|at| Time::from_timestamp(Some(at))),
+        completed_at: status
+            .completed_at
+            .as_ref()
+            .map(|at| Time::from_timestamp(Some(at))),
         message: status.message.clone(),
     })
 }
@@ -209,7 +215,10 @@ fn update_status_json(status: &UpdateStatus) -> Option<UpdateStatusJson> {
 fn job_status(status: &JobStatus) -> JobStatusJson {
     JobStatusJson {
         job_iteration: (&status.job_iteration.unwrap_or_default()).into(),
-        last_execution: status.last_execution.as_ref().map(|at| Time::of(Some(at))),
+        last_execution: status
+            .last_execution
+            .as_ref()
+            .map(|at| Time::from_timestamp(Some(at))),
     }
 }
 

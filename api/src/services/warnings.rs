@@ -34,7 +34,7 @@ pub(super) fn warnings(
     let warnings = [
         self_asserted(spec),
         named_resource(spec),
-        no_node(state, &service, now),
+        unschedulable_warning(state, &service, now),
     ];
     let mistakes = file_modes(spec).into_iter().chain(unused_labels(spec));
     let warnings = warnings.into_iter().flatten();
@@ -141,7 +141,7 @@ fn self_asserted(spec: &ServiceSpec) -> Option<String> {
 }
 
 /// Warns if no existing node can run the service's tasks.
-fn no_node(state: &State, service: &Service, now: OffsetDateTime) -> Option<String> {
+fn unschedulable_warning(state: &State, service: &Service, now: OffsetDateTime) -> Option<String> {
     let why = match unplaceable(state, service, now)? {
         why if why.is_empty() => "there are no nodes".to_owned(),
         why => why,

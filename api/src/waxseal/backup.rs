@@ -43,9 +43,9 @@ use crate::{
 
 const MAX_RECIPIENTS: usize = 64;
 /// The number of 64 KiB chunks that are queued for a slow client.
-const WAITING_PARTS: usize = 4;
+const MAX_QUEUED_CHUNKS: usize = 4;
 /// Nice value of the backup thread, so that it uses only spare CPU time.
-const LEAST_PRIORITY: i32 = 19;
+const BACKUP_NICE: i32 = 19;
 /// Ratio of pause time to work time, which leaves capacity for the client and the disk.
 const PAUSE_FACTOR: u32 = 2;
 /// Maximum length of a single pause.
@@ -71,7 +71,7 @@ pub(crate) fn routes() -> Routes {
         .post(
             "/waxseal/v1/restore",
             doc("Restore a cluster from a backup, with this node as its only manager")
-                .answers::<Restored>(),
+                .returns::<Restored>(),
             restore,
         )
 }
@@ -138,15 +138,15 @@ async fn create(
     let sealed = sealed_header(recipients);
     scrub_stack();
     let (header, key, salt) = sealed?;
-    let (sender, parts) = mpsc::channel(WAITING_PARTS);
-    let mut answer = Answering {
+    let (sender, parts) = mpsc::channel(MAX_QUEUED_CHUNKS);
+    let mut answer = BackupBodyWriter {
         sender,
         is_whole: false,
         resumed_at: Instant::now(),
     };
     let writing = move || {
         // On Linux, this affects only the calling thread. A failure is harmless.
-        let _ = rustix::process::setpriority_process(None, LEAST_PRIORITY);
+        let _ = rustix::process::setpriority_process(None, BACKUP_NICE);
         let written = answer.write_all(&header).and_then(|()| {
             let mut sealing = SealWriter::new(answer, &key, salt)?;
             write_backup(&mut sealing, &source.head, &source.state)?;
@@ -176,14 +176,14 @@ async fn record(State(api): State<Shared>, Caller(actor): Caller) -> Result<Resp
 
 /// Writes a response body from a blocking thread. An incomplete body ends with an error, so that
 /// the client doesn't mistake it for a complete backup.
-struct Answering {
+struct BackupBodyWriter {
     sender: mpsc::Sender<io::Result<Bytes>>,
     is_whole: bool,
     /// The time when work on the next chunk began.
     resumed_at: Instant,
 }
 
-impl io::Write for Answering {
+impl io::Write for BackupBodyWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let worked = self.resumed_at.elapsed();
         let sent = self.sender.blocking_send(Ok(Bytes::copy_from_slice(bytes)));
@@ -198,7 +198,7 @@ impl io::Write for Answering {
     }
 }
 
-impl Drop for Answering {
+impl Drop for BackupBodyWriter {
     fn drop(&mut self) {
         if !self.is_whole
             && let Err(TrySendError::Full(error)) =

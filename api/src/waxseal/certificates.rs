@@ -38,17 +38,17 @@ pub(crate) fn routes() -> Routes {
             "/waxseal/v1/certificates",
             doc("List certificates")
                 .query(&["filters", "limit"])
-                .answers::<Certificates>(),
+                .returns::<Certificates>(),
             list,
         )
         .post(
             "/waxseal/v1/certificates/revoke",
-            doc("Revoke certificates").answers::<Revocation>(),
+            doc("Revoke certificates").returns::<Revocation>(),
             revoke,
         )
         .get(
             "/waxseal/v1/certificates/{id}",
-            doc("Inspect a certificate").answers::<Certificate>(),
+            doc("Inspect a certificate").returns::<Certificate>(),
             inspect,
         )
 }
@@ -70,9 +70,11 @@ async fn list(State(api): State<Shared>, params: Params) -> Result<Response, Pro
     let list = api
         .read(move |state| {
             let nodes = filters.values("node").iter();
-            let nodes: Vec<_> = nodes.map(|wanted| Wanted::of(state, wanted)).collect();
+            let nodes: Vec<_> = nodes
+                .map(|wanted| NodeSelector::resolve(state, wanted))
+                .collect();
             let is_of_node = |record: &Record| {
-                nodes.is_empty() || nodes.iter().any(|node| node.is_meant(record))
+                nodes.is_empty() || nodes.iter().any(|node| node.matches_record(record))
             };
             let mut matching: Vec<_> = state
                 .certificates()
@@ -136,7 +138,7 @@ async fn revoke(
         let lookup = api.read(move |state| find(state, &wanted)).await?;
         op.serials.push(match lookup {
             // A certificate that predates the records can only be revoked by its full serial.
-            Lookup::NotFound => whole_serial(&serial)?,
+            Lookup::NotFound => parse_full_serial(&serial)?,
             lookup => found(lookup, KIND, &serial)?.serial.to_vec(),
         });
     }
@@ -214,29 +216,29 @@ fn describe(state: &ClusterState, record: &Record, now: i64) -> Certificate {
 
 /// A node filter for certificates. As elsewhere, it matches a full ID, then a name, then an ID
 /// prefix. Removed nodes still have certificate records.
-enum Wanted<'a> {
+enum NodeSelector<'a> {
     Ids(Vec<&'a str>),
     Start(&'a str),
 }
 
-impl<'a> Wanted<'a> {
-    fn of(state: &'a ClusterState, wanted: &'a str) -> Wanted<'a> {
+impl<'a> NodeSelector<'a> {
+    fn resolve(state: &'a ClusterState, wanted: &'a str) -> NodeSelector<'a> {
         if state.node(wanted).is_some() || state.certificates_of(wanted).next().is_some() {
-            return Wanted::Ids(vec![wanted]);
+            return NodeSelector::Ids(vec![wanted]);
         }
         let named = state.nodes().filter(|node| hostname(node) == wanted);
         let ids: Vec<_> = named.map(|node| node.id.as_str()).collect();
         if ids.is_empty() || wanted.is_empty() {
-            Wanted::Start(wanted)
+            NodeSelector::Start(wanted)
         } else {
-            Wanted::Ids(ids)
+            NodeSelector::Ids(ids)
         }
     }
 
-    fn is_meant(&self, record: &Record) -> bool {
+    fn matches_record(&self, record: &Record) -> bool {
         match self {
-            Wanted::Ids(ids) => ids.contains(&&*record.node_id),
-            Wanted::Start(start) => record.node_id.starts_with(start),
+            NodeSelector::Ids(ids) => ids.contains(&&*record.node_id),
+            NodeSelector::Start(start) => record.node_id.starts_with(start),
         }
     }
 }
@@ -254,7 +256,7 @@ fn passes(filters: &Filters, record: &Record, now: i64) -> bool {
 
 /// Finds a record by its serial or a unique prefix of it.
 fn find(state: &ClusterState, text: &str) -> Lookup<Record> {
-    let wanted = plain(text);
+    let wanted = normalize_serial(text);
     if wanted.is_empty() {
         return Lookup::NotFound;
     }
@@ -269,12 +271,12 @@ fn find(state: &ClusterState, text: &str) -> Lookup<Record> {
 }
 
 /// Normalizes a serial. `openssl` prints serials in uppercase, and other tools add colons.
-fn plain(text: &str) -> String {
+fn normalize_serial(text: &str) -> String {
     text.replace(':', "").to_ascii_lowercase()
 }
 
-fn whole_serial(text: &str) -> Result<Vec<u8>, ApiError> {
-    let digits = plain(text);
+fn parse_full_serial(text: &str) -> Result<Vec<u8>, ApiError> {
+    let digits = normalize_serial(text);
     let byte = |pair: &[u8]| {
         let digits = std::str::from_utf8(pair).ok()?;
         u8::from_str_radix(digits, 16).ok()

@@ -16,7 +16,7 @@ use crate::http::{
 pub(crate) fn routes() -> Routes {
     Routes::new().post(
         "/waxseal/v1/nodes/{id}/adopt",
-        doc("Move a Docker Engine behind its host's daemon").answers::<EngineHost>(),
+        doc("Move a Docker Engine behind its host's daemon").returns::<EngineHost>(),
         adopt,
     )
 }

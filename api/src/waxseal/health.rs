@@ -25,7 +25,7 @@ pub(crate) fn routes() -> Routes {
             "Check this node's health (200 if healthy, otherwise 503 or 500 with the state and \
              cause)",
         )
-        .answers::<Health>(),
+        .returns::<Health>(),
         healthz,
     )
 }

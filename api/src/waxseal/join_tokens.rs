@@ -53,7 +53,8 @@ async fn list(State(api): State<Shared>) -> Result<Response, Problem> {
     let now = api.node.now().unix_timestamp();
     let tokens = api
         .read(move |state| {
-            let created_at = |token: &LimitedToken| Meta::of(token.meta.as_ref()).created_at.0;
+            let created_at =
+                |token: &LimitedToken| Meta::from_object(token.meta.as_ref()).created_at.0;
             let mut tokens: Vec<_> = state.join_tokens().collect();
             tokens.sort_by_key(|token| created_at(token));
             let shown = tokens.into_iter().map(|token| describe(state, token, now));

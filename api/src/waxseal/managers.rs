@@ -18,7 +18,7 @@ use waxseal_cluster::{
 
 use crate::{
     cluster::{ClusterError, ManagerGroup},
-    docker::swarm::remote,
+    docker::swarm::normalize_remote_addr,
     http::{
         error::{ApiError, Problem},
         extract::Json,
@@ -32,7 +32,7 @@ pub(crate) fn routes() -> Routes {
     Routes::new()
         .get(
             "/waxseal/v1/managers",
-            doc("List the managers and show the leader and quorum").answers::<Managers>(),
+            doc("List the managers and show the leader and quorum").returns::<Managers>(),
             list,
         )
         .post(
@@ -51,7 +51,7 @@ pub(super) fn quorum(group: &ManagerGroup) -> Quorum {
 }
 
 /// Each manager's hostname and status by node ID, as recorded in the state by the leader.
-type Known = BTreeMap<String, (String, Option<ManagerStatus>)>;
+type RecordedManagers = BTreeMap<String, (String, Option<ManagerStatus>)>;
 
 async fn list(State(api): State<Shared>) -> Result<Response, Problem> {
     let Some(group) = api.node.managers() else {
@@ -62,7 +62,7 @@ async fn list(State(api): State<Shared>) -> Result<Response, Problem> {
     // Without a leader, the state may be stale and a read would only time out.
     let known = match &group.leader {
         Some(_) => api.read(known).await.unwrap_or_default(),
-        None => Known::new(),
+        None => RecordedManagers::new(),
     };
     let own_id = api.node.local().node_id;
     let quorum = quorum(&group);
@@ -95,7 +95,7 @@ async fn list(State(api): State<Shared>) -> Result<Response, Problem> {
     })?)
 }
 
-fn known(state: &waxseal_cluster::State) -> Known {
+fn recorded_managers(state: &waxseal_cluster::State) -> RecordedManagers {
     state
         .nodes()
         .filter(|node| node.manager_status.is_some())
@@ -121,7 +121,7 @@ async fn peer(
     State(api): State<Shared>,
     Json(body): Json<PeerRequest>,
 ) -> Result<Response, Problem> {
-    let addr = remote(&body.addr)?;
+    let addr = normalize_remote_addr(&body.addr)?;
     api.node
         .contact_manager(addr)
         .await

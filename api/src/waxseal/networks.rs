@@ -27,19 +27,19 @@ pub(crate) fn routes() -> Routes {
     Routes::new()
         .get(
             "/waxseal/v1/networks/keys",
-            doc("Show the progress of a network key rotation").answers::<NetworkKeyProgress>(),
+            doc("Show the progress of a network key rotation").returns::<NetworkKeyProgress>(),
             progress,
         )
         .post(
             "/waxseal/v1/networks/keys/rotate",
             doc("Rotate the keys that engines use for overlay networks")
                 .query(&["all"])
-                .answers::<NetworkKeyRotation>(),
+                .returns::<NetworkKeyRotation>(),
             rotate,
         )
         .get(
             "/waxseal/v1/networks/mtu",
-            doc("Show the inter-node MTU used for new overlay networks").answers::<NetworkMtu>(),
+            doc("Show the inter-node MTU used for new overlay networks").returns::<NetworkMtu>(),
             mtu,
         )
         .post(
@@ -63,7 +63,7 @@ async fn set_mtu(
     let mtu = body.mtu;
     let mtu =
         mtu.ok_or_else(|| ApiError::bad_request("the mtu field is required; specify a number"))?;
-    api.read(|state| state.check_networks_offered())
+    api.read(|state| state.check_networks_supported())
         .await?
         .map_err(ApiError::from)?;
     api.propose(actor, Op::SetNetworkMtu(SetNetworkMtu { mtu }))
@@ -92,7 +92,8 @@ async fn rotate(
     Caller(actor): Caller,
     params: Params,
 ) -> Result<Response, Problem> {
-    let all = params.loose("all") && api.read(|state| state.can_retire_network_keys()).await?;
+    let all =
+        params.lenient_bool("all") && api.read(|state| state.can_retire_network_keys()).await?;
     let op = if all {
         Op::RetireNetworkKeys(RetireNetworkKeys {})
     } else {

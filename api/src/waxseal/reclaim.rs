@@ -34,7 +34,7 @@ pub(crate) fn routes() -> Routes {
         .get(
             "/waxseal/v1/returns",
             doc("List nodes that are waiting to rejoin or may have been cloned")
-                .answers::<Returns>(),
+                .returns::<Returns>(),
             list,
         )
         .post(
@@ -44,13 +44,13 @@ pub(crate) fn routes() -> Routes {
         )
         .post(
             "/waxseal/v1/nodes/{id}/approve",
-            doc("Approve a node that is waiting to rejoin").answers::<Approval>(),
+            doc("Approve a node that is waiting to rejoin").returns::<Approval>(),
             approve,
         )
         .post(
             "/waxseal/v1/returns/approve-restored",
             doc("Approve all nodes that are waiting to rejoin after a cluster restore")
-                .answers::<Approvals>(),
+                .returns::<Approvals>(),
             approve_restored,
         )
 }
@@ -66,7 +66,7 @@ async fn list(State(api): State<Shared>) -> Result<Response, Problem> {
                 window_secs: window.unwrap_or(reclaim::DEFAULT_RETURN_WINDOW).as_secs(),
                 nodes: state
                     .nodes()
-                    .filter_map(|node| returning(node, &now))
+                    .filter_map(|node| rejoining_node(node, &now))
                     .collect(),
             }
         })
@@ -74,7 +74,7 @@ async fn list(State(api): State<Shared>) -> Result<Response, Problem> {
     Ok(respond::ok(&listed)?)
 }
 
-fn returning(node: &Node, now: &prost_types::Timestamp) -> Option<ReturningNode> {
+fn rejoining_node(node: &Node, now: &prost_types::Timestamp) -> Option<ReturningNode> {
     let waiting = reclaim::pending_return(node, now).map(|pending| Waiting {
         key: hex(&pending.public_key_digest),
         addr: pending.addr.clone(),
@@ -88,7 +88,7 @@ fn returning(node: &Node, now: &prost_types::Timestamp) -> Option<ReturningNode>
         addr: clone.addr.clone(),
         at: timestamp_text(clone.at.as_ref()),
         count: clone.count,
-        replaced: Some(!reclaim::may_return_with(node, &clone.serial)),
+        replaced: Some(!reclaim::may_rejoin_with(node, &clone.serial)),
     });
     let restored = awaits_approval(node);
     let shown = waiting.is_some() || possible_clone.is_some() || restored;
@@ -165,7 +165,7 @@ async fn approve(
     let op = Op::ApproveReturn(ApproveReturn {
         node_id: node.id.clone(),
         public_key_digest: pending.public_key_digest.clone(),
-        until: Some(timestamp(now + reclaim::APPROVAL_LIFE)),
+        until: Some(timestamp(now + reclaim::APPROVAL_LIFETIME)),
     });
     let approved = Approval {
         node_id: node.id.clone(),
@@ -196,7 +196,7 @@ async fn approve_restored(
 
 /// Rejects the change if some managers are too old to record it.
 async fn check_level(api: &Shared) -> Result<(), Problem> {
-    if api.read(reclaim::are_on_record).await? {
+    if api.read(reclaim::supports_rejoin_records).await? {
         return Ok(());
     }
     Err(ApiError::rpc(

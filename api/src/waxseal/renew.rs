@@ -8,7 +8,7 @@ use axum::{extract::State, response::Response};
 use http::StatusCode;
 use waxseal_api_types::certificates::NodeCertificate;
 use waxseal_cluster::{
-    hostname, is_ours,
+    hostname, is_waxseal_node,
     objects::{
         Certificate, IssuanceState, IssuanceStatus, Node, NodeState, RequestCertificate,
         command::Op,
@@ -65,7 +65,7 @@ fn newest(node: &Node, standing: Option<String>) -> NodeCertificate {
         node_id: node.id.clone(),
         hostname: hostname(node).to_owned(),
         ready: node_state == Some(NodeState::Ready),
-        state: match state_of(node) {
+        state: match issuance_state(node) {
             IssuanceState::Unknown => "none",
             IssuanceState::Renew | IssuanceState::Pending => "requested",
             IssuanceState::Issued => "issued",
@@ -78,7 +78,7 @@ fn newest(node: &Node, standing: Option<String>) -> NodeCertificate {
         in_use: node
             .in_use
             .as_ref()
-            .filter(|_| is_ours(node))
+            .filter(|_| is_waxseal_node(node))
             .map(|in_use| in_use.serial == certificate.serial),
         error: status.map_or_else(String::new, |status| status.err.clone()),
         standing,
@@ -94,7 +94,7 @@ async fn renew(
     let node = api
         .find("node", &id, |state, id| state.find_node(id))
         .await?;
-    match state_of(&node) {
+    match issuance_state(&node) {
         IssuanceState::Renew | IssuanceState::Pending | IssuanceState::Rotate => {}
         IssuanceState::Issued | IssuanceState::Failed => {
             let op = Op::RequestCertificate(RequestCertificate {
@@ -120,7 +120,7 @@ async fn renew(
     Ok(respond::empty(StatusCode::ACCEPTED))
 }
 
-fn state_of(node: &Node) -> IssuanceState {
+fn issuance_state(node: &Node) -> IssuanceState {
     node.certificate
         .as_ref()
         .and_then(|certificate| certificate.status.as_ref())
@@ -188,7 +188,7 @@ mod tests {
         certify(&cluster, &id).await;
         for _ in 0..2 {
             assert_eq!(ask(&cluster, "w").await, StatusCode::ACCEPTED);
-            let state = cluster.look(|state| state.node(&id).map(|node| state_of(node)));
+            let state = cluster.look(|state| state.node(&id).map(|node| issuance_state(node)));
             assert_eq!(state, Some(IssuanceState::Rotate));
         }
     }

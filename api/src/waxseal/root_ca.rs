@@ -22,7 +22,7 @@ use waxseal_cluster::{
 
 use crate::{
     cluster::ClusterError,
-    docker::swarm::ca::{change_root, wanted},
+    docker::swarm::ca::{change_root, parse_requested_ca},
     http::{
         error::{ApiError, Code, Problem},
         extract::{Caller, Json},
@@ -47,7 +47,7 @@ pub(crate) fn routes() -> Routes {
     Routes::new()
         .get(
             "/waxseal/v1/ca",
-            doc("Show the root certificate and the progress of a rotation").answers::<RootStatus>(),
+            doc("Show the root certificate and the progress of a rotation").returns::<RootStatus>(),
             status,
         )
         .post(
@@ -105,7 +105,7 @@ fn status_of(state: &waxseal_cluster::State, now: OffsetDateTime) -> Option<Root
 }
 
 /// Returns the condition that a root rotation is waiting for, if one is in progress.
-pub(crate) fn rotation_waits(
+pub(crate) fn rotation_wait_reason(
     state: &waxseal_cluster::State,
     now: OffsetDateTime,
 ) -> Option<String> {
@@ -292,7 +292,7 @@ fn node_of(member: &Member<'_>, context: &NodeContext<'_>, hostname: String) -> 
             Contact::Never => "never seen",
         }
         .to_owned(),
-        progress: word(context.progress).to_owned(),
+        progress: progress_name(context.progress).to_owned(),
         reason: reason(member, matters, context.error, context.now),
         since: since.map(time_text),
     }
@@ -303,7 +303,7 @@ const AWAY: &str = "away";
 const NEVER_SEEN: &str = "never seen";
 const QUARANTINED: &str = "quarantined";
 
-fn word(progress: Progress) -> &'static str {
+fn progress_name(progress: Progress) -> &'static str {
     match progress {
         Progress::Done => DONE,
         Progress::Queued => "queued",
@@ -435,7 +435,11 @@ enum Edit {
     Abort,
 }
 
-async fn make(api: &Shared, cluster: &mut ClusterObject, edit: &Edit) -> Result<(), ApiError> {
+async fn apply_edit(
+    api: &Shared,
+    cluster: &mut ClusterObject,
+    edit: &Edit,
+) -> Result<(), ApiError> {
     match edit {
         Edit::Rotate { cert, key, options } => {
             let root = cluster.root_ca.as_ref();
@@ -446,7 +450,7 @@ async fn make(api: &Shared, cluster: &mut ClusterObject, edit: &Edit) -> Result<
             } else {
                 forced.wrapping_add(1)
             };
-            let wanted = wanted(cert, key, forced)?;
+            let wanted = parse_requested_ca(cert, key, forced)?;
             change_root(api, cluster, &wanted, *options).await?;
             // Store the counter in the settings. A later `docker swarm update` sends them back, and
             // that must not start another rotation.
@@ -455,17 +459,20 @@ async fn make(api: &Shared, cluster: &mut ClusterObject, edit: &Edit) -> Result<
             }
             Ok(())
         }
-        Edit::End(options) => change_end(cluster, *options),
+        Edit::End(options) => update_rotation_options(cluster, *options),
         Edit::Abort => {
-            running(cluster)?;
+            active_rotation(cluster)?;
             abort_rotation(cluster, timestamp(api.node.now()));
             Ok(())
         }
     }
 }
 
-fn change_end(cluster: &mut ClusterObject, options: RotationOptions) -> Result<(), ApiError> {
-    let rotation = running(cluster)?;
+fn update_rotation_options(
+    cluster: &mut ClusterObject,
+    options: RotationOptions,
+) -> Result<(), ApiError> {
+    let rotation = active_rotation(cluster)?;
     rotation.deadline = options.deadline;
     rotation.laggards = options.laggards.into();
     rotation.pace = options.pace;
@@ -473,7 +480,7 @@ fn change_end(cluster: &mut ClusterObject, options: RotationOptions) -> Result<(
     Ok(())
 }
 
-fn running(cluster: &mut ClusterObject) -> Result<&mut RootRotation, ApiError> {
+fn active_rotation(cluster: &mut ClusterObject) -> Result<&mut RootRotation, ApiError> {
     let root = cluster.root_ca.as_mut();
     root.and_then(|root| root.root_rotation.as_mut())
         .ok_or_else(|| {
@@ -495,7 +502,7 @@ async fn change(api: &Shared, actor: Actor, edit: &Edit) -> Result<(), ApiError>
     for _ in 0..MAX_ATTEMPTS {
         let old = api.cluster_object().await?;
         let mut new = ClusterObject::clone(&old);
-        make(api, &mut new, edit).await?;
+        apply_edit(api, &mut new, edit).await?;
         let version = version_of(old.meta.as_ref());
         match api.update_cluster(actor.clone(), new, version).await {
             Err(error) if error == ApiError::from(Refusal::Stale) => {}

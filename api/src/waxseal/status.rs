@@ -16,7 +16,7 @@ use waxseal_api_types::{
 use self::concerns::Health;
 use crate::{
     cluster::{LocalNode, LocalNodeState},
-    docker::{info::state_word, system::VERSION},
+    docker::{info::local_state_name, system::VERSION},
     http::{
         error::{LOCKED, Problem},
         respond,
@@ -33,7 +33,7 @@ const STATE_TIMEOUT: Duration = Duration::from_secs(2);
 pub(crate) fn routes() -> Routes {
     Routes::new().get(
         "/waxseal/v1/status",
-        doc("Show this node's status and suggested next steps").answers::<NodeStatus>(),
+        doc("Show this node's status and suggested next steps").returns::<NodeStatus>(),
         status,
     )
 }
@@ -61,7 +61,7 @@ async fn status(State(api): State<Shared>) -> Result<Response, Problem> {
             .and_then(|health| health.last_backup_at.clone()),
     });
     let steps = next_steps(&local, group.as_ref()).into_iter();
-    let steps = warned_steps(&local).into_iter().chain(steps);
+    let steps = steps_for_warnings(&local).into_iter().chain(steps);
     let mut next: Vec<String> = steps.map(str::to_owned).collect();
     let shares = api.node.collected_shares();
     if shares.is_some() {
@@ -83,7 +83,7 @@ async fn status(State(api): State<Shared>) -> Result<Response, Problem> {
     });
     Ok(respond::ok(&NodeStatus {
         version: VERSION.to_owned(),
-        state: state_word(local.state).to_owned(),
+        state: local_state_name(local.state).to_owned(),
         error: local.error,
         node_id: some(local.node_id),
         node_addr: some(local.node_addr),
@@ -110,7 +110,7 @@ async fn status(State(api): State<Shared>) -> Result<Response, Problem> {
 /// Returns the cluster's health, or `None` if it can't be read in time.
 async fn health(api: &Shared, two_swarms: bool) -> Option<Health> {
     let now = api.node.now();
-    let look = api.read(move |state| Health::of(state, now, two_swarms));
+    let look = api.read(move |state| Health::from_state(state, now, two_swarms));
     tokio::time::timeout(STATE_TIMEOUT, look).await.ok()?.ok()
 }
 
@@ -126,7 +126,7 @@ fn role(local: &LocalNode) -> Option<&'static str> {
 }
 
 /// Returns the steps for warnings that must be resolved first.
-fn warned_steps(local: &LocalNode) -> Vec<&'static str> {
+fn steps_for_warnings(local: &LocalNode) -> Vec<&'static str> {
     let mut steps = Vec::new();
     if has_warning(local, WarningCode::SplitCluster) {
         steps.push(
@@ -219,7 +219,7 @@ mod tests {
             assert_eq!(body["warning_details"], coded, "{path}");
         }
         let now = crate::cluster::NodeControl::now(&*cluster);
-        let concerns = cluster.look(|state| Health::of(state, now, false).steps);
+        let concerns = cluster.look(|state| Health::from_state(state, now, false).steps);
         assert_eq!(concerns[0].code, WarningCode::NodeDown);
     }
 

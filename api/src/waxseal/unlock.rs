@@ -39,29 +39,29 @@ pub(crate) fn routes() -> Routes {
     Routes::new()
         .get(
             "/waxseal/v1/unlocks",
-            doc("List when and how this manager was unlocked").answers::<Vec<Unlocked>>(),
+            doc("List when and how this manager was unlocked").returns::<Vec<Unlocked>>(),
             unlocks,
         )
         .post(
             "/waxseal/v1/unlock/share",
             doc("Submit a share of the unlock key; this manager unlocks once it has enough shares")
-                .answers::<ShareProgress>(),
+                .returns::<ShareProgress>(),
             add_share,
         )
         .post(
             "/waxseal/v1/unlock-key/split",
-            doc("Split the unlock key into shares").answers::<UnlockShares>(),
+            doc("Split the unlock key into shares").returns::<UnlockShares>(),
             split_key,
         )
         .get(
             "/waxseal/v1/unlock-key/warnings",
             doc("List invalid shares, and managers that won't be unlocked as configured")
-                .answers::<Vec<String>>(),
+                .returns::<Vec<String>>(),
             warnings,
         )
         .get(
             "/waxseal/v1/unlock-key/peers",
-            doc("Show the policy that lets managers unlock each other").answers::<PeerUnlock>(),
+            doc("Show the policy that lets managers unlock each other").returns::<PeerUnlock>(),
             peers,
         )
         .post(

@@ -52,12 +52,12 @@ pub(crate) fn routes() -> Routes {
         )
         .get(
             "/waxseal/v1/secrets/{id}/versions",
-            doc("List a secret's versions and the tasks that use them").answers::<Versions>(),
+            doc("List a secret's versions and the tasks that use them").returns::<Versions>(),
             async |api, id| inspect(Kind::Secret, api, id).await,
         )
         .get(
             "/waxseal/v1/configs/{id}/versions",
-            doc("List a config's versions and the tasks that use them").answers::<Versions>(),
+            doc("List a config's versions and the tasks that use them").returns::<Versions>(),
             async |api, id| inspect(Kind::Config, api, id).await,
         )
         .get(

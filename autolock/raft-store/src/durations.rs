@@ -8,13 +8,13 @@ const BOUNDS_MILLIS: [u64; 11] = [5, 10, 25, 50, 100, 250, 500, 1_000, 2_500, 5_
 
 /// A histogram of durations. Recording never blocks.
 #[derive(Debug, Default)]
-pub struct Durations {
+pub struct DurationHistogram {
     /// One bucket per bound, plus an overflow bucket.
     buckets: [AtomicU64; BOUNDS_MILLIS.len() + 1],
     total_nanos: AtomicU64,
 }
 
-impl Durations {
+impl DurationHistogram {
     /// Records a duration.
     pub fn note(&self, took: Duration) {
         let bound = BOUNDS_MILLIS
@@ -56,7 +56,7 @@ mod tests {
 
     #[test]
     fn a_bucket_counts_all_durations_up_to_its_bound() {
-        let durations = Durations::default();
+        let durations = DurationHistogram::default();
         for millis in [5, 6, 400, 60_000] {
             durations.note(Duration::from_millis(millis));
         }

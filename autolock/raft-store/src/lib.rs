@@ -22,7 +22,7 @@ mod wal;
 
 pub use atomic::{PRIVATE_DIR_MODE, PRIVATE_FILE_MODE, write_atomically};
 pub use disk::{Disk, DiskFile, FileIdentity, OpenMode, OsDisk};
-pub use durations::Durations;
+pub use durations::DurationHistogram;
 pub use error::{LogFull, StoreError};
 pub use options::{LogLimits, LogUsage, SnapshotPolicy, StoreOptions};
 pub use payload::{Member, Payload, PayloadError, StoreConfig};

@@ -227,7 +227,7 @@ impl Sim {
     }
 
     /// Counts an operation. Returns an error if the power has failed.
-    fn operate(&mut self) -> io::Result<()> {
+    fn count_operation(&mut self) -> io::Result<()> {
         self.operations += 1;
         match &mut self.cut_after {
             Some(0) => Err(io::Error::other("simulated power failure")),
@@ -277,19 +277,19 @@ impl Sim {
         for number in 0..self.inodes.len() {
             let mut inode = std::mem::take(&mut self.inodes[number]);
             for change in std::mem::take(&mut inode.unsynced) {
-                self.survive(change, &mut inode.durable, keep_of_8);
+                self.persist_randomly(change, &mut inode.durable, keep_of_8);
             }
             inode.content.clone_from(&inode.durable);
             self.inodes[number] = inode;
         }
         self.names = self.durable_names.clone();
-        self.forget_nameless();
+        self.free_unlinked();
         self.generation += 1;
         self.cut_after = None;
     }
 
     /// Frees the memory of unlinked files. All handles to them are already invalid.
-    fn forget_nameless(&mut self) {
+    fn free_unlinked(&mut self) {
         let named: BTreeSet<_> = self.names.values().copied().collect();
         for (number, inode) in self.inodes.iter_mut().enumerate() {
             if !named.contains(&number) {
@@ -298,7 +298,7 @@ impl Sim {
         }
     }
 
-    fn survive(&mut self, change: Change, durable: &mut Vec<u8>, keep_of_8: u64) {
+    fn persist_randomly(&mut self, change: Change, durable: &mut Vec<u8>, keep_of_8: u64) {
         let (offset, bytes) = match change {
             Change::Len(len) => {
                 if self.random() % 8 < keep_of_8 {
@@ -336,7 +336,7 @@ fn put(content: &mut Vec<u8>, offset: usize, bytes: &[u8]) {
 impl Disk for DangerSimDisk {
     fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Arc<dyn DiskFile>> {
         let mut sim = self.0.lock();
-        sim.operate()?;
+        sim.count_operation()?;
         let inode = match (sim.names.get(path).copied(), mode) {
             (Some(_), OpenMode::CreateNew) => return Err(io::ErrorKind::AlreadyExists.into()),
             (None, OpenMode::CreateNew) => {
@@ -363,7 +363,7 @@ impl Disk for DangerSimDisk {
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         let mut sim = self.0.lock();
-        sim.operate()?;
+        sim.count_operation()?;
         let inode = sim.names.remove(from).ok_or(io::ErrorKind::NotFound)?;
         sim.names.insert(to.to_owned(), inode);
         let change = NameChange::Rename(from.to_owned(), to.to_owned(), inode);
@@ -373,7 +373,7 @@ impl Disk for DangerSimDisk {
 
     fn remove(&self, path: &Path) -> io::Result<()> {
         let mut sim = self.0.lock();
-        sim.operate()?;
+        sim.count_operation()?;
         sim.names.remove(path).ok_or(io::ErrorKind::NotFound)?;
         sim.unsynced_names.push(NameChange::Remove(path.to_owned()));
         Ok(())
@@ -381,7 +381,7 @@ impl Disk for DangerSimDisk {
 
     fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
         let mut sim = self.0.lock();
-        sim.operate()?;
+        sim.count_operation()?;
         let in_dir = sim.names.keys().filter(|path| path.parent() == Some(dir));
         Ok(in_dir
             .filter_map(|path| Some(path.file_name()?.to_str()?.to_owned()))
@@ -390,14 +390,14 @@ impl Disk for DangerSimDisk {
 
     fn create_dir(&self, dir: &Path) -> io::Result<()> {
         let mut sim = self.0.lock();
-        sim.operate()?;
+        sim.count_operation()?;
         sim.dirs.insert(dir.to_owned());
         Ok(())
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
         let mut sim = self.0.lock();
-        sim.operate()?;
+        sim.count_operation()?;
         let (now, later) = std::mem::take(&mut sim.unsynced_names)
             .into_iter()
             .partition::<Vec<_>, _>(|change| change.dir() == Some(dir));
@@ -429,7 +429,7 @@ struct SimFile {
 impl SimFile {
     fn lock(&self) -> io::Result<MutexGuard<'_, Sim>> {
         let mut sim = self.disk.0.lock();
-        sim.operate()?;
+        sim.count_operation()?;
         if sim.generation == self.generation {
             Ok(sim)
         } else {

@@ -22,7 +22,7 @@ use crate::disk::NamedFile;
 use crate::keys::{Keys, random};
 use crate::options::StoreOptions;
 use crate::records::{DiskSnapshotMeta, RECORDS_FORMAT};
-use crate::wal::{Retired, set_aside};
+use crate::wal::{RetiredFiles, set_aside};
 use crate::{Disk, DiskFile, Member, OpenMode, StoreError};
 
 /// openraft's snapshot metadata, using this store's types.
@@ -42,17 +42,17 @@ struct Shared {
     owner: Owner,
     keys: Arc<Keys>,
     latest: Mutex<Option<StoredSnapshot>>,
-    older: Mutex<Older>,
+    older: Mutex<OlderSnapshots>,
     /// Number of the next snapshot (higher is newer). Locked while a snapshot is being installed.
     next_number: Mutex<u64>,
     /// The next draft, whose space is already allocated.
     reserved: Mutex<Option<Draft>>,
-    retired: Arc<Retired>,
+    retired: Arc<RetiredFiles>,
 }
 
 /// Older snapshots that the operator chose to keep. The store never reads them.
 #[derive(Debug, Default)]
-struct Older {
+struct OlderSnapshots {
     /// Number of snapshots to keep.
     keep: usize,
     /// Oldest first.
@@ -101,7 +101,7 @@ impl SnapshotStore {
         options: &StoreOptions,
         keys: &Arc<Keys>,
         names: &[String],
-        retired: &Arc<Retired>,
+        retired: &Arc<RetiredFiles>,
     ) -> Result<Self, StoreError> {
         let mut numbered: Vec<_> = names
             .iter()
@@ -123,7 +123,7 @@ impl SnapshotStore {
             None => None,
         };
         // The latest snapshot is intact, so it's safe to remove unreadable older ones.
-        let mut older = Older::default();
+        let mut older = OlderSnapshots::default();
         for (number, name) in numbered {
             let path = options.dir.join(name);
             match open_stored(&*options.disk, path.clone(), number, keys, &options.owner) {
@@ -153,7 +153,7 @@ impl SnapshotStore {
         options: &StoreOptions,
         keys: &Arc<Keys>,
         names: &[String],
-        retired: &Arc<Retired>,
+        retired: &Arc<RetiredFiles>,
     ) -> Result<Self, StoreError> {
         let mut names: Vec<_> = names
             .iter()
@@ -303,7 +303,7 @@ impl SnapshotStore {
         let mut next_number = self.0.next_number.lock();
         let number = *next_number;
         // 1. Make the complete file durable under its temporary name.
-        draft.describe(meta, number)?;
+        draft.write_metadata(meta, number)?;
         // 2. Rename it to its final name.
         let path = self.0.dir.join(snapshot_name(number));
         let fail = |err| StoreError::io(&path, "rename", err);
@@ -321,7 +321,7 @@ impl SnapshotStore {
     }
 
     /// Removes the oldest snapshots that exceed the retention limit.
-    fn prune(&self, older: &mut Older) -> Result<(), StoreError> {
+    fn prune(&self, older: &mut OlderSnapshots) -> Result<(), StoreError> {
         let surplus = older.files.len().saturating_sub(older.keep);
         for stored in older.files.drain(..surplus) {
             let Stored { path, bytes, .. } = &*stored.0;
@@ -468,7 +468,7 @@ impl Draft {
     }
 
     /// Writes the metadata as the last chunk and syncs the file.
-    fn describe(&mut self, meta: &Meta, number: u64) -> Result<(), StoreError> {
+    fn write_metadata(&mut self, meta: &Meta, number: u64) -> Result<(), StoreError> {
         self.flush(ChunkKind::State)?;
         let description = DiskSnapshotMeta {
             number,

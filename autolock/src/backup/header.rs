@@ -16,7 +16,7 @@ use zeroize::Zeroizing;
 
 use super::recipient::{
     Identity, KEY_STANZA, PASSPHRASE_STANZA, PassphraseCost, Recipient, UNLOCK_KEY_STANZA,
-    secret_of_passphrase, secret_of_unlock_key,
+    secret_from_passphrase, secret_from_unlock_key,
 };
 
 /// Maximum header size in bytes, enough for about 300 recipients.
@@ -357,11 +357,11 @@ impl Header {
         for stanza in alike.clone() {
             let secret = match identity {
                 Identity::Key(secret) => StaticSecret::clone(secret),
-                Identity::UnlockKey(key) => secret_of_unlock_key(key),
+                Identity::UnlockKey(key) => secret_from_unlock_key(key),
                 Identity::Passphrase(passphrase) => {
                     let (salt, cost) =
                         passphrase_settings(&stanza.words).ok_or(HeaderError::Cost)?;
-                    secret_of_passphrase(passphrase, &salt, cost).ok_or(HeaderError::Cost)?
+                    secret_from_passphrase(passphrase, &salt, cost).ok_or(HeaderError::Cost)?
                 }
             };
             if let Some(key) = stanza.open(&secret) {
@@ -392,7 +392,7 @@ fn passphrase_settings(words: &[String]) -> Option<(Vec<u8>, PassphraseCost)> {
         passes: passes.parse().ok()?,
     };
     let salt = STANDARD_NO_PAD.decode(salt).ok()?;
-    cost.is_bearable().then_some((salt, cost))
+    cost.is_within_limits().then_some((salt, cost))
 }
 
 impl Stanza {

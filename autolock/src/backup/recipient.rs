@@ -52,21 +52,21 @@ impl Default for PassphraseCost {
 
 impl PassphraseCost {
     /// The maximum cost. Files that require more are rejected because they would tie up the reader.
-    const MOST: PassphraseCost = PassphraseCost {
+    const MAX_COST: PassphraseCost = PassphraseCost {
         memory_kib: 1024 * 1024,
         passes: 16,
     };
 
     /// Limit on the total [`PassphraseCost::work`] that is spent on one file.
-    pub(super) const MAX_WORK: u64 = Self::MOST.work();
+    pub(super) const MAX_WORK: u64 = Self::MAX_COST.work();
 
     /// Returns a value proportional to the time that one attempt takes.
     pub(super) const fn work(self) -> u64 {
         self.memory_kib as u64 * self.passes as u64
     }
 
-    pub(super) fn is_bearable(self) -> bool {
-        self.memory_kib <= Self::MOST.memory_kib && self.passes <= Self::MOST.passes
+    pub(super) fn is_within_limits(self) -> bool {
+        self.memory_kib <= Self::MAX_COST.memory_kib && self.passes <= Self::MAX_COST.passes
     }
 }
 
@@ -133,7 +133,7 @@ impl Recipient {
         salt: [u8; SALT_BYTES],
         cost: PassphraseCost,
     ) -> Recipient {
-        let secret = secret_of_passphrase(passphrase, &salt, cost)
+        let secret = secret_from_passphrase(passphrase, &salt, cost)
             .expect("the salt length is valid, and the cost is at most the default");
         Recipient {
             words: vec![
@@ -150,7 +150,7 @@ impl Recipient {
     pub fn of_unlock_key(key: &UnlockKey) -> Recipient {
         Recipient {
             words: vec![UNLOCK_KEY_STANZA.to_owned()],
-            key: PublicKey::from(&secret_of_unlock_key(key)).to_bytes(),
+            key: PublicKey::from(&secret_from_unlock_key(key)).to_bytes(),
         }
     }
 
@@ -210,7 +210,7 @@ fn decode(prefix: &str, text: &str) -> Option<Zeroizing<[u8; 32]>> {
 }
 
 /// Derives the secret key for a passphrase. Returns `None` if Argon2 rejects the parameters.
-pub(super) fn secret_of_passphrase(
+pub(super) fn secret_from_passphrase(
     passphrase: &str,
     salt: &[u8],
     cost: PassphraseCost,
@@ -223,7 +223,7 @@ pub(super) fn secret_of_passphrase(
     Some(StaticSecret::from(*secret))
 }
 
-pub(super) fn secret_of_unlock_key(key: &UnlockKey) -> StaticSecret {
+pub(super) fn secret_from_unlock_key(key: &UnlockKey) -> StaticSecret {
     let mut secret = Zeroizing::new([0; 32]);
     Hkdf::<Sha256>::new(None, key.expose_bytes())
         .expand(b"waxseal backup for an unlock key, version 1", &mut *secret)

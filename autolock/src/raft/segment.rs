@@ -258,7 +258,7 @@ impl SegmentHeader {
         let (signed, tag) = bytes
             .first_chunk::<SEGMENT_HEADER_LEN>()
             .and_then(|header| header.split_last_chunk::<TAG_LEN>())
-            .filter(|(signed, _)| codec::crc_fits(signed, HEADER_CRC_AT))
+            .filter(|(signed, _)| codec::crc_matches(signed, HEADER_CRC_AT))
             .ok_or(damaged.clone())?;
         let (header, owner_digest) = Self::decode(signed).ok_or(damaged)?;
         if owner_digest != owner.digest() {
@@ -343,7 +343,7 @@ impl SegmentCipher {
 
     /// Seals the body in place. A record number must never be reused within a segment.
     pub fn seal(&self, header: &RecordHeader, previous: &Tag, body: &mut [u8]) -> Tag {
-        let aad = self.place(header, previous);
+        let aad = self.record_aad(header, previous);
         self.sealer
             .seal(counter_nonce(header.number), aad.as_slice(), body)
     }
@@ -359,14 +359,14 @@ impl SegmentCipher {
         body: &mut [u8],
         tag: &Tag,
     ) -> Result<(), FormatError> {
-        let aad = self.place(header, previous);
+        let aad = self.record_aad(header, previous);
         self.sealer
             .open(counter_nonce(header.number), aad.as_slice(), body, tag)
             .map_err(|_| FormatError::Unauthentic { what: "the record" })
     }
 
     /// Builds the AAD from the format version, the key ID, and the record's position.
-    fn place(&self, header: &RecordHeader, previous: &Tag) -> Aad {
+    fn record_aad(&self, header: &RecordHeader, previous: &Tag) -> Aad {
         Aad::new("waxseal record")
             .part(&SEGMENT_FORMAT.to_be_bytes())
             .part(&self.dek_id.0)

@@ -103,7 +103,7 @@ impl SnapshotHeader {
         let (signed, tag) = bytes
             .first_chunk::<SNAPSHOT_HEADER_LEN>()
             .and_then(|header| header.split_last_chunk::<TAG_LEN>())
-            .filter(|(signed, _)| codec::crc_fits(signed, HEADER_CRC_AT))
+            .filter(|(signed, _)| codec::crc_matches(signed, HEADER_CRC_AT))
             .ok_or(damaged.clone())?;
         let mut reader = Reader(&signed[PREAMBLE_LEN..]);
         let dek_id = DekId(reader.array().ok_or(damaged.clone())?);
@@ -190,7 +190,7 @@ impl SnapshotCipher {
 
     /// Seals a chunk in place. A chunk number must never be reused within a snapshot.
     pub fn seal(&self, header: &ChunkHeader, body: &mut [u8]) -> Tag {
-        let aad = self.place(header);
+        let aad = self.chunk_aad(header);
         self.sealer
             .seal(counter_nonce(header.number.into()), aad.as_slice(), body)
     }
@@ -205,7 +205,7 @@ impl SnapshotCipher {
         body: &mut [u8],
         tag: &Tag,
     ) -> Result<(), FormatError> {
-        let aad = self.place(header);
+        let aad = self.chunk_aad(header);
         self.sealer
             .open(
                 counter_nonce(header.number.into()),
@@ -216,7 +216,7 @@ impl SnapshotCipher {
             .map_err(|_| FormatError::Unauthentic { what: "the chunk" })
     }
 
-    fn place(&self, header: &ChunkHeader) -> Aad {
+    fn chunk_aad(&self, header: &ChunkHeader) -> Aad {
         Aad::new("waxseal chunk")
             .part(&SNAPSHOT_FORMAT.to_be_bytes())
             .part(&self.header.dek_id.0)

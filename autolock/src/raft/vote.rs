@@ -63,7 +63,7 @@ pub fn open_slot(
     let damaged = FormatError::Damaged { what: WHAT };
     let head: &[u8; HEAD_LEN] = bytes
         .first_chunk()
-        .filter(|head| codec::crc_fits(&head[..], CRC_AT))
+        .filter(|head| codec::crc_matches(&head[..], CRC_AT))
         .ok_or(damaged.clone())?;
     let (dek_id, owner_digest, salt, len) = decode_head(head).ok_or(damaged.clone())?;
     let mut rest = Reader(&bytes[HEAD_LEN..]);

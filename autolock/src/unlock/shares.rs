@@ -275,7 +275,7 @@ impl Share {
     }
 
     /// Returns true if both shares come from the same split.
-    fn is_beside(&self, other: &Share) -> bool {
+    fn is_same_split(&self, other: &Share) -> bool {
         self.bytes()[..13] == other.bytes()[..13]
     }
 }
@@ -325,7 +325,7 @@ impl CollectedShares {
     }
 
     fn progress_with(&self, share: &Share) -> ShareProgress {
-        let split = self.0.iter().filter(|known| known.is_beside(share));
+        let split = self.0.iter().filter(|known| known.is_same_split(share));
         let numbers: std::collections::BTreeSet<u8> =
             split.chain([share]).map(Share::number).collect();
         ShareProgress {
@@ -338,7 +338,7 @@ impl CollectedShares {
     /// Returns the key and the numbers of any incorrect shares.
     pub fn find(&self, mut opens: impl FnMut(&UnlockKey) -> bool) -> Option<(UnlockKey, Vec<u8>)> {
         let last = self.0.last()?;
-        let others: Vec<&Share> = self.0.iter().filter(|it| it.is_beside(last)).collect();
+        let others: Vec<&Share> = self.0.iter().filter(|it| it.is_same_split(last)).collect();
         let mut chosen = vec![last];
         let others = &others[..others.len() - 1];
         let found = search(
@@ -432,14 +432,14 @@ fn inverse(a: u8) -> u8 {
 }
 
 fn cluster_tag(cluster_id: &str) -> [u8; 4] {
-    beginning(Sha256::digest(cluster_id.as_bytes()).into())
+    digest_prefix(Sha256::digest(cluster_id.as_bytes()).into())
 }
 
 fn checksum(bytes: &[u8; SHARE_LEN]) -> [u8; 4] {
-    beginning(Sha256::digest(&bytes[..CHECKED_LEN]).into())
+    digest_prefix(Sha256::digest(&bytes[..CHECKED_LEN]).into())
 }
 
-fn beginning(digest: [u8; 32]) -> [u8; 4] {
+fn digest_prefix(digest: [u8; 32]) -> [u8; 4] {
     [digest[0], digest[1], digest[2], digest[3]]
 }
 

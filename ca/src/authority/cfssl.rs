@@ -20,7 +20,7 @@ use crate::node::identity::NodeIdentity;
 use crate::node::profile::{ExpectedLeaf, NodeProfile, Origin, ProfileViolation, dns_names};
 use crate::skew::time_text;
 use crate::x509::csr::Csr;
-use crate::x509::root::{MIN_ROOT_LIFE, TrustBundle, TrustError, may_sign_certificates};
+use crate::x509::root::{MIN_ROOT_LIFETIME, TrustBundle, TrustError, may_sign_certificates};
 use crate::x509::serial::Serial;
 use crate::x509::{pem, signature};
 
@@ -38,7 +38,7 @@ const BASIC_CONSTRAINTS: &str = "2.5.29.19";
 const CA_TRUE: &str = "30030101ff";
 
 /// Go's zero time, which the protocol treats as unset.
-const NO_TIME: &str = "0001-01-01T00:00:00Z";
+const GO_ZERO_TIME: &str = "0001-01-01T00:00:00Z";
 
 const CERTIFICATE: &str = "CERTIFICATE";
 /// Signature algorithms allowed for leaves: ECDSA or RSA with SHA-2, the same as for roots.
@@ -229,8 +229,8 @@ pub fn node_request(csr_pem: &str, profile: &NodeProfile) -> String {
         crl_override: "",
         label: "",
         extensions: None,
-        not_before: NO_TIME,
-        not_after: NO_TIME,
+        not_before: GO_ZERO_TIME,
+        not_after: GO_ZERO_TIME,
         return_precert: false,
         metadata: None,
     }
@@ -274,8 +274,8 @@ pub fn cross_sign_request(
             critical: true,
             value: CA_TRUE,
         }]),
-        not_before: NO_TIME,
-        not_after: NO_TIME,
+        not_before: GO_ZERO_TIME,
+        not_after: GO_ZERO_TIME,
         return_precert: false,
         metadata: None,
     }
@@ -489,7 +489,7 @@ impl ExternalIssuer {
         }
         check_validity(&certificate, now)?;
         // Nodes that trust only the current root need this certificate in their peers' chains.
-        if certificate.validity().not_after.to_datetime() < now + MIN_ROOT_LIFE {
+        if certificate.validity().not_after.to_datetime() < now + MIN_ROOT_LIFETIME {
             return Err(other("remaining lifetime to less than a year"));
         }
         Ok(pem::write(CERTIFICATE, &der).to_string())

@@ -9,7 +9,7 @@ use x509_parser::x509::X509Name;
 use crate::authority::subject_key_id;
 use crate::import;
 use crate::node::identity::has_single_attributes;
-use crate::x509::signature::{curve_of, is_unverifiable_root};
+use crate::x509::signature::{is_unverifiable_root, named_curve_oid};
 
 /// Returns whether older managers support the first CA certificate in `cert_pem`. Its key must be
 /// P-256 or P-384, or RSA if an external CA holds it. A CA that signs locally also needs a subject
@@ -22,7 +22,7 @@ pub(crate) fn old_managers_support(cert_pem: &[u8], signs_here: bool) -> bool {
     let Ok((_, certificate)) = X509Certificate::from_der(der) else {
         return false;
     };
-    let curve = curve_of(certificate.public_key());
+    let curve = named_curve_oid(certificate.public_key());
     if curve == Some(OID_NIST_EC_P521) || is_unverifiable_root(&certificate) {
         return false;
     }

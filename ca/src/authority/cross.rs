@@ -62,12 +62,16 @@ impl RootAuthority {
         let draft = signer.draft_cross_signed(&certificate);
         let signed = draft.and_then(|draft| signer.sign(&draft));
         let signed = signed.ok_or(CrossSignError::Signing)?;
-        self.check_cross(&certificate, &signed)?;
+        self.check_cross_signed(&certificate, &signed)?;
         Ok(pem::write("CERTIFICATE", &signed).to_string())
     }
 
     /// Parses the result as a relying party would and compares it with the original root.
-    fn check_cross(&self, root: &X509Certificate<'_>, der: &[u8]) -> Result<(), CrossSignError> {
+    fn check_cross_signed(
+        &self,
+        root: &X509Certificate<'_>,
+        der: &[u8],
+    ) -> Result<(), CrossSignError> {
         let Ok(([], cross)) = X509Certificate::from_der(der) else {
             return Err(CrossSignError::Signing);
         };

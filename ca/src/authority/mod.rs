@@ -271,7 +271,7 @@ impl RootAuthority {
             .only_root()
             .ok_or(RootAuthorityError::SeveralCertificates)?
             .to_vec();
-        Self::with(trust, cert_pem, String::new(), &der, key)
+        Self::from_signing_certificate(trust, cert_pem, String::new(), &der, key)
     }
 
     /// Loads an operator's intermediate CA whose root key is kept offline. The bundle lists the
@@ -289,10 +289,10 @@ impl RootAuthority {
         let key = read_key(key_pem)?;
         let der = chain.intermediates[0].clone();
         let issuer_chain_pem = crate::node::chain::chain_to_pem(&chain.intermediates);
-        Self::with(chain.trust, chain.root_pem, issuer_chain_pem, &der, key)
+        Self::from_signing_certificate(chain.trust, chain.root_pem, issuer_chain_pem, &der, key)
     }
 
-    fn with(
+    fn from_signing_certificate(
         trust: TrustBundle,
         cert_pem: String,
         issuer_chain_pem: String,
@@ -397,7 +397,7 @@ impl RootAuthority {
         };
         // 3. Compare the encoded certificate with the profile, then sign it.
         let params = expected.params()?;
-        let der = self.sign_profiled(&expected, &params, csr.key())?;
+        let der = self.sign_if_expected(&expected, &params, csr.key())?;
         // 4. Parse, compare, and verify the result again, as a relying party would.
         let Ok(([], certificate)) = X509Certificate::from_der(&der) else {
             return Err(IssueError::Unreadable);
@@ -433,7 +433,7 @@ impl RootAuthority {
     }
 
     /// Encodes a certificate from `params` and signs it if it matches `expected`.
-    fn sign_profiled(
+    fn sign_if_expected(
         &self,
         expected: &ExpectedLeaf<'_>,
         params: &CertificateParams,

@@ -25,7 +25,7 @@ pub(crate) enum Curve {
 
 impl Curve {
     /// Returns the curve for an object identifier, given as DER contents.
-    pub(crate) fn of_oid(oid: &[u8]) -> Option<Curve> {
+    pub(crate) fn from_oid(oid: &[u8]) -> Option<Curve> {
         [Curve::P256, Curve::P384, Curve::P521]
             .into_iter()
             .find(|curve| curve.oid() == oid)
@@ -100,7 +100,7 @@ impl SigningKey {
         let names: Vec<&[u8]> = names.iter().map(|name| name.contents).collect();
         let random = SystemRandom::new();
         let (pair, public) = match names[..] {
-            [EC_PUBLIC_KEY, curve] => match Curve::of_oid(curve) {
+            [EC_PUBLIC_KEY, curve] => match Curve::from_oid(curve) {
                 Some(Curve::P521) => p521_pair(key.contents)?,
                 Some(curve) => ecdsa_pair(&pkcs8, curve, &random)?,
                 None => return Err(SigningKeyError::Unsupported),

@@ -173,7 +173,7 @@ fn the_signer_refuses_departures_from_the_profile() {
     for (field, change) in changes {
         let mut params = expected.params().unwrap();
         change(&mut params);
-        let refused = root.sign_profiled(&expected, &params, request.key());
+        let refused = root.sign_if_expected(&expected, &params, request.key());
         assert_eq!(refused, Err(ProfileViolation { field }.into()));
     }
 }
@@ -187,9 +187,9 @@ fn the_signer_refuses_another_key_another_issuer_and_malformed_drafts() {
     let params = expected.params().unwrap();
     let theirs = csr(&NodeKey::generate().unwrap());
     let violation = |field| Err(ProfileViolation { field }.into());
-    let refused = root.sign_profiled(&expected, &params, theirs.key());
+    let refused = root.sign_if_expected(&expected, &params, theirs.key());
     assert_eq!(refused, violation("public key"));
-    let refused = other.sign_profiled(&expected, &params, request.key());
+    let refused = other.sign_if_expected(&expected, &params, request.key());
     assert_eq!(refused, violation("issuer"));
     let refused = check_draft(&expected, b"anything");
     assert_eq!(refused, Err(ProfileViolation { field: "encoding" }));

@@ -37,7 +37,7 @@ pub(super) fn find(
             keys.push(block);
         }
     }
-    let mut problem = no_key(blocks);
+    let mut problem = missing_key_error(blocks);
     for key in &keys {
         for (at, certificate) in certificates.iter().enumerate() {
             match pkcs8_for(key, named_curve, certificate) {
@@ -113,7 +113,7 @@ fn ec(
     if curve.tag == SEQUENCE {
         return Err(ImportError::UnnamedCurve);
     }
-    let known = Curve::of_oid(curve.contents).ok_or(SigningKeyError::Unsupported)?;
+    let known = Curve::from_oid(curve.contents).ok_or(SigningKeyError::Unsupported)?;
     let size = known.field_bytes();
     // 1. Pad the private scalar to its full length.
     let zeros = number
@@ -144,7 +144,7 @@ fn pkcs8(algorithm: &[&[u8]], key: &[u8]) -> Zeroizing<Vec<u8>> {
 }
 
 /// Returns the most helpful error for blocks that contain no readable key.
-fn no_key(blocks: &[Block]) -> ImportError {
+fn missing_key_error(blocks: &[Block]) -> ImportError {
     let has = |part: &str| blocks.iter().any(|block| block.label.contains(part));
     match () {
         () if has(ENCRYPTED) => ImportError::Encrypted,

@@ -147,7 +147,7 @@ pub fn certificates(file: &[u8]) -> Result<Vec<CertificateDer<'static>>, ImportE
         }
     }
     if found.is_empty() {
-        Err(no_certificate(&blocks))
+        Err(missing_certificate_error(&blocks))
     } else {
         Ok(found)
     }
@@ -267,7 +267,7 @@ fn is_signed_by(certificate: &[u8], issuer: &[u8]) -> bool {
     signature::is_issued_by(&certificate, &issuer)
 }
 
-fn no_certificate(blocks: &[Block]) -> ImportError {
+fn missing_certificate_error(blocks: &[Block]) -> ImportError {
     let has = |part: &str| blocks.iter().any(|block| block.label.contains(part));
     match () {
         () if has("PKCS7") => ImportError::Pkcs7,

@@ -28,15 +28,15 @@ pub(super) fn blocks(file: &[u8]) -> Result<Vec<Block>, ImportError> {
     let decoded = from_utf16(file);
     let text = decoded.as_ref().map_or(file, |text| text.as_slice());
     let text = text.strip_prefix(UTF8_MARK).unwrap_or(text);
-    let unquoted = from_quotes(text);
+    let unquoted = unquote(text);
     let text = unquoted.as_ref().map_or(text, |text| text.as_slice());
     let mut blocks = Vec::new();
-    let mut open: Option<Open<'_>> = None;
+    let mut open: Option<PendingBlock<'_>> = None;
     for line in text.split(|byte| matches!(byte, b'\n' | b'\r')) {
         let line = line.trim_ascii();
         match (open.take(), boundary(line)?) {
             (None, None) => {}
-            (None, Some((Edge::Begin, label))) => open = Some(Open::new(label, text.len())),
+            (None, Some((Edge::Begin, label))) => open = Some(PendingBlock::new(label, text.len())),
             (Some(block), Some((Edge::End, label))) if label == block.label => {
                 blocks.push(block.close()?);
             }
@@ -74,7 +74,7 @@ fn from_utf16(file: &[u8]) -> Option<Zeroizing<Vec<u8>>> {
 
 /// Unescapes blocks that are quoted or use `\n` for line breaks, as in `.env` files and the JSON
 /// from `cfssl gencert`. A block never contains quotes or backslashes of its own.
-fn from_quotes(text: &[u8]) -> Option<Zeroizing<Vec<u8>>> {
+fn unquote(text: &[u8]) -> Option<Zeroizing<Vec<u8>>> {
     const SIGNS: [&[u8]; 5] = [
         b"-----\\n",
         b"-----\"",
@@ -128,15 +128,15 @@ fn boundary(line: &[u8]) -> Result<Option<(Edge, &[u8])>, PemError> {
 }
 
 /// A block whose end line hasn't been read yet.
-struct Open<'t> {
+struct PendingBlock<'t> {
     label: &'t [u8],
     encrypted: bool,
     base64: Zeroizing<Vec<u8>>,
 }
 
-impl<'t> Open<'t> {
-    fn new(label: &'t [u8], text: usize) -> Open<'t> {
-        Open {
+impl<'t> PendingBlock<'t> {
+    fn new(label: &'t [u8], text: usize) -> PendingBlock<'t> {
+        PendingBlock {
             label,
             encrypted: false,
             // Allocate once, because a growing buffer would leave copies of the key in memory.

@@ -97,10 +97,10 @@ impl NodeIdentity {
         let cluster_id = single_text(subject.iter_organization(), "O")?;
         let role = single_text(subject.iter_organizational_unit(), "OU")?;
         let node_id = single_text(subject.iter_common_name(), "CN")?;
-        if !is_id(cluster_id) {
+        if !is_valid_id(cluster_id) {
             return Err(IdentityError::NotAnId { attribute: "O" });
         }
-        if !is_id(node_id) {
+        if !is_valid_id(node_id) {
             return Err(IdentityError::NotAnId { attribute: "CN" });
         }
         Ok(Self {
@@ -136,7 +136,7 @@ pub fn peer_identity(certs: &[CertificateDer<'_>]) -> Result<NodeIdentity, Ident
 }
 
 /// Returns whether `text` is a valid ID. IDs are used in file names, DNS labels, and logs.
-pub(crate) fn is_id(text: &str) -> bool {
+pub(crate) fn is_valid_id(text: &str) -> bool {
     let allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'_' | b'-');
     (1..=MAX_ID_BYTES).contains(&text.len())
         && text.bytes().all(allowed)

@@ -18,7 +18,7 @@ use crate::x509::digest::BundleDigest;
 pub struct SecretDigest([u8; 32]);
 
 impl SecretDigest {
-    pub(crate) fn of(secret: &[u8; TOKEN_SECRET_BYTES]) -> SecretDigest {
+    pub(crate) fn from_secret(secret: &[u8; TOKEN_SECRET_BYTES]) -> SecretDigest {
         SecretDigest(Sha256::digest(secret).into())
     }
 
@@ -41,7 +41,7 @@ pub fn generate_limited(
 ) -> (JoinToken, SecretDigest) {
     (
         JoinToken::generate(digest, secret),
-        SecretDigest::of(secret),
+        SecretDigest::from_secret(secret),
     )
 }
 

@@ -17,7 +17,7 @@ use x509_parser::oid_registry::{
 };
 use x509_parser::x509::X509Version;
 
-use crate::node::identity::{NodeIdentity, has_single_attributes, is_id};
+use crate::node::identity::{NodeIdentity, has_single_attributes, is_valid_id};
 use crate::node::role::Role;
 use crate::x509::serial::Serial;
 use crate::{BACKDATE, CA_SERVER_NAME};
@@ -164,7 +164,7 @@ impl ExpectedLeaf<'_> {
             (&self.profile.cluster_id, "subject O"),
             (&self.profile.node_id, "subject CN"),
         ] {
-            if !is_id(id) {
+            if !is_valid_id(id) {
                 return Err(ProfileViolation { field });
             }
         }

@@ -30,7 +30,7 @@ use crate::node::identity::{IdentityError, NodeIdentity, peer_identity};
 use crate::node::key::{KeyError, NodeKey};
 use crate::node::role::Role;
 use crate::node::root_path::is_signed_by;
-use crate::skew::{duration_text, time_text};
+use crate::skew::{format_skew_duration, time_text};
 use crate::x509::csr::{Csr, CsrError};
 use crate::x509::digest::PublicKeyDigest;
 use crate::x509::serial::Serial;
@@ -302,7 +302,7 @@ pub enum ReclaimRefusal {
     #[error(
         "this node's clock is {} {} the manager's ({} on this node, {} on the manager), but the \
          maximum difference is 5 min; correct whichever clock is wrong",
-        duration_text(*ahead), if ahead.is_negative() { "behind" } else { "ahead of" },
+        format_skew_duration(*ahead), if ahead.is_negative() { "behind" } else { "ahead of" },
         time_text(*there), time_text(*there - *ahead)
     )]
     Skew {
@@ -422,7 +422,7 @@ fn decide(
         return Err(ReclaimRefusal::BadProof);
     }
     // 3. The issuer must be one of the cluster's known CAs.
-    let (issuer, old_key) = issuer_of(&leaf, view.issuers)?;
+    let (issuer, old_key) = find_issuer(&leaf, view.issuers)?;
     if issuer.compromised {
         return Err(ReclaimRefusal::CompromisedIssuer);
     }
@@ -431,7 +431,7 @@ fn decide(
         public_key: old_key,
     };
     // 4. Check the node's current record.
-    let record = record_of(&identity, view)?;
+    let record = eligible_record(&identity, view)?;
     let Some(newest) = record.newest else {
         return Err(possible_clone(&identity));
     };
@@ -486,7 +486,7 @@ fn check_time(unix_seconds: i64, now: OffsetDateTime) -> Result<(), ReclaimRefus
 }
 
 /// Returns the known issuer that signed this certificate, and the certificate's key digest.
-fn issuer_of<'i>(
+fn find_issuer<'i>(
     leaf: &CertificateDer<'_>,
     issuers: &'i [KnownIssuer],
 ) -> Result<(&'i KnownIssuer, PublicKeyDigest), ReclaimRefusal> {
@@ -501,7 +501,7 @@ fn issuer_of<'i>(
     Ok((found.find(|known| known.compromised).unwrap_or(first), key))
 }
 
-fn record_of(
+fn eligible_record(
     identity: &NodeIdentity,
     view: &ReclaimView<'_>,
 ) -> Result<ReclaimRecord, ReclaimRefusal> {

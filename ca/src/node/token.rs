@@ -180,7 +180,7 @@ impl JoinToken {
         let secret = self.text.rsplit('-').next().unwrap_or_default();
         // This can't fail because the text was validated or generated when the token was created.
         let mut secret = read_base36::<TOKEN_SECRET_BYTES>(secret).unwrap_or_default();
-        let digest = SecretDigest::of(&secret);
+        let digest = SecretDigest::from_secret(&secret);
         secret.zeroize();
         digest
     }

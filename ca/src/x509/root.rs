@@ -15,7 +15,7 @@ use x509_parser::public_key::PublicKey;
 use crate::skew::time_text;
 use crate::x509::digest::BundleDigest;
 use crate::x509::pem::{Limits, PemError, SurroundingText};
-use crate::x509::signature::{curve_of, is_unverifiable_root};
+use crate::x509::signature::{is_unverifiable_root, named_curve_oid};
 use crate::x509::{pem, signature};
 
 /// Maximum PEM size of a bundle in bytes. A generated root takes about 550.
@@ -23,7 +23,7 @@ pub const MAX_BUNDLE_BYTES: usize = 64 * 1024;
 /// Maximum number of roots in a bundle. A cluster has one unless an operator configures more.
 pub const MAX_ROOTS: usize = 16;
 /// Minimum remaining lifetime for a rotation's new root.
-pub(crate) const MIN_ROOT_LIFE: time::Duration = time::Duration::days(365);
+pub(crate) const MIN_ROOT_LIFETIME: time::Duration = time::Duration::days(365);
 /// The smallest RSA key size that ring can verify.
 const MIN_RSA_BITS: usize = 2048;
 /// First byte of an uncompressed point (SEC 1 section 2.3.3).
@@ -260,7 +260,7 @@ impl TrustBundle {
     }
 
     /// Returns whether the bundle's only root allows subordinate CAs.
-    pub(crate) fn may_have_cas_below(&self) -> bool {
+    pub(crate) fn allows_subordinate_cas(&self) -> bool {
         self.first.path_len != Some(0)
     }
 
@@ -300,7 +300,7 @@ impl Root {
         let algorithm = &certificate.signature_algorithm.algorithm;
         let unsupported = || TrustError::UnsupportedSignature {
             position,
-            algorithm: name_of(algorithm),
+            algorithm: algorithm_name(algorithm),
         };
         if !ROOT_SIGNATURES.contains(algorithm) || !is_verifiable(&certificate) {
             return Err(unsupported());
@@ -359,7 +359,7 @@ impl Root {
 /// Returns whether the key type is P-256, P-384, P-521, or RSA. ring checks the RSA key size.
 fn is_verifiable(certificate: &X509Certificate<'_>) -> bool {
     let key = certificate.public_key();
-    match curve_of(key) {
+    match named_curve_oid(key) {
         Some(curve) => [OID_EC_P256, OID_NIST_EC_P384, OID_NIST_EC_P521].contains(&curve),
         None => key.algorithm.algorithm == OID_PKCS1_RSAENCRYPTION,
     }
@@ -375,7 +375,7 @@ fn has_usable_key(certificate: &X509Certificate<'_>) -> bool {
 }
 
 /// Returns a readable name for an unsupported signature algorithm.
-fn name_of(algorithm: &Oid<'_>) -> String {
+fn algorithm_name(algorithm: &Oid<'_>) -> String {
     let id = algorithm.to_id_string();
     match id.as_str() {
         "1.3.101.112" => "Ed25519",

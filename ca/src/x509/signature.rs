@@ -82,7 +82,7 @@ pub(crate) fn check(
     certificate: &X509Certificate<'_>,
     key: &SubjectPublicKeyInfo<'_>,
 ) -> Result<(), X509Error> {
-    if curve_of(key) != Some(OID_NIST_EC_P521) {
+    if named_curve_oid(key) != Some(OID_NIST_EC_P521) {
         return certificate.verify_signature(Some(key));
     }
     let algorithm = &certificate.signature_algorithm.algorithm;
@@ -118,11 +118,12 @@ pub(crate) fn is_unverifiable_root(certificate: &X509Certificate<'_>) -> bool {
     );
     outer == inner
         && outer.algorithm == OID_SIG_ECDSA_WITH_SHA512
-        && [Some(OID_EC_P256), Some(OID_NIST_EC_P384)].contains(&curve_of(certificate.public_key()))
+        && [Some(OID_EC_P256), Some(OID_NIST_EC_P384)]
+            .contains(&named_curve_oid(certificate.public_key()))
 }
 
 /// Returns the named curve of an EC key.
-pub(crate) fn curve_of<'k>(key: &'k SubjectPublicKeyInfo<'_>) -> Option<Oid<'k>> {
+pub(crate) fn named_curve_oid<'k>(key: &'k SubjectPublicKeyInfo<'_>) -> Option<Oid<'k>> {
     if key.algorithm.algorithm != OID_KEY_TYPE_EC_PUBLIC_KEY {
         return None;
     }

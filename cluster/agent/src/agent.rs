@@ -111,17 +111,17 @@ impl Agent {
 
     /// Stops the agent. Tasks keep running and are adopted at the next start.
     pub async fn shutdown(self) {
-        end(self.sessions).await;
-        end(self.renewals).await;
-        end(self.versions).await;
-        end(self.worker).await;
+        abort_and_wait(self.sessions).await;
+        abort_and_wait(self.renewals).await;
+        abort_and_wait(self.versions).await;
+        abort_and_wait(self.worker).await;
     }
 
     /// Stops the agent and its tasks, and deletes the task records. This takes as long as the
     /// longest grace period, plus a few seconds if a task doesn't exit or its records can't be
     /// deleted. Such tasks are logged and returned.
     pub async fn leave(self) -> Vec<NotRemoved> {
-        end(self.versions).await;
+        abort_and_wait(self.versions).await;
         self.leaving.cancel();
         let left = match self.worker.await {
             Ok(left) => left,
@@ -133,13 +133,13 @@ impl Agent {
         for task in &left {
             warn!("{task}");
         }
-        end(self.sessions).await;
-        end(self.renewals).await;
+        abort_and_wait(self.sessions).await;
+        abort_and_wait(self.renewals).await;
         left
     }
 }
 
-async fn end<T>(task: AbortOnDropHandle<T>) {
+async fn abort_and_wait<T>(task: AbortOnDropHandle<T>) {
     task.abort();
     // An aborted task always returns an error.
     let _ = task.await;

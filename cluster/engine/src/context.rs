@@ -27,7 +27,7 @@ use crate::{
     certificates::Certificates,
     dispatcher::{
         keys::KeySets,
-        session::{Certified, Session},
+        session::{CertificateOrigin, Session},
         statuses::Statuses,
     },
     logs::Subscriptions,
@@ -42,7 +42,7 @@ pub(crate) struct GateContext {
     store: Arc<dyn GateStore>,
     record: Mutex<GateRecord>,
     /// The data that the cluster has sent for the engine.
-    pub(crate) cluster: watch::Sender<FromCluster>,
+    pub(crate) cluster: watch::Sender<ClusterUpdates>,
     /// The connection to this node's manager, if there is one.
     pub(crate) manager: watch::Sender<Option<ManagerChannel>>,
     /// True if a request has already timed out waiting for that connection.
@@ -72,7 +72,7 @@ pub(crate) struct GateContext {
 /// The data that the cluster has sent for the engine. Until there is a node, the gate keeps the
 /// engine on hold, so it stays connected and its containers keep running.
 #[derive(Clone, Default)]
-pub(crate) struct FromCluster {
+pub(crate) struct ClusterUpdates {
     pub(crate) node: Option<Arc<Node>>,
     pub(crate) keys: KeySets,
     pub(crate) assigned: Option<Arc<AssignedSet>>,
@@ -222,13 +222,16 @@ impl GateContext {
     ///
     /// # Errors
     /// Returns `Unauthenticated` or `PermissionDenied`.
-    pub(crate) fn check_engine<T>(&self, request: &Request<T>) -> Result<Certified, Status> {
+    pub(crate) fn check_engine<T>(
+        &self,
+        request: &Request<T>,
+    ) -> Result<CertificateOrigin, Status> {
         let identity = Peer::of(request)?.member()?;
         let record = self.record.lock();
         let is = |id: &str| !id.is_empty() && identity.node_id == id;
         match identity.role {
-            Role::Worker if is(&record.node_id) => Ok(Certified::Here),
-            Role::Worker if is(&record.former_id) => Ok(Certified::Before),
+            Role::Worker if is(&record.node_id) => Ok(CertificateOrigin::Here),
+            Role::Worker if is(&record.former_id) => Ok(CertificateOrigin::Before),
             _ => Err(Status::permission_denied(
                 "Permission denied: only this node's Docker Engine may make this call",
             )),

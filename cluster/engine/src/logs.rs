@@ -11,10 +11,10 @@ const QUEUE: usize = 2;
 
 /// The subscribers to container output.
 #[derive(Clone, Default)]
-pub(crate) struct Subscriptions(Arc<Mutex<Open>>);
+pub(crate) struct Subscriptions(Arc<Mutex<OpenSubscriptions>>);
 
 #[derive(Default)]
-struct Open {
+struct OpenSubscriptions {
     /// The engine's subscription stream.
     engine: Option<mpsc::UnboundedSender<SubscriptionMessage>>,
     /// While the engine is disconnected, these readers wait for it.
@@ -22,7 +22,7 @@ struct Open {
     next_id: u64,
 }
 
-impl Open {
+impl OpenSubscriptions {
     fn disconnect(&mut self) {
         if self.engine.take().is_some() {
             self.readers.clear();

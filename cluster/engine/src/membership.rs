@@ -6,7 +6,7 @@ use tokio::time::sleep;
 
 use crate::{
     adopt::correct_addresses,
-    context::{FromCluster, GateContext, Membership, OpenJoin, Wanted},
+    context::{ClusterUpdates, GateContext, Membership, OpenJoin, Wanted},
     docker::{DockerError, DockerSocket, Info, Join, SwarmInfo},
 };
 
@@ -37,7 +37,7 @@ enum Step {
 }
 
 /// The engine's state after a step.
-enum Place {
+enum StepOutcome {
     /// The engine is in the desired state. `limit` describes anything that doesn't work.
     Reached {
         limit: Option<String>,
@@ -51,11 +51,11 @@ pub(crate) async fn keep(context: Arc<GateContext>, docker: DockerSocket) {
     loop {
         wanted.mark_unchanged();
         let pause = match step(&context, &docker).await {
-            Ok(Place::Reached { limit }) => {
+            Ok(StepOutcome::Reached { limit }) => {
                 context.set_problem(limit);
                 INTERVAL
             }
-            Ok(Place::OnItsWay) => RETRY_INTERVAL,
+            Ok(StepOutcome::OnItsWay) => RETRY_INTERVAL,
             Err(problem) => {
                 context.set_problem(Some(problem));
                 RETRY_INTERVAL
@@ -82,15 +82,15 @@ async fn reconnected(context: &GateContext) {
 }
 
 /// Takes one step toward the desired state.
-async fn step(context: &GateContext, docker: &DockerSocket) -> Result<Place, String> {
+async fn step(context: &GateContext, docker: &DockerSocket) -> Result<StepOutcome, String> {
     let wanted = context.wanted.borrow().clone();
     if wanted == Wanted::Unknown {
-        return Ok(Place::Reached { limit: None });
+        return Ok(StepOutcome::Reached { limit: None });
     }
     let info = match docker.info().await {
         Ok(info) => info,
         // The engine starts after the gate.
-        Err(_) if context.is_starting() => return Ok(Place::OnItsWay),
+        Err(_) if context.is_starting() => return Ok(StepOutcome::OnItsWay),
         Err(error) => return Err(unreachable(&error)),
     };
     context.set_authorization_plugins(info.plugins.authorization.clone().unwrap_or_default());
@@ -104,14 +104,14 @@ async fn step(context: &GateContext, docker: &DockerSocket) -> Result<Place, Str
     match next {
         Step::Stay => {
             let Some(address) = wanted.address() else {
-                return Ok(Place::Reached { limit: None });
+                return Ok(StepOutcome::Reached { limit: None });
             };
             // An engine that was taken over reports its previous ID until it restarts.
             if info.swarm.node_id != known_id {
-                correct(context, &info, address);
+                update_engine_address(context, &info, address);
             }
-            return Ok(Place::Reached {
-                limit: limit_of(&info.server_version, address),
+            return Ok(StepOutcome::Reached {
+                limit: version_limitation(&info.server_version, address),
             });
         }
         Step::Wait => {}
@@ -120,7 +120,7 @@ async fn step(context: &GateContext, docker: &DockerSocket) -> Result<Place, Str
             leave(context, docker).await?;
         }
         Step::Moved { to } => {
-            correct(context, &info, to);
+            update_engine_address(context, &info, to);
             return Err(format!(
                 "this host's Docker Engine will use the previous address {} for overlay networks \
                  until it restarts. To make it join again immediately, run `docker -H unix://{} \
@@ -148,7 +148,7 @@ async fn step(context: &GateContext, docker: &DockerSocket) -> Result<Place, Str
             ));
         }
     }
-    Ok(Place::OnItsWay)
+    Ok(StepOutcome::OnItsWay)
 }
 
 /// Chooses the next step from the engine's state. `gate` is the address that an engine behind the
@@ -179,7 +179,7 @@ fn next_step(swarm: &SwarmInfo, wanted: &Wanted, gate: &str, known_id: &str) -> 
 }
 
 /// Describes any limitation of this engine version at this address.
-fn limit_of(version: &str, address: IpAddr) -> Option<String> {
+fn version_limitation(version: &str, address: IpAddr) -> Option<String> {
     let major: u32 = version.split('.').next()?.parse().ok()?;
     let is_old = address.is_ipv6() && major < OVERLAY_OVER_IPV6;
     is_old.then(|| {
@@ -193,7 +193,7 @@ fn limit_of(version: &str, address: IpAddr) -> Option<String> {
 
 /// Makes the engine use this address after its next restart, following a takeover or address
 /// change.
-fn correct(context: &GateContext, info: &Info, address: IpAddr) {
+fn update_engine_address(context: &GateContext, info: &Info, address: IpAddr) {
     let (root, address) = (Path::new(&info.docker_root_dir), address.to_string());
     match correct_addresses(root, &address, &context.manager_address()) {
         Ok(()) => context.change_record(|record| record.engine_address = address),
@@ -276,7 +276,7 @@ impl GateContext {
         });
         *self.keys_given.lock() = None;
         self.statuses.clear();
-        self.cluster.send_replace(FromCluster::default());
+        self.cluster.send_replace(ClusterUpdates::default());
         // Do this last because it wakes anyone who is waiting for the engine to leave.
         self.disconnect();
     }
@@ -354,10 +354,14 @@ mod tests {
     #[test]
     fn old_engines_connect_hosts_over_ipv4_only() {
         let (old, new) = (IpAddr::from([192, 0, 2, 1]), "2001:db8::1".parse().unwrap());
-        let limit = limit_of("20.10.24+dfsg1", new).unwrap();
+        let limit = version_limitation("20.10.24+dfsg1", new).unwrap();
         assert!(limit.contains("Docker Engine 29 or newer"), "{limit}");
         for (version, address) in [("20.10.24", old), ("29.0.0", new), ("dev", new)] {
-            assert_eq!(limit_of(version, address), None, "{version} {address}");
+            assert_eq!(
+                version_limitation(version, address),
+                None,
+                "{version} {address}"
+            );
         }
     }
 

@@ -5,7 +5,7 @@ use waxseal_ca::{NodeIdentity, PublicKeyDigest, Role};
 use waxseal_cluster::{
     Record, Standing, State, awaits_approval, is_closed_issuer,
     objects::{Node, NodeRole},
-    signs_on_record_only,
+    requires_certificate_record,
 };
 use waxseal_wire::{Peer, Retain, unknown_node_status};
 
@@ -96,7 +96,7 @@ pub(crate) fn retain(
     let is_replaced = record.is_some_and(|record| {
         *record.node_id == *identity.node_id
             && record.standing(now.unix_timestamp()) == Standing::Superseded
-            && !is_over(state, record)
+            && !has_retired_issuer(state, record)
     });
     let is_manager = |node: &Node| node.role() == NodeRole::Manager;
     let still_relays = is_replaced
@@ -170,14 +170,14 @@ pub(crate) fn check_certificate(
         )))
     };
     let Some(record) = state.certificate(identity.serial.as_bytes()) else {
-        let doubtful = |key| signs_on_record_only(cluster, key);
+        let doubtful = |key| requires_certificate_record(cluster, key);
         return if identity.chain_keys.iter().any(doubtful) {
             over()
         } else {
             Ok(())
         };
     };
-    if is_over(state, record) {
+    if has_retired_issuer(state, record) {
         return over();
     }
     match record.standing(now.unix_timestamp()) {
@@ -200,7 +200,7 @@ pub(crate) fn check_certificate(
 }
 
 /// Returns true if a certificate's issuer is retired.
-fn is_over(state: &State, record: &Record) -> bool {
+fn has_retired_issuer(state: &State, record: &Record) -> bool {
     let issuer = record.issuer.as_deref().and_then(|key| key.try_into().ok());
     let issuer = issuer.map(PublicKeyDigest::from_bytes);
     let is_closed = |key: PublicKeyDigest| {

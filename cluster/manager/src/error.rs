@@ -74,7 +74,7 @@ pub enum StartError {
     /// Listening on the address failed.
     #[error(
         "failed to listen on remote API address: listen tcp {address}: bind: {}",
-        system_text(source)
+        format_os_error(source)
     )]
     Listen {
         /// The listen address.
@@ -271,7 +271,7 @@ pub enum RotateError {
 }
 
 /// Formats an OS error as Docker Engine does, because clients look for `address already in use`.
-fn system_text(error: &std::io::Error) -> String {
+fn format_os_error(error: &std::io::Error) -> String {
     let text = error.to_string();
     let text = text.split(" (os error ").next().unwrap_or_default();
     let (first, rest) = text.split_at(text.chars().next().map_or(0, char::len_utf8));

@@ -150,7 +150,7 @@ impl RaftNode {
             _ => None,
         };
         self.conditions
-            .end(|condition| is_of_disk(condition) && Some(*condition) != found);
+            .end(|condition| is_disk_condition(condition) && Some(*condition) != found);
         if let Some(found) = found {
             self.conditions.begin(found);
         }
@@ -215,7 +215,7 @@ impl RaftNode {
         let former_leader = former_leader.map(|node_id| {
             let name = core.read(|state| Some(hostname(state.node(&node_id)?).to_owned()));
             let name = name.filter(|name| !name.is_empty()).unwrap_or(node_id);
-            (former_leads(&name), WarningKind::SplitCluster)
+            (two_swarms_warning(&name), WarningKind::SplitCluster)
         });
         all.into_iter()
             .filter_map(|(raft_id, condition)| {
@@ -228,9 +228,13 @@ impl RaftNode {
                     }
                     // A manager that was left behind gets its instructions elsewhere.
                     Condition::Recreated(_) if self.is_left_behind() => None,
-                    Condition::Recreated(by) => Some(text_of(condition, &name(by)?)),
-                    _ if raft_id == self.me.raft_id => Some(own_text(condition, is_alone, &others)),
-                    _ => Some(text_of(condition, &name(raft_id)?)),
+                    Condition::Recreated(by) => {
+                        Some(describe_peer_condition(condition, &name(by)?))
+                    }
+                    _ if raft_id == self.me.raft_id => {
+                        Some(describe_own_condition(condition, is_alone, &others))
+                    }
+                    _ => Some(describe_peer_condition(condition, &name(raft_id)?)),
                 };
                 let kind = match condition {
                     Condition::DiskFull => WarningKind::DiskFull,
@@ -245,7 +249,7 @@ impl RaftNode {
 }
 
 /// Returns the warning for the manager that re-created the swarm.
-fn former_leads(name: &str) -> String {
+fn two_swarms_warning(name: &str) -> String {
     format!(
         "there are two swarms: `docker swarm init --force-new-cluster` was run here, but the \
          previous swarm is still running with {name} as its leader; changes to one swarm do not \
@@ -256,12 +260,12 @@ fn former_leads(name: &str) -> String {
     )
 }
 
-fn is_of_disk(condition: &Condition) -> bool {
+fn is_disk_condition(condition: &Condition) -> bool {
     matches!(condition, Condition::DiskFull | Condition::DiskFails)
 }
 
 /// Describes one of this manager's problems and how to fix it.
-fn own_text(condition: Condition, is_alone: bool, others: &[String]) -> String {
+fn describe_own_condition(condition: Condition, is_alone: bool, others: &[String]) -> String {
     match condition {
         Condition::RolledBack(upto) => format!(
             "this manager's disk was restored from an older copy, so its Raft log is missing \
@@ -299,7 +303,7 @@ fn own_text(condition: Condition, is_alone: bool, others: &[String]) -> String {
             "this manager's Raft log files were removed or replaced while it was running, so it \
              cannot acknowledge changes. {DO_NOT_RESTART}"
         ),
-        Condition::Recreated(_) => text_of(condition, "another manager"),
+        Condition::Recreated(_) => describe_peer_condition(condition, "another manager"),
         Condition::LogRemoved => {
             "this manager's Raft log files were removed or replaced while it was running; the \
              other managers have all the data, so demote this manager and promote it again to \
@@ -315,7 +319,7 @@ const DO_NOT_RESTART: &str = "Do not restart this manager, because the only copy
      this one";
 
 /// Describes another manager's problem.
-fn text_of(condition: Condition, name: &str) -> String {
+fn describe_peer_condition(condition: Condition, name: &str) -> String {
     match condition {
         Condition::RolledBack(upto) => format!(
             "the disk of manager {name} was restored from an older copy: its Raft log is missing \

@@ -184,7 +184,7 @@ impl Manager {
     }
 
     /// Returns a warning if there is a known problem with this manager's clock.
-    pub fn clock_trouble(&self) -> Option<String> {
+    pub fn clock_warning(&self) -> Option<String> {
         match self.raft.has_right_time() {
             Some(false) => Some(CLOCK_WARNING.to_owned()),
             _ => {
@@ -197,7 +197,7 @@ impl Manager {
 
     /// Collects this manager's metrics.
     pub fn measure(&self) -> Measured {
-        Measured::of(&self.core, &self.raft, &self.slot)
+        Measured::collect(&self.core, &self.raft, &self.slot)
     }
 
     /// Returns the address advertised to other nodes, as `host:port`.

@@ -66,7 +66,7 @@ impl PageVault {
             }
             Err(error) => {
                 tracing::warn!(%error, "{READABLE_KEY}");
-                KeyPage::Locked(LockedPage::holding(&key)?)
+                KeyPage::Locked(LockedPage::with_key(&key)?)
             }
         };
         Ok(PageVault {
@@ -125,7 +125,7 @@ struct LockedPage {
 const PAGE_BYTES: usize = 4096;
 
 impl LockedPage {
-    fn holding(key: &[u8; KEY_BYTES]) -> Result<LockedPage, VaultError> {
+    fn with_key(key: &[u8; KEY_BYTES]) -> Result<LockedPage, VaultError> {
         let lock_error = |error: rustix::io::Errno| VaultError::Lock(error.into());
         #[expect(unsafe_code, reason = "a private anonymous mapping of one page")]
         // SAFETY: the kernel chooses the address, and the length is not zero.
@@ -217,7 +217,7 @@ mod tests {
 
     #[test]
     fn the_fallback_page_holds_the_key_and_reports_a_weakness() {
-        let page = LockedPage::holding(&[7; KEY_BYTES]).unwrap();
+        let page = LockedPage::with_key(&[7; KEY_BYTES]).unwrap();
         assert_eq!(page.as_slice(), &[7; KEY_BYTES]);
         let vault = PageVault {
             key: KeyPage::Locked(page),

@@ -109,7 +109,7 @@ pub(crate) fn serve(
 
 /// Creates the connection tracker. It rejects removed nodes even though their certificates are
 /// still valid, and it keeps access open for known node addresses under load from other callers.
-pub(crate) fn members_connections(core: &Arc<Core>) -> Connections {
+pub(crate) fn member_connections(core: &Arc<Core>) -> Connections {
     let known = core.read(|state| {
         let address = |node: &Node| node.status.as_ref()?.addr.parse::<IpAddr>().ok();
         let known = state.nodes().map(|node| (node.id.clone(), address(node)));

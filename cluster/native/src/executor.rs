@@ -19,7 +19,7 @@ use crate::cgroup::{self, Delegation};
 use crate::check::users::Database;
 use crate::check::{self, Host, millis};
 use crate::error::LaunchError;
-use crate::launch_frame::{self, Answer, Launch};
+use crate::launch_frame::{self, Launch, LaunchResponse};
 use crate::logs::{self, LogOptions, LogRecord};
 use crate::records::{self, ExitRecord, Meta, TaskDirs, is_task_id};
 use crate::running_task::{Adopted, RunningTask, ShimState, ShimTask, query_shim};
@@ -167,18 +167,18 @@ impl NativeExecutor {
             },
             _ => LaunchError::io("create the task's directories", error),
         })?;
-        let started = match self.complete(&mut launch, &dirs) {
+        let started = match self.complete_launch(&mut launch, &dirs) {
             Ok(()) => self.start(launch, limits, &task.files, &dirs).await,
             Err(error) => Err(LaunchError::io("resolve the task's directories", error)),
         };
         if started.is_err() {
-            self.forget(&task.task_id, &dirs);
+            self.delete_task_state(&task.task_id, &dirs);
         }
         started
     }
 
     /// Fills in the directories and the orphan policy.
-    fn complete(&self, launch: &mut Launch, dirs: &TaskDirs) -> io::Result<()> {
+    fn complete_launch(&self, launch: &mut Launch, dirs: &TaskDirs) -> io::Result<()> {
         // The paths must be absolute, because the shim runs in the state directory.
         launch.log_dir = std::path::absolute(&dirs.logs)?;
         launch.state_dir = std::path::absolute(&dirs.state)?;
@@ -225,7 +225,7 @@ impl NativeExecutor {
             return Ok(());
         };
         let pids = spec.container.as_ref().map_or(0, |spec| spec.pids_limit);
-        let limits = cgroup::Limits::of(spec.resources.as_ref(), pids);
+        let limits = cgroup::Limits::from_resources(spec.resources.as_ref(), pids);
         let task_id = task.id.clone();
         let adopting = move || delegation.adopt(&task_id, find_task.meta.shim_pid, &limits);
         tokio::task::spawn_blocking(adopting).await?
@@ -270,16 +270,18 @@ impl NativeExecutor {
             Err(timed_out) => Err(timed_out.into()),
         };
         let fault = match answer {
-            Ok(Answer::Started) => match self.connect_started(&launch.task_id, dirs).await {
-                Ok(task) => {
-                    // Reap the shim when it exits, if this daemon is still running.
-                    tokio::spawn(async move { shim.wait().await });
-                    return Ok(task);
+            Ok(LaunchResponse::Started) => {
+                match self.connect_started(&launch.task_id, dirs).await {
+                    Ok(task) => {
+                        // Reap the shim when it exits, if this daemon is still running.
+                        tokio::spawn(async move { shim.wait().await });
+                        return Ok(task);
+                    }
+                    Err(error) => error,
                 }
-                Err(error) => error,
-            },
-            Ok(Answer::Rejected { reason }) => LaunchError::Rejected { reason },
-            Ok(Answer::Failed { what }) => LaunchError::Failed { what },
+            }
+            Ok(LaunchResponse::Rejected { reason }) => LaunchError::Rejected { reason },
+            Ok(LaunchResponse::Failed { what }) => LaunchError::Failed { what },
             Err(error) => LaunchError::io("read the shim's response", error),
         };
         let _ = shim.kill().await;
@@ -389,7 +391,7 @@ impl NativeExecutor {
         match self.find_task(task_id, &dirs) {
             Err(error) => unreadable(error),
             Ok(None) => {
-                self.forget(task_id, &dirs);
+                self.delete_task_state(task_id, &dirs);
                 None
             }
             Ok(Some(task)) => match RunningTask::connect(task.clone()).await {
@@ -468,7 +470,7 @@ impl NativeExecutor {
         Ok(())
     }
 
-    fn forget(&self, task_id: &str, dirs: &TaskDirs) {
+    fn delete_task_state(&self, task_id: &str, dirs: &TaskDirs) {
         if let Ok(delegation) = &self.delegation {
             let _ = cgroup::remove(&delegation.path(task_id));
         }
@@ -505,7 +507,11 @@ impl NativeExecutor {
 
 /// Sends the launch frame and reads the response. A shim that rejects the launch early closes its
 /// input, so its response takes precedence over a write error.
-async fn send_launch(shim: &mut Child, launch: &Launch, files: &[TaskFile]) -> io::Result<Answer> {
+async fn send_launch(
+    shim: &mut Child,
+    launch: &Launch,
+    files: &[TaskFile],
+) -> io::Result<LaunchResponse> {
     let (Some(mut input), Some(output)) = (shim.stdin.take(), shim.stdout.take()) else {
         return Err(ErrorKind::BrokenPipe.into());
     };

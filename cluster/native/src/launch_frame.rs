@@ -76,7 +76,7 @@ pub(crate) struct FileHeader {
 
 /// The shim's response, written to its standard output as one line of JSON.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) enum Answer {
+pub(crate) enum LaunchResponse {
     /// The task's program is running.
     Started,
     /// This node doesn't support the spec.

@@ -39,7 +39,7 @@ const RESTORE_TIMEOUT: Duration = Duration::from_secs(1);
 const SHIM_KILLED: &str = "the task was killed because its shim was killed";
 
 /// Exit message for a task whose state directory was deleted.
-const UNKNOWN_END: &str =
+const UNKNOWN_EXIT: &str =
     "the task's exit status is unknown because its records were deleted while it was running";
 
 /// A task started by an earlier daemon process.
@@ -152,11 +152,11 @@ impl RunningTask {
 
 impl ShimTask {
     pub(crate) fn is_shim_alive(&self) -> bool {
-        self.is_of_this_boot() && is_alive(self.meta.shim_pid, self.meta.shim_start)
+        self.is_from_this_boot() && is_alive(self.meta.shim_pid, self.meta.shim_start)
     }
 
     /// After a reboot, the same PIDs and start times belong to other processes.
-    fn is_of_this_boot(&self) -> bool {
+    fn is_from_this_boot(&self) -> bool {
         records::boot_id().is_ok_and(|boot| boot == self.meta.boot_id)
     }
 
@@ -169,7 +169,7 @@ impl ShimTask {
                 Ok(running) => return Ok(running),
                 Err(error) => error,
             };
-            if self.recorded().is_some() || !self.is_shim_alive() {
+            if self.exit_record().is_some() || !self.is_shim_alive() {
                 return Ok(RunningTask::new(self, None));
             }
             if Instant::now() >= deadline {
@@ -189,7 +189,7 @@ impl ShimTask {
             Ok(Reply::Stopping | Reply::Ended(_)) => Ok(()),
             Ok(_) => Err(ErrorKind::InvalidData.into()),
             // The task has exited, or is exiting and its shim no longer responds.
-            Err(_) if self.recorded().is_some() || !self.is_shim_alive() => Ok(()),
+            Err(_) if self.exit_record().is_some() || !self.is_shim_alive() => Ok(()),
             Err(error) if is_unreachable(&error) => self.signal(&what),
             Err(error) => Err(error),
         }
@@ -244,7 +244,7 @@ impl ShimTask {
     pub(crate) async fn wait(&self) -> ExitRecord {
         let mut pause = POLL_INTERVAL;
         loop {
-            if let Some(record) = self.recorded() {
+            if let Some(record) = self.exit_record() {
                 return record;
             }
             let asked = async {
@@ -256,7 +256,7 @@ impl ShimTask {
             }
             if !self.is_shim_alive() {
                 // The shim may have written its record after the first check.
-                return match self.recorded() {
+                return match self.exit_record() {
                     Some(record) => record,
                     None => self.clean_up_lost().await,
                 };
@@ -266,7 +266,7 @@ impl ShimTask {
         }
     }
 
-    fn recorded(&self) -> Option<ExitRecord> {
+    fn exit_record(&self) -> Option<ExitRecord> {
         match self.dirs.exit() {
             Ok(record) => record,
             // The record may be incomplete or from another release, so trust the live process.
@@ -284,7 +284,7 @@ impl ShimTask {
         }
         let Meta { pid, pid_start, .. } = self.meta;
         let deadline = Instant::now() + KILL_TIMEOUT;
-        while self.is_of_this_boot() && is_alive(pid, pid_start) && Instant::now() < deadline {
+        while self.is_from_this_boot() && is_alive(pid, pid_start) && Instant::now() < deadline {
             let _ = signals::send(pid.cast_signed(), libc::SIGKILL);
             sleep(POLL_INTERVAL).await;
         }
@@ -294,10 +294,10 @@ impl ShimTask {
         let lost = ExitRecord::lost(if self.dirs.state.exists() {
             SHIM_KILLED
         } else {
-            UNKNOWN_END
+            UNKNOWN_EXIT
         });
         match records::write_exit(&self.dirs.state, &lost) {
-            Ok(()) => self.recorded().unwrap_or(lost),
+            Ok(()) => self.exit_record().unwrap_or(lost),
             Err(_) => lost,
         }
     }
@@ -310,7 +310,7 @@ impl ShimTask {
         let deadline = Instant::now() + KILL_TIMEOUT;
         while self.is_shim_alive() && Instant::now() < deadline {
             // The shim exits on its own once its record is on disk.
-            if self.recorded().is_none() {
+            if self.exit_record().is_none() {
                 let _retried_on_failure = self.send(Request::Kill).await;
             }
             sleep(POLL_INTERVAL).await;
@@ -327,7 +327,7 @@ impl ShimTask {
             let _ = signals::send(self.meta.shim_pid.cast_signed(), libc::SIGKILL);
             sleep(POLL_INTERVAL).await;
         }
-        if self.recorded().is_none() {
+        if self.exit_record().is_none() {
             self.clean_up_lost().await;
         }
         Ok(())

@@ -52,7 +52,7 @@ pub(crate) fn find(config: &NativeConfig) -> io::Result<BTreeMap<String, Shim>> 
     };
     let ours = found
         .values()
-        .filter(|candidate| !is_child(candidate) && is_ours(candidate, config));
+        .filter(|candidate| !is_child(candidate) && belongs_to_this_daemon(candidate, config));
     Ok(ours
         .map(|candidate| (candidate.task_id.clone(), candidate.shim))
         .collect())
@@ -86,10 +86,10 @@ fn is_own_user(pid: u32) -> bool {
 
 /// Returns false for the shims of other daemons on this host, which use other directories or run in
 /// containers where the same path is a different directory.
-fn is_ours(candidate: &Candidate, config: &NativeConfig) -> bool {
+fn belongs_to_this_daemon(candidate: &Candidate, config: &NativeConfig) -> bool {
     let pid = candidate.shim.pid;
     match &candidate.data_root {
-        Some(root) => is_same_for(pid, root, &config.data_root)
+        Some(root) => is_same_directory(pid, root, &config.data_root)
             // Without root, we can't read other users' directories.
             .unwrap_or_else(|| {
                 std::path::absolute(&config.data_root).is_ok_and(|own| own == *root)
@@ -101,7 +101,7 @@ fn is_ours(candidate: &Candidate, config: &NativeConfig) -> bool {
             };
             // `<exec-root>/tasks/ID`
             let exec_root = state.ancestors().nth(2);
-            exec_root.and_then(|root| is_same_for(pid, root, &config.exec_root)) == Some(true)
+            exec_root.and_then(|root| is_same_directory(pid, root, &config.exec_root)) == Some(true)
                 || has_open(pid, &log.join(crate::logs::CURRENT))
         }
     }
@@ -109,7 +109,7 @@ fn is_ours(candidate: &Candidate, config: &NativeConfig) -> bool {
 
 /// Returns whether `path`, as that process sees it, is the same directory as our `own`, or `None`
 /// if that can't be determined.
-fn is_same_for(pid: u32, path: &Path, own: &Path) -> Option<bool> {
+fn is_same_directory(pid: u32, path: &Path, own: &Path) -> Option<bool> {
     let inner = path.strip_prefix("/").ok()?;
     let theirs = Path::new("/proc").join(pid.to_string()).join("root");
     let theirs = match fs::metadata(theirs.join(inner)) {

@@ -6,7 +6,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde::{Deserialize, Serialize};
 
 /// The open file limit before this process raised it.
-static OPEN_FILES_BEFORE: OnceLock<Rlimit> = OnceLock::new();
+static ORIGINAL_OPEN_FILES: OnceLock<Rlimit> = OnceLock::new();
 
 /// Raises this process's open file limit to its hard limit, since a manager has a connection for
 /// each node. Tasks keep the original limit. Returns the new limit, or `None` if unlimited.
@@ -17,7 +17,7 @@ pub fn raise_open_files() -> Option<u64> {
         maximum: before.maximum,
     };
     if before.current != before.maximum && setrlimit(Resource::Nofile, raised).is_ok() {
-        let _ = OPEN_FILES_BEFORE.set(before);
+        let _ = ORIGINAL_OPEN_FILES.set(before);
     }
     getrlimit(Resource::Nofile).current
 }
@@ -38,10 +38,10 @@ impl Ulimit {
     }
 
     /// Returns the default open file limit for tasks if this process has raised its own limit.
-    pub(crate) fn open_files_before() -> Option<Ulimit> {
+    pub(crate) fn original_open_files() -> Option<Ulimit> {
         let value_of =
             |value: Option<u64>| value.map_or(-1, |value| i64::try_from(value).unwrap_or(-1));
-        OPEN_FILES_BEFORE.get().map(|before| Ulimit {
+        ORIGINAL_OPEN_FILES.get().map(|before| Ulimit {
             name: "nofile".to_owned(),
             soft: value_of(before.current),
             hard: value_of(before.maximum),
@@ -96,7 +96,7 @@ mod tests {
         };
         setrlimit(Resource::Nofile, low).unwrap();
         assert_eq!(raise_open_files(), hard);
-        let before = Ulimit::open_files_before().unwrap();
+        let before = Ulimit::original_open_files().unwrap();
         assert_eq!((before.name.as_str(), before.soft), ("nofile", 256));
         assert_eq!(u64::try_from(before.hard).ok(), hard);
     }

@@ -218,7 +218,8 @@ impl State {
             .filter(|_| book.free(&network.id) >= needed);
         Ok(NetworkAddress {
             network_id: network.id.clone(),
-            address: address.ok_or_else(|| Refusal::precondition(self.full_text(network)))?,
+            address: address
+                .ok_or_else(|| Refusal::precondition(self.network_full_message(network)))?,
         })
     }
 }

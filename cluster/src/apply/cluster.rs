@@ -32,7 +32,7 @@ impl State {
         let founding = node.clone();
         let id = node.id.clone();
         let changes = vec![self.set_cluster(cluster), self.set_node(&id, Some(node))];
-        self.note_first_certificate(&founding, stamp);
+        self.record_first_certificate(&founding, stamp);
         Ok(changes.into())
     }
 

@@ -11,7 +11,7 @@ use crate::{
     },
     state::{
         State,
-        feature_level::{ENGINES_LEVEL, is_ours},
+        feature_level::{ENGINES_LEVEL, is_waxseal_node},
         meta::Stamp,
     },
 };
@@ -23,7 +23,7 @@ impl State {
     /// Fails if there is no such node, or if `engine` isn't a Docker Engine.
     pub fn host_of_engine(&self, engine: &Node) -> Result<Arc<Node>, Refusal> {
         let name = node_name(engine);
-        if engine.description.is_none() || is_ours(engine) {
+        if engine.description.is_none() || is_waxseal_node(engine) {
             return Err(Refusal::precondition(format!(
                 "{name} is not a Docker Engine that joined as a separate node"
             )));
@@ -33,7 +33,7 @@ impl State {
             status.map_or_else(String::new, |status| status.addr.clone())
         };
         let here = address(engine);
-        let is_host = |node: &&Arc<Node>| is_ours(node) && address(node) == here;
+        let is_host = |node: &&Arc<Node>| is_waxseal_node(node) && address(node) == here;
         // A host that left and joined again also has an old node at this address, which is down.
         let found = if here.is_empty() {
             None
@@ -115,7 +115,7 @@ impl State {
         }
         changes.extend(self.delete_node(&engine, engine.certified_until));
         let host_id = host.id.clone();
-        changes.push(self.set_node(&host_id, Some(with_engine(&host, &engine))));
+        changes.push(self.set_node(&host_id, Some(merge_engine(&host, &engine))));
         Ok(changes.into())
     }
 
@@ -136,7 +136,7 @@ impl State {
 
 /// Returns the host's node merged with the engine's network addresses, keys, labels, and plugins.
 /// Without the plugins, the engine's tasks would be stopped.
-fn with_engine(host: &Node, engine: &Node) -> Node {
+fn merge_engine(host: &Node, engine: &Node) -> Node {
     let mut new = host.clone();
     new.takes_engine.clear();
     new.network_keys_seen = engine.network_keys_seen;

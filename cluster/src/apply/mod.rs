@@ -44,7 +44,7 @@ impl State {
     /// Returns [`Refusal`] and leaves the state unchanged. A replica that gets [`Refusal::TooNew`]
     /// must stop, because it can't apply a command that the others apply.
     pub fn apply(&mut self, command: Command) -> Result<Applied, Refusal> {
-        let stamp = self.check_head(&command)?;
+        let stamp = self.check_command_header(&command)?;
         let Some(op) = command.op else {
             // An unknown operation decodes to `None`.
             return Err(Refusal::TooNew {
@@ -62,9 +62,9 @@ impl State {
         self.version = stamp.version;
         self.last_time = Some(stamp.time);
         self.bans.expire(&stamp.time);
-        self.forget_ended_certificates(&stamp.time);
+        self.prune_certificate_records(&stamp.time);
         self.forget_removed_networks();
-        self.note_last_uses(&effect.changes, stamp.time);
+        self.record_last_uses(&effect.changes, stamp.time);
         Ok(Applied {
             version: stamp.version,
             changes: effect.changes,
@@ -73,7 +73,7 @@ impl State {
         })
     }
 
-    fn check_head(&self, command: &Command) -> Result<Stamp, Refusal> {
+    fn check_command_header(&self, command: &Command) -> Result<Stamp, Refusal> {
         if command.format > COMMAND_FORMAT {
             return Err(Refusal::TooNew {
                 found: command.format,

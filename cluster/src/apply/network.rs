@@ -36,7 +36,7 @@ impl State {
             return Err(Refusal::Stale);
         }
         let mut keys = op.keys.ok_or(Refusal::missing("network keys"))?;
-        keys.check_first()?;
+        keys.check_initial()?;
         keys.rotated_at = Some(stamp.time);
         let mut cluster = Cluster::clone(cluster);
         cluster.network_keys = Some(keys);

@@ -15,7 +15,7 @@ use crate::{
     state::{
         State,
         change::Change,
-        feature_level::{ROTATION_LEVEL, described_level, is_ours, runs_containers},
+        feature_level::{ROTATION_LEVEL, is_waxseal_node, reported_feature_level, runs_containers},
         meta::{Stamp, check_version_if_given},
     },
 };
@@ -34,7 +34,7 @@ impl State {
         if let Some(certificate) = &mut node.certificate {
             certificate.source = None;
         }
-        self.note_join(&node, &asked, stamp);
+        self.record_join(&node, &asked, stamp);
         changes.push(self.set_node(&id, Some(node)));
         changes.extend(self.connect_to_ingress(&id));
         Ok(changes.into())
@@ -107,13 +107,13 @@ impl State {
                  ls` shows it as Ready"
             )));
         }
-        if !is_ours(node) {
+        if !is_waxseal_node(node) {
             return Err(Refusal::precondition(format!(
                 "node {id} is a stock Docker Engine, which can only be a worker in this cluster; \
                  it will remain a worker"
             )));
         }
-        let level = described_level(node).unwrap_or_default();
+        let level = reported_feature_level(node).unwrap_or_default();
         let needed = self.feature_level();
         if level < needed {
             return Err(Refusal::precondition(format!(
@@ -224,7 +224,7 @@ impl State {
             if self.nodes.contains_key(&observation.node_id) {
                 effect
                     .changes
-                    .extend(self.note_arrival(&observation, stamp));
+                    .extend(self.record_node_arrival(&observation, stamp));
             }
             let seen = self
                 .nodes
@@ -305,7 +305,7 @@ fn observe(node: &Node, observation: NodeObservation, stamp: &Stamp, dated: bool
     if observation.session_started {
         new.first_session_at.get_or_insert(stamp.time);
     }
-    take_into_use(&mut new, &observation.session_serial, stamp);
+    mark_certificate_in_use(&mut new, &observation.session_serial, stamp);
     let is_same = new == *node;
     if !is_same {
         new.meta = stamp.updated(node.meta.as_ref());
@@ -326,7 +326,7 @@ fn observe(node: &Node, observation: NodeObservation, stamp: &Stamp, dated: bool
 }
 
 /// Records that a session uses the newest certificate, so the previous one is no longer accepted.
-fn take_into_use(node: &mut Node, serial: &[u8], stamp: &Stamp) {
+fn mark_certificate_in_use(node: &mut Node, serial: &[u8], stamp: &Stamp) {
     let Some(newest) = &node.certificate else {
         return;
     };

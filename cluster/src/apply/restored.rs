@@ -25,7 +25,7 @@ use crate::{
 
 /// Object versions resume this far past the backup's version, so that none is used twice.
 const VERSION_GAP: u64 = 1 << 32;
-const WAITS: &str =
+const AWAITING_APPROVAL: &str =
     "this node was restored from a backup: run `waxseal node approve NODE` to readmit it";
 
 /// The root of a restored cluster.
@@ -120,7 +120,7 @@ impl State {
         let founding = node.clone();
         let id = node.id.clone();
         self.set_node(&id, Some(node));
-        self.note_first_certificate(&founding, &stamp);
+        self.record_first_certificate(&founding, &stamp);
         self.connect_all_to_ingress();
         self.last_time = Some(stamp.time);
         Ok(())
@@ -178,7 +178,7 @@ fn restored_node(known: &Arc<Node>, waits: Option<RestoredNode>, stamp: &Stamp) 
         .take()
         .map_or_else(String::new, |status| status.addr);
     let message = match waits {
-        Some(_) => WAITS,
+        Some(_) => AWAITING_APPROVAL,
         None => "no contact since the cluster was restored from a backup",
     };
     node.status = Some(NodeStatus {

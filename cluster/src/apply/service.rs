@@ -39,7 +39,7 @@ impl State {
         self.check_references(&spec)?;
         let endpoint = self.endpoint_for(&service.id, &spec, None)?;
         let mut spec = spec;
-        self.seal_in(spec.task.as_mut(), None);
+        self.seal_credentials(spec.task.as_mut(), None);
         let id = service.id;
         let new = Service {
             id: id.clone(),
@@ -75,7 +75,7 @@ impl State {
         } else {
             if let Some(spec) = op.spec {
                 check_required_parts(&spec)?;
-                check_kept(old.spec.as_ref(), &spec)?;
+                check_name_and_mode(old.spec.as_ref(), &spec)?;
                 self.check_level(&spec)?;
                 replace_spec(&mut new, spec, stamp);
             }
@@ -99,7 +99,7 @@ impl State {
         }
         if is_replaced {
             let task = new.spec.as_mut().and_then(|spec| spec.task.as_mut());
-            self.seal_in(task, Some(&old));
+            self.seal_credentials(task, Some(&old));
         }
         new.meta = stamp.updated(old.meta.as_ref());
         Ok(self.set_service(&op.service_id, Some(new)).into())
@@ -213,7 +213,7 @@ fn check_required_parts(spec: &ServiceSpec) -> Result<(), Refusal> {
 }
 
 /// Checks that the name and mode don't change.
-fn check_kept(old: Option<&ServiceSpec>, new: &ServiceSpec) -> Result<(), Refusal> {
+fn check_name_and_mode(old: Option<&ServiceSpec>, new: &ServiceSpec) -> Result<(), Refusal> {
     let Some(old) = old else { return Ok(()) };
     let mode = |spec: &ServiceSpec| spec.mode.as_ref().map(discriminant::<Mode>);
     if mode(old) != mode(new) {

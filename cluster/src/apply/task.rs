@@ -6,8 +6,8 @@ use super::effect::Effect;
 use crate::{
     objects::{
         ChangeTasks, GenericResource, ReportTasks, Task, TaskChange, TaskReport, TaskState,
-        TaskStatus, TaskUpdate, generic_resources::GenericStock, port_status::MAX_STATUS_PORTS,
-        references, task_change,
+        TaskStatus, TaskUpdate, generic_resources::GenericResourcePool,
+        port_status::MAX_STATUS_PORTS, references, task_change,
     },
     state::{
         State,
@@ -54,7 +54,7 @@ impl State {
     /// Skipped if the task already exists, or if its service, its node, or a secret or config in
     /// its spec doesn't exist.
     fn create_task(&mut self, mut task: Task, stamp: &Stamp) -> Vec<Change> {
-        if !self.fits(&task) {
+        if !self.can_create_task(&task) {
             return Vec::new();
         }
         task.status.get_or_insert_default();
@@ -64,14 +64,14 @@ impl State {
         let Some(connected) = self.connect_if_assigned(&mut task) else {
             return Vec::new();
         };
-        self.take_spec(&mut task);
+        self.import_task_spec(&mut task);
         let id = task.id.clone();
         let created = self.set_task(&id, Some(task));
         connected.into_iter().chain([created]).collect()
     }
 
     /// Returns true if everything that a new task refers to exists.
-    fn fits(&self, task: &Task) -> bool {
+    fn can_create_task(&self, task: &Task) -> bool {
         let state = task.status.as_ref().map_or(0, |status| status.state);
         let Some(spec) = task.spec.as_ref() else {
             return false;
@@ -106,12 +106,12 @@ impl State {
         new.meta = stamp.updated(old.meta.as_ref());
         let updated = self.set_task(&old.id, Some(new));
         let mut changes: Vec<Change> = connected.into_iter().chain([updated]).collect();
-        changes.extend(self.note_end(&old));
+        changes.extend(self.release_if_ended(&old));
         changes
     }
 
     /// Releases virtual IPs that are no longer needed if a change just made the task final.
-    fn note_end(&mut self, old: &Task) -> Option<Change> {
+    fn release_if_ended(&mut self, old: &Task) -> Option<Change> {
         let is_over = self
             .task(&old.id)
             .is_none_or(|task| references::is_final(task));
@@ -137,7 +137,9 @@ impl State {
             // A task is assigned only once. Moving to another node requires a new task.
             let free = old.node_id.is_empty() || old.node_id == node_id;
             let given = update.assigned_generic_resources;
-            if !free || !self.nodes.contains_key(&node_id) || !self.may_give(&old, &node_id, &given)
+            if !free
+                || !self.nodes.contains_key(&node_id)
+                || !self.can_assign_resources(&old, &node_id, &given)
             {
                 return None;
             }
@@ -155,14 +157,14 @@ impl State {
     }
 
     /// Returns true if the node has these resources and no other live task on it holds them.
-    fn may_give(&self, task: &Task, node_id: &str, given: &[GenericResource]) -> bool {
+    fn can_assign_resources(&self, task: &Task, node_id: &str, given: &[GenericResource]) -> bool {
         if given.is_empty() {
             return true;
         }
         let Some(node) = self.node(node_id) else {
             return false;
         };
-        let mut stock = GenericStock::of(node);
+        let mut stock = GenericResourcePool::from_node(node);
         let others = self.tasks_of_node(node_id);
         for other in others.filter(|other| other.id != task.id && !references::is_final(other)) {
             stock.take(&other.assigned_generic_resources);
@@ -201,7 +203,10 @@ impl State {
             return Vec::new();
         };
         let reported = self.set_task(&old.id, Some(new));
-        [reported].into_iter().chain(self.note_end(&old)).collect()
+        [reported]
+            .into_iter()
+            .chain(self.release_if_ended(&old))
+            .collect()
     }
 
     /// Returns a task before and after a report, or `None` if it is rejected or changes nothing.
@@ -253,33 +258,33 @@ impl State {
 /// Truncates text that a node could make arbitrarily long, since every manager would store it. Runs
 /// both before reports are queued and when they are applied.
 pub fn bound_task_status(status: &mut TaskStatus) {
-    cut(&mut status.message, MAX_STATUS_TEXT_BYTES);
-    cut(&mut status.err, MAX_STATUS_TEXT_BYTES);
+    truncate_text(&mut status.message, MAX_STATUS_TEXT_BYTES);
+    truncate_text(&mut status.err, MAX_STATUS_TEXT_BYTES);
     if let Some(container) = &mut status.container {
-        cut(&mut container.container_id, MAX_CONTAINER_ID_BYTES);
+        truncate_text(&mut container.container_id, MAX_CONTAINER_ID_BYTES);
     }
     if let Some(ports) = &mut status.port_status {
         ports.ports.truncate(MAX_STATUS_PORTS);
         for port in &mut ports.ports {
-            cut(&mut port.name, MAX_CONTAINER_ID_BYTES);
+            truncate_text(&mut port.name, MAX_CONTAINER_ID_BYTES);
         }
     }
     if let Some(contents) = &mut status.contents {
-        cut(&mut contents.signal, MAX_STATUS_TEXT_BYTES);
-        cut(&mut contents.problem, MAX_STATUS_TEXT_BYTES);
+        truncate_text(&mut contents.signal, MAX_STATUS_TEXT_BYTES);
+        truncate_text(&mut contents.problem, MAX_STATUS_TEXT_BYTES);
         for held in [&mut contents.held, &mut contents.arriving]
             .into_iter()
             .flatten()
         {
             held.versions.truncate(MAX_HELD_VERSIONS);
             for version in &mut held.versions {
-                cut(&mut version.object_id, MAX_CONTAINER_ID_BYTES);
+                truncate_text(&mut version.object_id, MAX_CONTAINER_ID_BYTES);
             }
         }
     }
 }
 
-fn cut(text: &mut String, max_bytes: usize) {
+fn truncate_text(text: &mut String, max_bytes: usize) {
     if text.len() > max_bytes {
         text.truncate(text.floor_char_boundary(max_bytes));
         text.shrink_to_fit();

@@ -89,7 +89,7 @@ impl State {
             // It may be the original file, which must not undo a rotation.
             StackFile::Unknown => None,
             StackFile::Changed => {
-                let mut step = self.first_step(kind, id.to_owned())?;
+                let mut step = self.empty_step(kind, id.to_owned())?;
                 self.add_version(&mut step, Wiped::new(data.to_vec()), true, stamp)?;
                 // Don't record this as a decision. After a restore, the file may be older than a
                 // task's data.
@@ -114,7 +114,7 @@ impl State {
     }
 
     /// Returns a step that changes nothing.
-    fn first_step(&self, kind: Kind, object_id: String) -> Result<Step, Refusal> {
+    fn empty_step(&self, kind: Kind, object_id: String) -> Result<Step, Refusal> {
         let history = self.full_history(kind, &object_id);
         Ok(Step {
             history: history.ok_or_else(|| Refusal::not_found(kind.as_str(), &object_id))?,
@@ -125,7 +125,7 @@ impl State {
     }
 
     fn check_change(&self, change: VersionChange, stamp: &Stamp) -> Result<Step, Refusal> {
-        let mut step = self.first_step(change.kind(), change.object_id)?;
+        let mut step = self.empty_step(change.kind(), change.object_id)?;
         let present = step.history.present;
         if change.expected != 0 && change.expected != present {
             return Err(Refusal::Stale);

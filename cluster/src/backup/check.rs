@@ -42,7 +42,7 @@ pub fn inspect(state: &State, now: OffsetDateTime) -> Contents {
     let cluster = state.cluster();
     let root = cluster.and_then(|cluster| cluster.root_ca.as_ref());
     let trust = root.and_then(|root| TrustBundle::from_pem(&root.ca_cert, now).ok());
-    let mut problems = references_of(state);
+    let mut problems = dangling_references(state);
     match cluster {
         None => problems.push("the backup does not contain a cluster".to_owned()),
         Some(cluster) => problems.extend(key_problems(cluster, now)),
@@ -78,7 +78,7 @@ pub fn has_autolock(cluster: &Cluster) -> bool {
 }
 
 /// Finds references to objects that don't exist.
-fn references_of(state: &State) -> Vec<String> {
+fn dangling_references(state: &State) -> Vec<String> {
     let mut problems = Vec::new();
     let mut missing = |user: &str, kind: &str, name: &str| {
         problems.push(format!("{user} uses {kind} {name}, which does not exist"));

@@ -94,7 +94,7 @@ impl<R: Read> BackupReader<R> {
     /// See [`BackupError`].
     pub fn new(mut source: R) -> Result<BackupReader<R>, BackupError> {
         let mut magic = [0; MAGIC.len()];
-        source.read_exact(&mut magic).map_err(end_is_other)?;
+        source.read_exact(&mut magic).map_err(map_read_error)?;
         if &magic != MAGIC {
             return Err(BackupError::OtherContent);
         }
@@ -135,7 +135,7 @@ impl<R: Read> BackupReader<R> {
 /// Reads the next piece, or returns `None` at the end.
 fn read_piece(source: &mut impl Read) -> Result<Option<Wiped>, BackupError> {
     let mut length = [0; 4];
-    source.read_exact(&mut length).map_err(end_is_other)?;
+    source.read_exact(&mut length).map_err(map_read_error)?;
     let length = usize::try_from(u32::from_be_bytes(length)).unwrap_or(usize::MAX);
     if length == 0 {
         return Ok(None);
@@ -144,12 +144,12 @@ fn read_piece(source: &mut impl Read) -> Result<Option<Wiped>, BackupError> {
         return Err(BackupError::OtherContent);
     }
     let mut piece = Wiped::new(vec![0; length]);
-    source.read_exact(&mut piece).map_err(end_is_other)?;
+    source.read_exact(&mut piece).map_err(map_read_error)?;
     Ok(Some(piece))
 }
 
 /// A truncated sealed file reports its own error, so an early EOF means that this isn't a backup.
-fn end_is_other(error: io::Error) -> BackupError {
+fn map_read_error(error: io::Error) -> BackupError {
     match error.kind() {
         io::ErrorKind::UnexpectedEof => BackupError::OtherContent,
         _ => BackupError::Read(error),

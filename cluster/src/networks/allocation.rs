@@ -14,12 +14,12 @@ use crate::{
         Driver, IpamConfig, IpamOptions, Network, NetworkCursors, Node,
         ipam_config::AddressFamily,
         names,
-        networks::{OVERLAY, VXLAN_IDS, driver_of, is_ingress},
+        networks::{OVERLAY, VXLAN_IDS, is_ingress, requested_driver},
     },
     state::{
         State,
         address_book::{
-            allocated::{Ranges, bounds, ids_of, nets},
+            allocated::{Ranges, bounds, nets, network_vxlan_ids},
             subnet::Subnet,
         },
     },
@@ -46,7 +46,7 @@ impl State {
         let mut cursors = self.address_book.cursors;
         let spec = network.spec.clone().unwrap_or_default();
         let asked = spec.driver_config.clone().unwrap_or_default();
-        let driver = driver_of(&spec);
+        let driver = requested_driver(&spec);
         if driver != OVERLAY {
             // Each engine allocates its own addresses.
             network.driver_state = Some(Driver {
@@ -76,7 +76,7 @@ impl State {
             };
             chosen.extend([bounds(net)]);
             let config = complete(config, net);
-            if Subnet::of(&config).is_none() {
+            if Subnet::from_config(&config).is_none() {
                 return Err(Refusal::invalid(format!(
                     "subnet {} has no address available for a task",
                     config.subnet
@@ -218,7 +218,9 @@ impl State {
                 ))),
             };
         }
-        let removed = self.lingering_networks().flat_map(|of| ids_of(of));
+        let removed = self
+            .lingering_networks()
+            .flat_map(|of| network_vxlan_ids(of));
         let removed: BTreeSet<u32> = removed.collect();
         let next = cursors.vxlan_id.max(FIRST_VXLAN_ID - 1) + 1;
         let free: Vec<u32> = (next..=MAX_VXLAN_ID)
@@ -252,14 +254,14 @@ impl State {
 }
 
 /// Returns true if an engine can't have both networks at the same time.
-pub(super) fn exclude_each_other(one: &Network, other: &Network) -> bool {
+pub(super) fn networks_conflict(one: &Network, other: &Network) -> bool {
     let overlap = |net: Ipv4Net| {
         nets(other).any(|other| net.contains(&other.network()) || other.contains(&net.network()))
     };
-    let ids: BTreeSet<u32> = ids_of(one).collect();
+    let ids: BTreeSet<u32> = network_vxlan_ids(one).collect();
     names::network_name(one) == names::network_name(other)
         || nets(one).any(overlap)
-        || ids_of(other).any(|id| ids.contains(&id))
+        || network_vxlan_ids(other).any(|id| ids.contains(&id))
 }
 
 /// Returns the highest range that overlaps the given range.

@@ -6,7 +6,7 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use super::allocation::exclude_each_other;
+use super::allocation::networks_conflict;
 use crate::{
     objects::{
         Network, NetworkAddress, Node, PortConfig, Task, TaskSpec, names, networks::is_overlay,
@@ -38,7 +38,7 @@ impl State {
     }
 
     /// Returns a task's overlay networks.
-    pub(crate) fn overlays_of<'a>(
+    pub(crate) fn task_overlays<'a>(
         &'a self,
         task: &'a Task,
     ) -> impl Iterator<Item = &'a Arc<Network>> {
@@ -53,7 +53,7 @@ impl State {
     /// Allocates addresses for an assigned task, and any that its node is missing. Returns `None`
     /// without changing anything if a network is full.
     pub(crate) fn connect(&mut self, task: &mut Task) -> Option<Option<Change>> {
-        let networks: Vec<_> = self.overlays_of(task).cloned().collect();
+        let networks: Vec<_> = self.task_overlays(task).cloned().collect();
         if networks.is_empty() || !task.addresses.is_empty() {
             return Some(None);
         }
@@ -168,7 +168,7 @@ impl State {
     pub(crate) fn nodes_with_predecessors(&self, networks: &[&Arc<Network>]) -> BTreeSet<&str> {
         let is_in_the_way = |removed: &&Arc<Network>| {
             let mut networks = networks.iter();
-            networks.any(|network| exclude_each_other(network, removed))
+            networks.any(|network| networks_conflict(network, removed))
         };
         self.lingering_networks()
             .filter(is_in_the_way)
@@ -183,7 +183,7 @@ impl State {
     }
 
     /// Explains why a network is full, for users whose tasks are waiting.
-    pub(crate) fn full_text(&self, network: &Network) -> String {
+    pub(crate) fn network_full_message(&self, network: &Network) -> String {
         let size: u32 = subnets(network).map(|subnet| subnet.capacity()).sum();
         let nets: Vec<String> = subnets(network)
             .map(|subnet| subnet.net.to_string())

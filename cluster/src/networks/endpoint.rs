@@ -38,7 +38,8 @@ impl State {
                 continue;
             };
             let address = self.address_book.next_address(id);
-            let address = address.ok_or_else(|| Refusal::precondition(self.full_text(network)))?;
+            let address =
+                address.ok_or_else(|| Refusal::precondition(self.network_full_message(network)))?;
             virtual_ips.push(VirtualIp {
                 network_id: id.to_owned(),
                 addr: subnet::with_prefix(&network.summarize(), address),

@@ -67,7 +67,7 @@ impl NetworkKeys {
     }
 
     /// Validates a cluster's initial keys.
-    pub(crate) fn check_first(&self) -> Result<(), Refusal> {
+    pub(crate) fn check_initial(&self) -> Result<(), Refusal> {
         let all = || self.gossip.iter().chain(&self.ipsec);
         let is_rising = all().zip(all().skip(1)).all(|(one, next)| {
             let time = one.lamport_time.checked_add(1);
@@ -147,7 +147,7 @@ mod tests {
 
     #[test]
     fn incomplete_first_keys_are_refused() {
-        assert!(first().check_first().is_ok());
+        assert!(first().check_initial().is_ok());
         let faults: [fn(&mut NetworkKeys); 5] = [
             |keys| drop(keys.gossip.pop()),
             |keys| keys.ipsec.clear(),
@@ -158,7 +158,7 @@ mod tests {
         for fault in faults {
             let mut keys = first();
             fault(&mut keys);
-            assert!(keys.check_first().is_err());
+            assert!(keys.check_initial().is_err());
         }
     }
 

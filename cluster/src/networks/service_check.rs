@@ -10,7 +10,7 @@ use crate::{
     },
     state::{
         State,
-        feature_level::{NETWORKS_BESIDE_LEVEL, NETWORKS_LEVEL},
+        feature_level::{NETWORKS_LEVEL, NETWORKS_LOCATION_LEVEL},
     },
 };
 
@@ -22,14 +22,14 @@ impl State {
     ///
     /// # Errors
     /// Returns [`Refusal::Precondition`], which names the managers that don't.
-    pub fn check_networks_offered(&self) -> Result<(), Refusal> {
+    pub fn check_networks_supported(&self) -> Result<(), Refusal> {
         self.require_level(NETWORKS_LEVEL, "an overlay network")
     }
 
     /// Returns true if all managers preserve [`ServiceSpec::networks_beside_task`].
     pub fn keeps_networks_beside_task(&self) -> bool {
         self.require_level(
-            NETWORKS_BESIDE_LEVEL,
+            NETWORKS_LOCATION_LEVEL,
             "specifying networks next to the task template",
         )
         .is_ok()

@@ -656,7 +656,7 @@ fn all_addresses(state: &State) -> Vec<(String, u32)> {
     let tasks = live.flat_map(|task| task.addresses.clone());
     let services = state
         .services()
-        .flat_map(|service| crate::state::store::addresses_of(service));
+        .flat_map(|service| crate::state::store::vip_addresses(service));
     let all = nodes.chain(tasks).chain(services);
     let mut all: Vec<_> = all.map(|of| (of.network_id, of.address)).collect();
     all.sort();

@@ -15,7 +15,7 @@ use crate::objects::{
 /// This is also used when an assignment is applied, so all managers must compute the same results.
 /// Any change in behavior is a change to the replicated format.
 #[derive(Debug, Default)]
-pub(crate) struct GenericStock<'a> {
+pub(crate) struct GenericResourcePool<'a> {
     kinds: BTreeMap<&'a str, Free<'a>>,
 }
 
@@ -39,10 +39,10 @@ impl Free<'_> {
     }
 }
 
-impl<'a> GenericStock<'a> {
+impl<'a> GenericResourcePool<'a> {
     /// Collects all resources that a node offers, ignoring duplicate names. If a kind is offered
     /// both by name and as a count, the form that appears first wins.
-    pub(crate) fn of(node: &'a Node) -> GenericStock<'a> {
+    pub(crate) fn from_node(node: &'a Node) -> GenericResourcePool<'a> {
         let description = node.description.as_ref();
         let resources = description.and_then(|description| description.resources.as_ref());
         let mut kinds = BTreeMap::new();
@@ -68,7 +68,7 @@ impl<'a> GenericStock<'a> {
                 None => {}
             }
         }
-        GenericStock { kinds }
+        GenericResourcePool { kinds }
     }
 
     /// Marks a task's assigned resources as used, skipping any that aren't free. Returns true if
@@ -176,10 +176,10 @@ mod tests {
     #[test]
     fn only_numbers_within_the_free_resources_are_covered() {
         let silent = node("n1", NodeRole::Worker);
-        assert!(!GenericStock::of(&silent).covers(&[discrete("gpu", 0)]));
-        assert!(GenericStock::of(&silent).covers(&[]));
+        assert!(!GenericResourcePool::from_node(&silent).covers(&[discrete("gpu", 0)]));
+        assert!(GenericResourcePool::from_node(&silent).covers(&[]));
         let node = offering(vec![named("gpu", "a"), discrete("fpga", 2)]);
-        let stock = GenericStock::of(&node);
+        let stock = GenericResourcePool::from_node(&node);
         for bad in [
             vec![GenericResource::default()],
             vec![named("gpu", "a")],
@@ -206,7 +206,7 @@ mod tests {
     #[test]
     fn taken_resources_are_not_free() {
         let node = offering(["c", "a", "b"].map(|name| named("gpu", name)).to_vec());
-        let mut stock = GenericStock::of(&node);
+        let mut stock = GenericResourcePool::from_node(&node);
         assert!(stock.take(&[named("gpu", "c")]));
         assert!(!stock.take(&[named("gpu", "c")]));
         assert!(!stock.take(&[named("gpu", "x"), named("tpu", "a"), discrete("gpu", 1)]));
@@ -218,7 +218,7 @@ mod tests {
     #[test]
     fn the_free_number_never_becomes_negative() {
         let node = offering(vec![discrete("fpga", 2), discrete("fpga", i64::MAX)]);
-        let mut stock = GenericStock::of(&node);
+        let mut stock = GenericResourcePool::from_node(&node);
         assert!(stock.take(&[discrete("fpga", i64::MAX)]));
         assert!(!stock.take(&[discrete("fpga", 1)]));
         assert!(stock.take(&[discrete("fpga", -5)]), "which frees none");
@@ -235,7 +235,7 @@ mod tests {
             discrete("fpga", -3),
             named("fpga", "a"),
         ]);
-        let stock = GenericStock::of(&node);
+        let stock = GenericResourcePool::from_node(&node);
         assert!(!stock.covers(&[discrete("gpu", 2)]));
         assert!(!stock.covers(&[discrete("fpga", 1)]));
     }

@@ -25,7 +25,7 @@ pub(crate) fn is_ingress(network: &Network) -> bool {
 }
 
 /// Returns the driver that a spec requests, which defaults to overlay.
-pub(crate) fn driver_of(spec: &NetworkSpec) -> &str {
+pub(crate) fn requested_driver(spec: &NetworkSpec) -> &str {
     match spec.driver_config.as_ref() {
         Some(driver) if !driver.name.is_empty() => &driver.name,
         _ => OVERLAY,

@@ -32,7 +32,7 @@ impl fmt::Display for TemplatedField<'_> {
 }
 
 /// Returns the first container field that has an invalid template, along with the error.
-pub(crate) fn faulty_field(container: &ContainerSpec) -> Option<(String, TemplateError)> {
+pub(crate) fn find_invalid_template(container: &ContainerSpec) -> Option<(String, TemplateError)> {
     fields(container).find_map(|(field, text)| {
         let error = Template::parse(text.as_bytes(), Place::Field).err()?;
         Some((field.to_string(), error))

@@ -2,7 +2,7 @@
 
 /// Returns true if a character is safe to display. Control characters and characters that reorder
 /// or hide the surrounding text are not.
-pub fn is_harmless(character: char) -> bool {
+pub fn is_safe_to_display(character: char) -> bool {
     !character.is_control()
         && !matches!(
             character,
@@ -30,9 +30,9 @@ mod tests {
         for character in [
             '\n', '\x1b', '\u{9b}', '\u{200b}', '\u{202e}', '\u{2066}', '\u{feff}',
         ] {
-            assert!(!is_harmless(character), "{character:?}");
+            assert!(!is_safe_to_display(character), "{character:?}");
         }
-        assert!(['a', 'é', '漢', ' '].into_iter().all(is_harmless));
+        assert!(['a', 'é', '漢', ' '].into_iter().all(is_safe_to_display));
     }
 
     #[test]

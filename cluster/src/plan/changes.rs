@@ -33,7 +33,7 @@ pub(super) struct Changes {
 impl Changes {
     /// Returns true if the plan has space for more changes. If it does, a group of related changes
     /// can be added in full.
-    pub(super) fn has_room(&self) -> bool {
+    pub(super) fn has_capacity(&self) -> bool {
         self.existing.len() + self.created.len() < MAX_CHANGES && self.bytes < MAX_BYTES
     }
 
@@ -156,7 +156,7 @@ mod tests {
         };
         changes.create(with_env(MAX_TASK_BYTES));
         assert!(changes.created.is_empty(), "no command could carry it");
-        while changes.has_room() {
+        while changes.has_capacity() {
             changes.create(with_env(100_000));
         }
         changes.create(with_env(MAX_TASK_BYTES - 100));

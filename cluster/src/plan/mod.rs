@@ -43,7 +43,7 @@ pub use networks::{
 };
 pub use nodes::{
     Heartbeat, MISSED_PERIODS, NodesPlan, PERIOD_SPREAD, check_nodes, heartbeat_period,
-    is_refused_join,
+    is_rejected_join,
 };
 pub use orchestrator::{MAX_REPLICAS, Planned, orchestrate};
 pub use outgoing::{OutgoingFault, check_outgoing_networks, check_outgoing_task};

@@ -7,7 +7,7 @@ use time::{Duration, OffsetDateTime};
 use super::{
     changes::Changes,
     reaper::orphaned,
-    times::{after, moment},
+    times::{after, opt_date_time},
 };
 use crate::{
     State, awaits_approval, is_final,
@@ -39,7 +39,7 @@ const MIN_GRACE: Duration = Duration::seconds(33);
 const ABANDONED_AFTER: Duration = Duration::hours(24);
 /// How long a node's record is kept after its certificate request was rejected, so that the node
 /// can fetch the reason.
-const REFUSED_JOIN_RETENTION: Duration = Duration::minutes(1);
+const REJECTED_JOIN_RETENTION: Duration = Duration::minutes(1);
 
 const REVOKED: &str = "the node's certificate was revoked; run `docker swarm leave --force` on the node and join it \
      again, then remove this record with `docker node rm`";
@@ -71,7 +71,7 @@ pub fn heartbeat_period(cluster: &Cluster) -> StdDuration {
 }
 
 /// Returns how long nodes have to find a leader that is new or was interrupted.
-fn grace(state: &State) -> Duration {
+fn reconnect_grace(state: &State) -> Duration {
     let period = state
         .cluster()
         .map_or(DEFAULT_PERIOD, |cluster| heartbeat_period(cluster));
@@ -130,7 +130,7 @@ pub fn check_nodes(
 ) -> NodesPlan {
     let mut plan = NodesPlan::default();
     let mut changes = Changes::default();
-    let grace = grace(state);
+    let grace = reconnect_grace(state);
     for node in state.nodes() {
         if awaits_approval(node) {
             continue;
@@ -146,7 +146,8 @@ pub fn check_nodes(
                 state_by_heartbeat(session, grace, &mut plan)
             }
             _ => {
-                let had = expected_for(node, now).map_or(serving_for, |had| had.min(serving_for));
+                let had =
+                    time_since_approval(node, now).map_or(serving_for, |had| had.min(serving_for));
                 let left = (grace - had).max(time_to_save_data(state, node, now));
                 state_without_session(node, left, &mut plan)
             }
@@ -177,10 +178,10 @@ pub fn check_nodes(
 /// Returns how much longer to wait for a node whose tasks may hold the only copy of newer data.
 /// Once the node is marked down, those tasks are replaced, and they stop when it reconnects.
 fn time_to_save_data(state: &State, node: &Node, now: OffsetDateTime) -> Duration {
-    let Some(gap) = moment(state.history_gap().as_ref()) else {
+    let Some(gap) = opt_date_time(state.history_gap().as_ref()) else {
         return Duration::ZERO;
     };
-    let waited = expected_for(node, now).unwrap_or(now - gap);
+    let waited = time_since_approval(node, now).unwrap_or(now - gap);
     let mut tasks = state.tasks_of_node(&node.id);
     // After a forced new cluster, a silent node is usually lost, and its tasks must move.
     let is_restored = state
@@ -197,9 +198,9 @@ fn time_to_save_data(state: &State, node: &Node, now: OffsetDateTime) -> Duratio
 }
 
 /// Returns the time since a node of a restored cluster was approved.
-fn expected_for(node: &Node, now: OffsetDateTime) -> Option<Duration> {
+fn time_since_approval(node: &Node, now: OffsetDateTime) -> Option<Duration> {
     let approved_at = node.restored.as_ref()?.approved_at.as_ref();
-    Some(now - moment(approved_at)?)
+    Some(now - opt_date_time(approved_at)?)
 }
 
 /// Derives a node's state from its heartbeat. A node that has sent one within [`MISSED_PERIODS`] is
@@ -274,7 +275,7 @@ fn orphan_tasks_of(
     changes: &mut Changes,
 ) {
     let changed = node.meta.as_ref().and_then(|meta| meta.updated_at.as_ref());
-    let Some(changed) = moment(changed) else {
+    let Some(changed) = opt_date_time(changed) else {
         return;
     };
     let join_has_failed = after(changed, ABANDONED_AFTER);
@@ -286,7 +287,7 @@ fn orphan_tasks_of(
             plan.wake(join_has_failed - now);
             return;
         }
-        if !changes.has_room() {
+        if !changes.has_capacity() {
             plan.wake(Duration::ZERO);
             return;
         }
@@ -295,7 +296,7 @@ fn orphan_tasks_of(
 }
 
 /// Returns true if a joining node's certificate request failed.
-pub fn is_refused_join(node: &Node) -> bool {
+pub fn is_rejected_join(node: &Node) -> bool {
     let certificate = node.certificate.as_ref();
     let status = certificate.and_then(|certificate| certificate.status.as_ref());
     is_uncertified(node) && status.is_some_and(|status| status.state() == IssuanceState::Failed)
@@ -305,10 +306,10 @@ pub fn is_refused_join(node: &Node) -> bool {
 /// soon after a rejection, or otherwise after a day, so that such records don't pile up.
 fn join_has_failed(node: &Node, now: OffsetDateTime, plan: &mut NodesPlan) -> bool {
     let meta = node.meta.as_ref();
-    let (since, kept_for) = if is_refused_join(node) {
+    let (since, kept_for) = if is_rejected_join(node) {
         (
             meta.and_then(|meta| meta.updated_at.as_ref()),
-            REFUSED_JOIN_RETENTION,
+            REJECTED_JOIN_RETENTION,
         )
     } else {
         (
@@ -316,7 +317,7 @@ fn join_has_failed(node: &Node, now: OffsetDateTime, plan: &mut NodesPlan) -> bo
             ABANDONED_AFTER,
         )
     };
-    let Some(since) = moment(since) else {
+    let Some(since) = opt_date_time(since) else {
         return false;
     };
     let join_has_failed = after(since, kept_for);

@@ -8,7 +8,7 @@ use crate::{
         ContainerSpec, FileTarget, Network, NetworkAttachment, Shared, Task, config_reference,
         networks::{VXLAN_IDS, is_overlay},
         tasks::is_attachment,
-        templates::faulty_field,
+        templates::find_invalid_template,
     },
     state::address_book::subnet,
 };
@@ -192,7 +192,7 @@ fn file_fault(file: &FileTarget) -> Option<&'static str> {
 }
 
 fn check_templates(container: &ContainerSpec) -> Result<(), OutgoingFault> {
-    match faulty_field(container) {
+    match find_invalid_template(container) {
         None => Ok(()),
         Some((field, error)) => Err(OutgoingFault::Template { field, error }),
     }

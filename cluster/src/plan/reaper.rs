@@ -32,7 +32,7 @@ pub(super) fn retention(state: &State) -> u64 {
 
 /// Deletes a task that is marked for removal once it has terminated, or if it was never assigned.
 /// Orphans it first if its node is gone or down. A node that reconnects stops any unlisted tasks.
-pub(super) fn dismiss(state: &State, task: &Task, now: OffsetDateTime, changes: &mut Changes) {
+pub(super) fn reap_task(state: &State, task: &Task, now: OffsetDateTime, changes: &mut Changes) {
     if is_final(task) || observed_state(task) < TaskState::Assigned {
         changes.remove(task);
         return;
@@ -70,7 +70,7 @@ pub(super) fn trim_history(tasks: &[&Task], retention: u64, changes: &mut Change
         let never_began = !is_wanted(task) && observed_state(task) < TaskState::Assigned;
         is_final(task) || never_began
     };
-    let last_to_end = if tasks.iter().all(|task| is_over(task)) {
+    let last_to_end = if tasks.iter().all(|task| is_reservation_expired(task)) {
         tasks.iter().max_by_key(|task| status_time(task))
     } else {
         None
@@ -80,10 +80,10 @@ pub(super) fn trim_history(tasks: &[&Task], retention: u64, changes: &mut Change
         .iter()
         .skip(1)
         .rev()
-        .filter(|task| is_over(task) && !is_last(task))
+        .filter(|task| is_reservation_expired(task) && !is_last(task))
         .take(tasks.len() - kept);
     for task in surplus {
-        if !changes.has_room() {
+        if !changes.has_capacity() {
             return;
         }
         changes.remove(task);

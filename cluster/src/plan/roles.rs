@@ -22,7 +22,7 @@ use crate::{
         command::Op,
         nodes::{desired_role, has_quorum},
     },
-    state::feature_level::described_level,
+    state::feature_level::reported_feature_level,
 };
 
 /// The leader's view of a Raft group member.
@@ -169,7 +169,7 @@ fn raised_level(state: &State, own_level: u32) -> Option<RoleStep> {
         .filter(|node| node.role() == NodeRole::Manager || desired_role(node) == NodeRole::Manager);
     let mut common = own_level;
     for node in managers {
-        common = common.min(described_level(node)?);
+        common = common.min(reported_feature_level(node)?);
     }
     if common <= cluster.feature_level {
         return None;

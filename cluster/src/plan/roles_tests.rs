@@ -185,7 +185,7 @@ impl Group {
         );
         let level = state.cluster().unwrap().feature_level;
         for node_id in self.voters() {
-            let described = described_level(state.node(&node_id).unwrap());
+            let described = reported_feature_level(state.node(&node_id).unwrap());
             assert!(described >= Some(level), "{node_id} is below the cluster");
         }
         for never in ["engine", "old"] {

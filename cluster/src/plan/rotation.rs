@@ -14,7 +14,7 @@ use crate::{
         self, Cluster, IssuanceState, IssuanceStatus, Node, NodeRole, NodeState, NodeStatus,
         RootRotation, nodes::is_uncertified,
     },
-    state::feature_level::is_ours,
+    state::feature_level::is_waxseal_node,
 };
 
 /// Returns all nodes that were ever issued a certificate, and the options of any rotation in
@@ -79,7 +79,7 @@ fn member<'a>(node: &'a Node, target: &PublicKeyDigest) -> Member<'a> {
         votes: node.manager_status.is_some(),
         kind: match description {
             None => Kind::Unknown,
-            Some(_) if is_ours(node) => Kind::Waxseal,
+            Some(_) if is_waxseal_node(node) => Kind::Waxseal,
             Some(_) => Kind::Engine,
         },
         contact: contact(node),
@@ -89,7 +89,7 @@ fn member<'a>(node: &'a Node, target: &PublicKeyDigest) -> Member<'a> {
                 (info.cert_issuer_subject.as_slice(), key)
             })
             .filter(|(_, key)| !key.is_empty()),
-        on_record: on_record(node),
+        on_record: recorded_cert_state(node),
         issued_by_target: issuer
             .filter(|issuer| !issuer.is_empty())
             .map(|issuer| issuer == target.as_bytes()),
@@ -111,7 +111,7 @@ fn contact(node: &Node) -> Contact {
     }
 }
 
-fn on_record(node: &Node) -> CertificateState {
+fn recorded_cert_state(node: &Node) -> CertificateState {
     let certificate = node.certificate.as_ref();
     let status = certificate.and_then(|certificate| certificate.status.as_ref());
     match status.map(IssuanceStatus::state) {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use time::OffsetDateTime;
 
-use super::{scheduler::constraint::satisfies_all, times::moment};
+use super::{scheduler::constraint::satisfies_all, times::opt_date_time};
 use crate::{
     Refusal,
     objects::{
@@ -36,7 +36,7 @@ pub(super) fn occupies(task: &Task, node: Option<&Node>) -> bool {
 }
 
 /// Returns true if the task terminated on its own, rather than being stopped or lost with its node.
-pub(super) fn ended_by_itself(task: &Task) -> bool {
+pub(super) fn exited_on_its_own(task: &Task) -> bool {
     matches!(
         observed_state(task),
         TaskState::Complete | TaskState::Failed | TaskState::Rejected
@@ -49,7 +49,7 @@ pub(super) fn status_time(task: &Task) -> Option<OffsetDateTime> {
     let updated = updated_at(task);
     let status = task.status.as_ref()?;
     let reported = status.applied_at.as_ref().or(status.timestamp.as_ref());
-    match (moment(reported), updated) {
+    match (opt_date_time(reported), updated) {
         (Some(reported), Some(updated)) => Some(reported.min(updated)),
         (reported, updated) => reported.or(updated),
     }
@@ -57,16 +57,16 @@ pub(super) fn status_time(task: &Task) -> Option<OffsetDateTime> {
 
 pub(super) fn created_at(task: &Task) -> OffsetDateTime {
     let created = task.meta.as_ref().and_then(|meta| meta.created_at.as_ref());
-    moment(created).unwrap_or(OffsetDateTime::UNIX_EPOCH)
+    opt_date_time(created).unwrap_or(OffsetDateTime::UNIX_EPOCH)
 }
 
 /// Returns when the task's node first reported it as running, if that was recorded.
 pub(super) fn running_since(task: &Task) -> Option<OffsetDateTime> {
-    moment(task.running_since.as_ref())
+    opt_date_time(task.running_since.as_ref())
 }
 
 pub(super) fn updated_at(task: &Task) -> Option<OffsetDateTime> {
-    moment(task.meta.as_ref().and_then(|meta| meta.updated_at.as_ref()))
+    opt_date_time(task.meta.as_ref().and_then(|meta| meta.updated_at.as_ref()))
 }
 
 /// Builds a service's task in state NEW. Its desired state is RUNNING, or COMPLETE for a job.
@@ -144,11 +144,11 @@ pub fn attachments(spec: &TaskSpec) -> Vec<NetworkAttachment> {
     let names = spec.networks.iter().map(|wanted| wanted.target.as_str());
     names
         .filter(|name| ["host", "none"].contains(name))
-        .map(own_network)
+        .map(builtin_attachment)
         .collect()
 }
 
-fn own_network(name: &str) -> NetworkAttachment {
+fn builtin_attachment(name: &str) -> NetworkAttachment {
     let driver = Driver {
         name: name.to_owned(),
         options: BTreeMap::new(),
@@ -177,7 +177,7 @@ fn own_network(name: &str) -> NetworkAttachment {
 }
 
 /// Returns true if a task belongs to the job's current iteration.
-pub(super) fn is_of_iteration(service: &Service, task: &Task) -> bool {
+pub(super) fn is_in_current_iteration(service: &Service, task: &Task) -> bool {
     let status = service.job_status.as_ref();
     status.is_some_and(|status| status.job_iteration == task.job_iteration)
 }
@@ -188,7 +188,7 @@ pub(super) fn is_of_iteration(service: &Service, task: &Task) -> bool {
 /// an update use this too, so that they don't wait for tasks that the orchestrator keeps.
 pub fn is_current(service: &Service, task: &Task, node: Option<&Node>) -> bool {
     if is_job(service) {
-        return is_of_iteration(service, task);
+        return is_in_current_iteration(service, task);
     }
     if task.spec_version.is_some() && task.spec_version == service.spec_version {
         return true;

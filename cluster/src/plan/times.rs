@@ -6,12 +6,12 @@ use time::{Duration, OffsetDateTime};
 use crate::date_time;
 
 /// Converts a timestamp. Returns `None` if it is missing or invalid.
-pub(super) fn moment(at: Option<&Timestamp>) -> Option<OffsetDateTime> {
+pub(super) fn opt_date_time(at: Option<&Timestamp>) -> Option<OffsetDateTime> {
     at.and_then(date_time)
 }
 
 /// Converts a duration, treating a negative value as zero.
-pub(super) fn span(length: &ProtoDuration) -> Duration {
+pub(super) fn clamped_duration(length: &ProtoDuration) -> Duration {
     let length = Duration::seconds(length.seconds)
         .saturating_add(Duration::nanoseconds(i64::from(length.nanos)));
     length.max(Duration::ZERO)
@@ -40,7 +40,7 @@ mod tests {
     #[test]
     fn times_that_cannot_be_are_none() {
         for (seconds, nanos) in [(i64::MAX, 0), (0, -1), (0, i32::MAX)] {
-            assert_eq!(moment(Some(&Timestamp { seconds, nanos })), None);
+            assert_eq!(opt_date_time(Some(&Timestamp { seconds, nanos })), None);
         }
     }
 
@@ -50,12 +50,12 @@ mod tests {
             seconds: -5,
             nanos: -1,
         };
-        assert_eq!(span(&negative), Duration::ZERO);
+        assert_eq!(clamped_duration(&negative), Duration::ZERO);
         let endless = ProtoDuration {
             seconds: i64::MAX,
             nanos: i32::MAX,
         };
-        let end = after(OffsetDateTime::UNIX_EPOCH, span(&endless));
+        let end = after(OffsetDateTime::UNIX_EPOCH, clamped_duration(&endless));
         assert!(end > OffsetDateTime::UNIX_EPOCH + Duration::days(365_000));
     }
 }

@@ -112,16 +112,16 @@ impl State {
         self.credentials.sealed.open_in(&*self.vault, spec);
     }
 
-    /// Like [`State::seal_in`], for both specs of a service from a snapshot.
+    /// Like [`State::seal_credentials`], for both specs of a service from a snapshot.
     pub(crate) fn seal_in_service(&mut self, service: &mut Service) {
         let task = |spec: &mut Option<ServiceSpec>| spec.as_mut()?.task.take();
         let mut current = task(&mut service.spec);
-        self.seal_in(current.as_mut(), None);
+        self.seal_credentials(current.as_mut(), None);
         if let Some(spec) = &mut service.spec {
             spec.task = current;
         }
         let mut previous = task(&mut service.previous_spec);
-        self.seal_in(previous.as_mut(), Some(service));
+        self.seal_credentials(previous.as_mut(), Some(service));
         if let Some(spec) = &mut service.previous_spec {
             spec.task = previous;
         }
@@ -129,9 +129,9 @@ impl State {
 
     /// Imports the spec of a task from a command or snapshot. Seals its credentials, and shares one
     /// copy of the spec among all tasks of the service's current or previous version.
-    pub(crate) fn take_spec(&mut self, task: &mut Task) {
+    pub(crate) fn import_task_spec(&mut self, task: &mut Task) {
         let service = self.service(&task.service_id).cloned();
-        self.seal_in(task.spec.as_mut(), service.as_deref());
+        self.seal_credentials(task.spec.as_mut(), service.as_deref());
         let Some(service) = service else { return };
         let specs = [service.spec.as_ref(), service.previous_spec.as_ref()];
         let mut known = specs.into_iter().flatten().map(|spec| &spec.task);
@@ -142,7 +142,7 @@ impl State {
 
     /// Replaces the credentials in a spec with a handle. Reuses the handle if the service already
     /// has the same credentials.
-    pub(crate) fn seal_in(
+    pub(crate) fn seal_credentials(
         &mut self,
         spec: Option<&mut Shared<TaskSpec>>,
         service: Option<&Service>,

@@ -82,7 +82,7 @@ pub(crate) const VERSION_HISTORY_LEVEL: u32 = 10;
 pub(crate) const SPEC_CHANGES_LEVEL: u32 = 9;
 
 /// Minimum level for recording whether a client listed a service's networks outside its task spec.
-pub(crate) const NETWORKS_BESIDE_LEVEL: u32 = 9;
+pub(crate) const NETWORKS_LOCATION_LEVEL: u32 = 9;
 
 /// Minimum level for recording how managers are unlocked unattended.
 pub const UNLOCK_LEVEL: u32 = 9;
@@ -107,21 +107,22 @@ pub fn feature_level_plugin(level: u32) -> String {
 /// Returns true if a node reports that it runs Waxseal, as opposed to a stock Docker Engine.
 ///
 /// The node makes this claim itself, so use it to determine capabilities, never permissions.
-pub fn is_ours(node: &Node) -> bool {
-    own_plugins(node).any(|name| name == PLUGIN_HOST)
+pub fn is_waxseal_node(node: &Node) -> bool {
+    waxseal_plugins(node).any(|name| name == PLUGIN_HOST)
 }
 
 /// Returns true for a stock Docker Engine, for a Waxseal node with an engine on its host, and for a
 /// node that hasn't sent its description yet.
 pub fn runs_containers(node: &Node) -> bool {
-    !is_ours(node) || own_plugins(node).any(|name| name == PLUGIN_ENGINE)
+    !is_waxseal_node(node) || waxseal_plugins(node).any(|name| name == PLUGIN_ENGINE)
 }
 
 /// Returns the feature level that a Waxseal node reports. Returns `None` for a stock Docker Engine
 /// and for a node that hasn't sent its description yet.
-pub fn described_level(node: &Node) -> Option<u32> {
-    let levels = own_plugins(node).filter_map(|name| name.strip_prefix(LEVEL_PREFIX)?.parse().ok());
-    is_ours(node).then(|| levels.max().unwrap_or(DEFAULT_LEVEL))
+pub fn reported_feature_level(node: &Node) -> Option<u32> {
+    let levels =
+        waxseal_plugins(node).filter_map(|name| name.strip_prefix(LEVEL_PREFIX)?.parse().ok());
+    is_waxseal_node(node).then(|| levels.max().unwrap_or(DEFAULT_LEVEL))
 }
 
 impl Op {
@@ -167,7 +168,7 @@ impl State {
 
     /// A variant of [`runs_containers`] for decisions that must be the same on all managers.
     pub(crate) fn connects_to_overlays(&self, node: &Node) -> bool {
-        !is_ours(node) || (self.feature_level() >= ENGINES_LEVEL && runs_containers(node))
+        !is_waxseal_node(node) || (self.feature_level() >= ENGINES_LEVEL && runs_containers(node))
     }
 
     /// Checks that the cluster has reached the feature level that `what` requires.
@@ -180,7 +181,8 @@ impl State {
             return Ok(());
         }
         let is_behind = |node: &&Arc<Node>| {
-            node.role() == NodeRole::Manager && described_level(node).unwrap_or_default() < level
+            node.role() == NodeRole::Manager
+                && reported_feature_level(node).unwrap_or_default() < level
         };
         let behind = self
             .nodes()
@@ -206,7 +208,7 @@ fn node_name_or_id(node: &Node) -> &str {
     }
 }
 
-fn own_plugins(node: &Node) -> impl Iterator<Item = &str> {
+fn waxseal_plugins(node: &Node) -> impl Iterator<Item = &str> {
     plugins(node).filter_map(|(kind, name)| (kind == PLUGIN_TYPE).then_some(name))
 }
 
@@ -218,13 +220,13 @@ mod tests {
     fn level(plugins: &[(&str, &str)]) -> Option<u32> {
         let mut node = node("n1", crate::objects::NodeRole::Worker);
         describe(&mut node, plugins);
-        described_level(&node)
+        reported_feature_level(&node)
     }
 
     #[test]
     fn engines_and_undescribed_nodes_have_no_level() {
         let silent = node("n1", crate::objects::NodeRole::Worker);
-        assert_eq!(described_level(&silent), None);
+        assert_eq!(reported_feature_level(&silent), None);
         assert_eq!(level(&[("Network", "host"), ("Log", "json-file")]), None);
         // A node that reports a level but does not run Waxseal.
         assert_eq!(level(&[("Waxseal", "level-9")]), None);

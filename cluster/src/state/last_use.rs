@@ -37,20 +37,24 @@ impl State {
     }
 
     /// Records the last use of each secret or config that lost its last user in these changes.
-    pub(crate) fn note_last_uses(&mut self, changes: &[Change], at: Timestamp) {
+    pub(crate) fn record_last_uses(&mut self, changes: &[Change], at: Timestamp) {
         if self.feature_level() < VERSIONS_LEVEL {
             return;
         }
         for change in changes {
             match change {
-                Change::Task { old: Some(old), .. } => self.note_user(&of_task(old), at),
-                Change::Service { old: Some(old), .. } => self.note_user(&of_service(old), at),
+                Change::Task { old: Some(old), .. } => {
+                    self.record_last_user(&user_from_task(old), at)
+                }
+                Change::Service { old: Some(old), .. } => {
+                    self.record_last_user(&user_from_service(old), at)
+                }
                 _ => {}
             }
         }
     }
 
-    fn note_user(&mut self, user: &FormerUser<'_>, at: Timestamp) {
+    fn record_last_user(&mut self, user: &PreviousUser<'_>, at: Timestamp) {
         for &(kind, id) in &user.objects {
             if self.payload(kind, id).is_none() || self.is_in_use(kind, id) {
                 continue;
@@ -68,24 +72,24 @@ impl State {
 }
 
 /// A service or task as it was before a change.
-struct FormerUser<'a> {
+struct PreviousUser<'a> {
     service: &'a str,
     task_id: &'a str,
     objects: Vec<(Kind, &'a str)>,
 }
 
-fn of_task(task: &Task) -> FormerUser<'_> {
+fn user_from_task(task: &Task) -> PreviousUser<'_> {
     // A task that had already terminated wasn't using anything.
     let spec = task.spec.as_deref().filter(|_| !references::is_final(task));
-    FormerUser {
+    PreviousUser {
         service: names::name_of(task.service_annotations.as_ref()),
         task_id: &task.id,
         objects: spec.into_iter().flat_map(references::payloads_of).collect(),
     }
 }
 
-fn of_service(service: &Service) -> FormerUser<'_> {
-    FormerUser {
+fn user_from_service(service: &Service) -> PreviousUser<'_> {
+    PreviousUser {
         service: names::service_name(service),
         task_id: "",
         objects: references::task_specs(service)

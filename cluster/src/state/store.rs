@@ -114,7 +114,7 @@ impl State {
         self.service_names
             .shift(id, &old, &new, names::service_name);
         let (before, after) = (old.as_deref(), new.as_deref());
-        let addresses = |service: Option<&Service>| service.map_or(Vec::new(), addresses_of);
+        let addresses = |service: Option<&Service>| service.map_or(Vec::new(), vip_addresses);
         self.address_book
             .shift(&addresses(before), &addresses(after));
         self.address_book
@@ -287,7 +287,7 @@ fn live_spec(task: Option<&Task>) -> Option<&TaskSpec> {
 }
 
 /// Returns a service's virtual IPs as network addresses.
-pub(crate) fn addresses_of(service: &Service) -> Vec<NetworkAddress> {
+pub(crate) fn vip_addresses(service: &Service) -> Vec<NetworkAddress> {
     let ips = service
         .endpoint
         .iter()

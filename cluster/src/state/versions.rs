@@ -172,7 +172,7 @@ impl State {
     }
 
     /// Returns the IDs of services whose spec or tasks use a secret or config. IDs can repeat.
-    pub(crate) fn services_with(&self, kind: Kind, id: &str) -> impl Iterator<Item = &str> {
+    pub(crate) fn services_using(&self, kind: Kind, id: &str) -> impl Iterator<Item = &str> {
         self.users_of(kind, id).filter_map(|user| match user {
             User::Task(id) => Some(self.task(id)?.service_id.as_str()),
             User::Service(id) => Some(id.as_str()),

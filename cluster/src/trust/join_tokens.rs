@@ -97,7 +97,7 @@ pub(crate) enum Admission {
 
 /// The status of a limited token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum TokenStanding {
+pub enum LimitedTokenStatus {
     /// The token allows joins.
     Open,
     /// All remaining uses are reserved.
@@ -110,37 +110,40 @@ pub enum TokenStanding {
     Revoked,
 }
 
-impl TokenStanding {
+impl LimitedTokenStatus {
     /// Returns the status as a single word.
     pub fn as_str(self) -> &'static str {
         match self {
-            TokenStanding::Open => "open",
-            TokenStanding::Reserved => "reserved",
-            TokenStanding::Spent => "spent",
-            TokenStanding::Expired => "expired",
-            TokenStanding::Revoked => "revoked",
+            LimitedTokenStatus::Open => "open",
+            LimitedTokenStatus::Reserved => "reserved",
+            LimitedTokenStatus::Spent => "spent",
+            LimitedTokenStatus::Expired => "expired",
+            LimitedTokenStatus::Revoked => "revoked",
         }
     }
 
     /// Returns true if the token can allow joins now or in the future.
     pub fn is_live(self) -> bool {
-        matches!(self, TokenStanding::Open | TokenStanding::Reserved)
+        matches!(
+            self,
+            LimitedTokenStatus::Open | LimitedTokenStatus::Reserved
+        )
     }
 }
 
 impl LimitedToken {
     /// Returns the token's status at `now` (seconds since the Unix epoch).
-    pub fn standing(&self, now: i64) -> TokenStanding {
+    pub fn standing(&self, now: i64) -> LimitedTokenStatus {
         if self.revoked_at.is_some() {
-            TokenStanding::Revoked
+            LimitedTokenStatus::Revoked
         } else if self.spent >= self.uses {
-            TokenStanding::Spent
+            LimitedTokenStatus::Spent
         } else if self.has_expired(now) {
-            TokenStanding::Expired
+            LimitedTokenStatus::Expired
         } else if self.free_uses(now) == 0 {
-            TokenStanding::Reserved
+            LimitedTokenStatus::Reserved
         } else {
-            TokenStanding::Open
+            LimitedTokenStatus::Open
         }
     }
 
@@ -150,7 +153,10 @@ impl LimitedToken {
     }
 
     fn free_uses(&self, now: i64) -> u32 {
-        let reserved = self.reservations.iter().filter(|one| !is_over(one, now));
+        let reserved = self
+            .reservations
+            .iter()
+            .filter(|one| !is_reservation_expired(one, now));
         let reserved = u32::try_from(reserved.count()).unwrap_or(u32::MAX);
         self.uses
             .saturating_sub(self.spent)
@@ -161,16 +167,18 @@ impl LimitedToken {
     pub(crate) fn dead_since(&self, now: i64) -> Option<i64> {
         let updated = self.meta.as_ref().and_then(|meta| meta.updated_at);
         match self.standing(now) {
-            TokenStanding::Open | TokenStanding::Reserved => None,
-            TokenStanding::Expired => self.expires_at.as_ref().map(|end| end.seconds),
-            TokenStanding::Spent | TokenStanding::Revoked => updated.map(|at| at.seconds),
+            LimitedTokenStatus::Open | LimitedTokenStatus::Reserved => None,
+            LimitedTokenStatus::Expired => self.expires_at.as_ref().map(|end| end.seconds),
+            LimitedTokenStatus::Spent | LimitedTokenStatus::Revoked => updated.map(|at| at.seconds),
         }
     }
 
     /// Returns true if the token has expired reservations or can be deleted.
     pub(crate) fn is_overdue(&self, now: i64) -> bool {
         let is_old = |since: i64| now.saturating_sub(since) >= DEAD_TOKEN_SECS;
-        self.reservations.iter().any(|one| is_over(one, now))
+        self.reservations
+            .iter()
+            .any(|one| is_reservation_expired(one, now))
             || self.dead_since(now).is_some_and(is_old)
     }
 
@@ -210,7 +218,7 @@ impl LimitedToken {
         }
         let held = || {
             let all = self.reservations.iter().enumerate();
-            all.filter(|(_, one)| !is_over(one, now))
+            all.filter(|(_, one)| !is_reservation_expired(one, now))
         };
         let of_address =
             held().find(|(_, one)| address.is_some() && one.address.parse().ok() == address);
@@ -239,7 +247,7 @@ fn reserved_at(reservation: &crate::objects::Reservation) -> i64 {
 }
 
 /// Returns true if a reservation has expired without being spent.
-pub(crate) fn is_over(reservation: &crate::objects::Reservation, now: i64) -> bool {
+pub(crate) fn is_reservation_expired(reservation: &crate::objects::Reservation, now: i64) -> bool {
     now.saturating_sub(reserved_at(reservation)) >= RESERVATION_SECS
 }
 

@@ -22,7 +22,7 @@ use crate::{
 };
 
 /// Interval at which a running manager re-enrolls its machine.
-pub const ENROLMENT_INTERVAL: Duration = Duration::from_secs(DAY_SECS);
+pub const ENROLLMENT_INTERVAL: Duration = Duration::from_secs(DAY_SECS);
 /// Maximum offline time that a policy can allow.
 pub const MAX_ABSENCE: Duration = Duration::from_secs(365 * DAY_SECS);
 /// Maximum number of unlocks per day that a policy can allow.
@@ -110,7 +110,7 @@ pub fn next_step(state: &State, node_id: &str, own: Option<OwnEnrollment>) -> En
     let instant = |time: Option<Timestamp>| time.map(|time| (time.seconds, time.nanos));
     let last_unlock = machine.unlocks.last().and_then(|unlock| unlock.at);
     let was_disclosed = instant(last_unlock) > instant(machine.enrolled_at);
-    if was_disclosed || own.enrolled_ago >= ENROLMENT_INTERVAL {
+    if was_disclosed || own.enrolled_ago >= ENROLLMENT_INTERVAL {
         return EnrollmentStep::Enroll;
     }
     let interval = confirmation_interval(policy);
@@ -190,7 +190,7 @@ pub fn check(
         return Err(PeerUnlockRefusal::KeyChanged);
     }
     let max_absence = max_absence(policy);
-    if is_away_longer(node, machine, max_absence, now) {
+    if exceeds_max_absence(node, machine, max_absence, now) {
         return Err(PeerUnlockRefusal::Away(max_absence));
     }
     let unlocks = recent_unlocks(machine, now).count();
@@ -209,7 +209,7 @@ pub fn recent_unlocks<'m>(
     machine: &'m MachineRecord,
     now: &Timestamp,
 ) -> impl Iterator<Item = &'m MachineUnlock> {
-    let since = now.seconds.saturating_sub(seconds(ENROLMENT_INTERVAL));
+    let since = now.seconds.saturating_sub(seconds(ENROLLMENT_INTERVAL));
     let unlocks = machine.unlocks.iter();
     unlocks.filter(move |unlock| unlock.at.is_some_and(|at| at.seconds > since))
 }
@@ -222,7 +222,7 @@ fn max_absence(policy: &PeerUnlockPolicy) -> Duration {
 }
 
 /// Returns true if the manager may have been offline for longer than `max_absence`.
-fn is_away_longer(
+fn exceeds_max_absence(
     node: &Node,
     machine: &MachineRecord,
     max_absence: Duration,
@@ -234,7 +234,7 @@ fn is_away_longer(
     // Without confirmations, the only evidence is the node's state and its daily enrollment, which
     // may be a few minutes late.
     let is_down = node_state(node) == NodeState::Down;
-    let unseen = max_absence + ENROLMENT_INTERVAL + ENROLMENT_INTERVAL / 24;
+    let unseen = max_absence + ENROLLMENT_INTERVAL + ENROLLMENT_INTERVAL / 24;
     (is_down && is_older(node.state_since.as_ref(), max_absence, now))
         || is_older(machine.enrolled_at.as_ref(), unseen, now)
 }

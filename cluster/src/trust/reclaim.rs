@@ -14,11 +14,11 @@ use crate::{
         nodes::node_state,
         timestamps::{date_time, instant},
     },
-    state::{State, feature_level::is_ours},
+    state::{State, feature_level::is_waxseal_node},
 };
 
 /// Minimum feature level for recording rejoins.
-pub const RETURNS_LEVEL: u32 = 3;
+pub const REJOIN_LEVEL: u32 = 3;
 
 /// Default rejoin window: a node can rejoin without operator approval for 30 days after its
 /// certificate becomes invalid.
@@ -30,21 +30,21 @@ pub const DEFAULT_RETURN_WINDOW: Duration = Duration::from_secs(30 * DAY_SECS);
 /// Maximum rejoin window: 100 years, which is also the maximum certificate lifetime.
 pub const MAX_RETURN_WINDOW: Duration = Duration::from_secs(100 * 365 * DAY_SECS);
 /// How long after its last request a node is still shown as waiting for approval.
-pub const PENDING_RETURN_LIFE: Duration = Duration::from_secs(7 * DAY_SECS);
+pub const PENDING_REJOIN_LIFETIME: Duration = Duration::from_secs(7 * DAY_SECS);
 /// How long a possible clone is shown after it was last seen.
-pub const CLONE_LIFE: Duration = Duration::from_secs(30 * DAY_SECS);
+pub const CLONE_RECORD_LIFETIME: Duration = Duration::from_secs(30 * DAY_SECS);
 /// A host that keeps presenting a node's identity is recorded again within this interval.
 const CLONE_REFRESH_INTERVAL: Duration = Duration::from_secs(20 * 60);
 /// Maximum number of nodes waiting for approval, chosen so that a person can still review them.
-pub const PENDING_RETURNS: usize = 256;
+pub const MAX_PENDING_REJOINS: usize = 256;
 /// Lifetime of an operator's approval.
-pub const APPROVAL_LIFE: Duration = Duration::from_secs(DAY_SECS);
+pub const APPROVAL_LIFETIME: Duration = Duration::from_secs(DAY_SECS);
 
 const DAY_SECS: u64 = 24 * 60 * 60;
 
 /// Returns true if all managers can store rejoin records.
-pub fn are_on_record(state: &State) -> bool {
-    state.feature_level() >= RETURNS_LEVEL
+pub fn supports_rejoin_records(state: &State) -> bool {
+    state.feature_level() >= REJOIN_LEVEL
 }
 
 /// Returns how long after its certificate becomes invalid a node can rejoin without operator
@@ -58,7 +58,7 @@ pub fn return_window(cluster: &Cluster) -> Duration {
 
 /// Returns the node's pending rejoin request, or `None` if it has none or the request has expired.
 pub fn pending_return<'n>(node: &'n Node, now: &Timestamp) -> Option<&'n PendingReturn> {
-    let life = i64::try_from(PENDING_RETURN_LIFE.as_secs()).unwrap_or(i64::MAX);
+    let life = i64::try_from(PENDING_REJOIN_LIFETIME.as_secs()).unwrap_or(i64::MAX);
     let is_live = |pending: &&PendingReturn| {
         let asked = pending.asked_at.as_ref();
         asked.is_some_and(|asked| asked.seconds.saturating_add(life) > now.seconds)
@@ -68,7 +68,7 @@ pub fn pending_return<'n>(node: &'n Node, now: &Timestamp) -> Option<&'n Pending
 
 /// Returns the host that presented one of the node's certificates, unless that record has expired.
 pub fn possible_clone<'n>(node: &'n Node, now: &Timestamp) -> Option<&'n PossibleClone> {
-    let life = i64::try_from(CLONE_LIFE.as_secs()).unwrap_or(i64::MAX);
+    let life = i64::try_from(CLONE_RECORD_LIFETIME.as_secs()).unwrap_or(i64::MAX);
     let is_live = |clone: &&PossibleClone| {
         let at = clone.at.as_ref();
         at.is_some_and(|at| at.seconds.saturating_add(life) > now.seconds)
@@ -77,7 +77,7 @@ pub fn possible_clone<'n>(node: &'n Node, now: &Timestamp) -> Option<&'n Possibl
 }
 
 /// Returns the nodes that may have been cloned, because another host is presenting their identity.
-pub fn present_clones<'s>(state: &'s State, now: &Timestamp) -> impl Iterator<Item = &'s Node> {
+pub fn active_clones<'s>(state: &'s State, now: &Timestamp) -> impl Iterator<Item = &'s Node> {
     let refresh = i64::try_from(CLONE_REFRESH_INTERVAL.as_secs()).unwrap_or(i64::MAX);
     let since = now.seconds.saturating_sub(refresh);
     state.nodes().map(|node| &**node).filter(move |node| {
@@ -97,7 +97,7 @@ pub fn is_approved(node: &Node, public_key_digest: &[u8], now: &Timestamp) -> bo
 
 /// Returns true if a node may rejoin with this certificate. It must be the node's newest
 /// certificate or, if that hasn't been used yet, the certificate from its latest session.
-pub fn may_return_with(node: &Node, serial: &[u8]) -> bool {
+pub fn may_rejoin_with(node: &Node, serial: &[u8]) -> bool {
     let newest = node.certificate.as_ref().map(|newest| &newest.serial);
     let in_use = node.in_use.as_ref().map(|in_use| &in_use.serial);
     !serial.is_empty()
@@ -112,7 +112,7 @@ pub fn may_return_with(node: &Node, serial: &[u8]) -> bool {
 pub fn standing(node: &Node, cluster: &Cluster, now: &Timestamp) -> Option<String> {
     let copied = possible_clone(node, now).map(|clone| {
         let addr = &clone.addr;
-        let what = if may_return_with(node, &clone.serial) {
+        let what = if may_rejoin_with(node, &clone.serial) {
             "its current certificate was presented by another host at"
         } else {
             "one of its previous certificates was presented from"
@@ -139,21 +139,23 @@ fn certificate_problem(node: &Node, cluster: &Cluster, now: &Timestamp) -> Optio
         return None;
     }
     let why = invalidity_reason(node, cluster, now)?;
-    Some(match (is_ours(node), return_window(cluster).is_zero()) {
-        (false, _) => format!(
-            "{why}, and a Docker Engine cannot rejoin automatically; run `docker swarm leave` on \
+    Some(
+        match (is_waxseal_node(node), return_window(cluster).is_zero()) {
+            (false, _) => format!(
+                "{why}, and a Docker Engine cannot rejoin automatically; run `docker swarm leave` on \
              it, join it again with the command from `docker swarm join-token worker`, then \
              remove this record with `docker node rm {id}`"
-        ),
-        (true, false) => {
-            format!("{why}; it will rejoin with its existing key when it is back online")
-        }
-        (true, true) => {
-            format!(
-                "{why}; when it is back online, run `waxseal node approve {id}` to let it rejoin"
-            )
-        }
-    })
+            ),
+            (true, false) => {
+                format!("{why}; it will rejoin with its existing key when it is back online")
+            }
+            (true, true) => {
+                format!(
+                    "{why}; when it is back online, run `waxseal node approve {id}` to let it rejoin"
+                )
+            }
+        },
+    )
 }
 
 /// Returns the reason why a node's certificate is no longer valid.

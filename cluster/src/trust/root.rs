@@ -28,7 +28,7 @@ const MAX_PAST_ISSUERS: usize = 16;
 const MAX_PAST_TARGETS: usize = 64;
 /// Default time after which certificates from a compromised issuer are rejected, even if some nodes
 /// haven't renewed. The operator can set a deadline instead. Rotations use the same default.
-pub const COMPROMISED_END: time::Duration = time::Duration::minutes(10);
+pub const COMPROMISED_TIMEOUT: time::Duration = time::Duration::minutes(10);
 
 /// Options for a root rotation.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
@@ -139,7 +139,9 @@ pub fn change_issuer(
 }
 
 fn default_closing_time(now: Timestamp) -> Timestamp {
-    let seconds = now.seconds.saturating_add(COMPROMISED_END.whole_seconds());
+    let seconds = now
+        .seconds
+        .saturating_add(COMPROMISED_TIMEOUT.whole_seconds());
     Timestamp { seconds, ..now }
 }
 
@@ -237,7 +239,11 @@ pub fn close_issuers(
         return None;
     }
     let mut new = cluster.clone();
-    for past in new.past_issuers.iter_mut().filter(|past| is_over(past)) {
+    for past in new
+        .past_issuers
+        .iter_mut()
+        .filter(|past| is_reservation_expired(past))
+    {
         past.closed = true;
     }
     Some(new)
@@ -247,7 +253,7 @@ pub fn close_issuers(
 pub fn closing_time(past: &PastIssuer) -> Option<OffsetDateTime> {
     let time = |at: &Option<_>| at.as_ref().and_then(date_time);
     let retired = time(&past.retired_at).filter(|_| past.compromised);
-    time(&past.closes_at).or_else(|| retired.map(|at| at + COMPROMISED_END))
+    time(&past.closes_at).or_else(|| retired.map(|at| at + COMPROMISED_TIMEOUT))
 }
 
 /// Returns this cluster's rules for accepting issuers.
@@ -316,7 +322,7 @@ pub fn is_closed_issuer(cluster: &Cluster, key: &PublicKeyDigest) -> bool {
 
 /// Returns true if only recorded certificates are accepted from a previous issuer, because the
 /// cluster no longer controls its key.
-pub fn signs_on_record_only(cluster: &Cluster, key: &PublicKeyDigest) -> bool {
+pub fn requires_certificate_record(cluster: &Cluster, key: &PublicKeyDigest) -> bool {
     let past = |past: &PastIssuer| {
         (past.closed || past.target || past.compromised) && key_of(past).as_ref() == Some(key)
     };
@@ -350,21 +356,26 @@ pub fn start_rotation(
 /// Returns true if the cross-signed certificate that links a previous root to its successor should
 /// still be kept. It is kept for the rejoin window, but at least for the default window, because a
 /// shorter window only means that operator approval is needed sooner.
-pub fn leads_on(past: &PastRoot, cluster: &Cluster, now: OffsetDateTime) -> bool {
+pub fn keeps_cross_signed(past: &PastRoot, cluster: &Cluster, now: OffsetDateTime) -> bool {
     let window = return_window(cluster).max(DEFAULT_RETURN_WINDOW);
     let retired_at = past.retired_at.as_ref().and_then(date_time);
     retired_at.is_none_or(|at| (now - at).max(time::Duration::ZERO).unsigned_abs() <= window)
 }
 
-/// Drops the cross-signed certificates that [`leads_on`] no longer keeps. Returns `None` if there
+/// Drops the cross-signed certificates that [`keeps_cross_signed`] no longer keeps. Returns `None` if there
 /// are none to drop.
-pub fn forget_ways(cluster: &Cluster, now: OffsetDateTime) -> Option<Cluster> {
-    let is_over = |past: &PastRoot| !past.cross_signed.is_empty() && !leads_on(past, cluster, now);
+pub fn prune_cross_signed(cluster: &Cluster, now: OffsetDateTime) -> Option<Cluster> {
+    let is_over =
+        |past: &PastRoot| !past.cross_signed.is_empty() && !keeps_cross_signed(past, cluster, now);
     if !cluster.past_roots.iter().any(is_over) {
         return None;
     }
     let mut new = cluster.clone();
-    for past in new.past_roots.iter_mut().filter(|past| is_over(past)) {
+    for past in new
+        .past_roots
+        .iter_mut()
+        .filter(|past| is_reservation_expired(past))
+    {
         past.cross_signed.clear();
     }
     Some(new)

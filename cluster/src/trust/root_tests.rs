@@ -220,7 +220,7 @@ fn an_aborted_root_is_accepted_until_its_nodes_have_renewed() {
     assert!(cluster.root_ca.as_ref().unwrap().root_rotation.is_none());
     // Certificates from the aborted root are accepted only if they are recorded.
     assert_eq!(rooted.refused(), []);
-    assert!(signs_on_record_only(cluster, &key(&aborted)));
+    assert!(requires_certificate_record(cluster, &key(&aborted)));
     assert!(!is_closed_issuer(cluster, &key(&aborted)));
     for renewed in [Renewed::Some, Renewed::Present] {
         assert_eq!(close_issuers(cluster, renewed, Some(rooted.now)), None);
@@ -231,8 +231,11 @@ fn an_aborted_root_is_accepted_until_its_nodes_have_renewed() {
     // The same applies to a new root that is replaced mid-rotation. The latest root is accepted.
     rooted.rotate(&replaced, 4);
     rooted.rotate(&last, 5);
-    assert!(signs_on_record_only(&rooted.cluster, &key(&replaced)));
-    assert!(!signs_on_record_only(&rooted.cluster, &key(&last)));
+    assert!(requires_certificate_record(
+        &rooted.cluster,
+        &key(&replaced)
+    ));
+    assert!(!requires_certificate_record(&rooted.cluster, &key(&last)));
     rooted.close();
     assert_eq!(rooted.refused(), [key(&aborted), key(&replaced)]);
     // The record outlives the next root, because the cluster may rotate back from that root.
@@ -338,7 +341,7 @@ fn a_compromised_issuer_closes_at_its_deadline() {
         at(1_000),
     );
     let after = |seconds: i64| OffsetDateTime::UNIX_EPOCH + time::Duration::seconds(seconds);
-    let end = COMPROMISED_END.whole_seconds();
+    let end = COMPROMISED_TIMEOUT.whole_seconds();
     let close = |cluster: &Cluster, seconds: i64| {
         close_issuers(cluster, Renewed::Some, Some(after(seconds)))
     };
@@ -435,22 +438,22 @@ fn cross_signed_certificates_are_dropped_after_the_return_window() {
     };
     // The default of 30 days applies even if an operator has set a shorter window.
     cluster.return_window = Some(prost_types::Duration::default());
-    assert_eq!(forget_ways(&cluster, day(31)), None);
-    let after = forget_ways(&cluster, day(32)).unwrap();
+    assert_eq!(prune_cross_signed(&cluster, day(31)), None);
+    let after = prune_cross_signed(&cluster, day(32)).unwrap();
     assert_eq!(kept(&after), [false, true]);
     assert_eq!(
         after.past_roots[0].retired_at,
         cluster.past_roots[0].retired_at
     );
-    assert_eq!(forget_ways(&after, day(32)), None);
+    assert_eq!(prune_cross_signed(&after, day(32)), None);
     let days = |days: i64| prost_types::Duration {
         seconds: days * 86_400,
         nanos: 0,
     };
     cluster.return_window = Some(days(60));
-    assert_eq!(forget_ways(&cluster, day(61)), None);
+    assert_eq!(prune_cross_signed(&cluster, day(61)), None);
     assert_eq!(
-        kept(&forget_ways(&cluster, day(99)).unwrap()),
+        kept(&prune_cross_signed(&cluster, day(99)).unwrap()),
         [false, false]
     );
 }

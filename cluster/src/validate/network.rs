@@ -11,7 +11,7 @@ use crate::{
     objects::{
         IpamConfig, NetworkSpec,
         names::name_of,
-        networks::{OVERLAY, driver_of},
+        networks::{OVERLAY, requested_driver},
     },
 };
 
@@ -42,7 +42,7 @@ pub fn validate_network_spec(spec: &NetworkSpec) -> Result<(), Refusal> {
     if spec.ingress && spec.attachable {
         return Err(Refusal::invalid("ingress network cannot be attachable"));
     }
-    if spec.ingress && driver_of(spec) != OVERLAY {
+    if spec.ingress && requested_driver(spec) != OVERLAY {
         return Err(Refusal::invalid(
             "an ingress network must use the overlay driver",
         ));

@@ -10,7 +10,7 @@ use crate::{
         PortConfig, Resources, RestartPolicy, SecretReference, ServiceSpec, TaskSpec, UpdateConfig,
         config_reference, endpoint_spec::ResolutionMode, generic_resource::Resource,
         names::name_of, port_config::PublishMode, privileges::credential_spec, service_spec::Mode,
-        templates::faulty_field,
+        templates::find_invalid_template,
     },
     plan,
     validate::{image::ImageReference, labels_of},
@@ -257,7 +257,7 @@ fn file_target(file: &FileTarget) -> Target<'_> {
 /// Rejects templates that nodes can't expand. The error names the field but omits its value, which
 /// may be secret.
 fn check_templates(container: &ContainerSpec) -> Result<(), Refusal> {
-    match faulty_field(container) {
+    match find_invalid_template(container) {
         None => Ok(()),
         Some((field, error)) => Err(Refusal::invalid(format!(
             "{field} is not a valid template: {error}"

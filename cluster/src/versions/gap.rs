@@ -6,13 +6,13 @@ use waxseal_secrets::Kind;
 
 use super::{UNKNOWN_VERSION, held_version, objects_of, order_number, report_of, wanted_version};
 use crate::{
-    State, date_time, described_level, is_final,
+    State, date_time, is_final,
     objects::{
         Meta, NodeState, Task, TaskState,
         nodes::{PLUGIN_TYPE, PLUGIN_VERSIONS, has_plugin},
         timestamps::{later, micros},
     },
-    observed_state,
+    observed_state, reported_feature_level,
     state::feature_level::VERSION_HISTORY_LEVEL,
 };
 
@@ -170,7 +170,7 @@ impl State {
                 .is_some_and(|status| status.state() == NodeState::Ready)
         });
         let is_too_old = node
-            .and_then(|node| described_level(node))
+            .and_then(|node| reported_feature_level(node))
             .is_some_and(|level| level < VERSION_HISTORY_LEVEL);
         let doubt = if is_unchecked && !is_too_old {
             Doubt::Unchecked

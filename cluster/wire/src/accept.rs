@@ -321,7 +321,7 @@ impl Server {
             .as_ref()
             .is_some_and(|identity| identity.role == Role::Manager);
         let sealing = if is_manager {
-            let sealing = Sealing::of(stream.get_ref().1, Side::Server);
+            let sealing = Sealing::from_connection(stream.get_ref().1, Side::Server);
             Some(Arc::new(sealing.map_err(io::Error::other)?))
         } else {
             None
@@ -378,7 +378,7 @@ impl Server {
         calls_end: Option<&CancellationToken>,
     ) {
         let address = peer.address;
-        let caller = Caller::of(&peer, &quota);
+        let caller = Caller::from_peer(&peer, &quota);
         let resets = Resets::new();
         let service = ConnectionService {
             context: Arc::clone(&self.context),
@@ -436,7 +436,7 @@ enum Caller {
 }
 
 impl Caller {
-    fn of(peer: &Peer, quota: &Quota) -> Caller {
+    fn from_peer(peer: &Peer, quota: &Quota) -> Caller {
         let role = peer.identity.as_ref().map(|identity| identity.role);
         match (quota, role) {
             (Quota::Member(_), Some(Role::Manager)) => Caller::Manager,

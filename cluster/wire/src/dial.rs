@@ -247,7 +247,7 @@ async fn connect(
     } else {
         None
     };
-    let sealing = Sealing::of(tls.get_ref().1, Side::Client)
+    let sealing = Sealing::from_connection(tls.get_ref().1, Side::Client)
         .map_err(|error| failed(Unreachable::tls(io::Error::other(error))))?;
     let (stream, first_byte) = FirstByte::watch(tls);
     let (requests, connection) = http2::Builder::new(TokioExecutor::new())

@@ -38,10 +38,10 @@ pub async fn connect_engine(engines: impl IntoIterator<Item = IpAddr>) -> Option
 /// # Errors
 /// Fails if the exchange is interrupted or times out.
 pub async fn introduce(newcomer: TcpStream, other: TcpStream) -> io::Result<()> {
-    timeout(EXCHANGE_TIMEOUT, pass_on(newcomer, other)).await?
+    timeout(EXCHANGE_TIMEOUT, proxy_both_ways(newcomer, other)).await?
 }
 
-async fn pass_on(one: TcpStream, other: TcpStream) -> io::Result<()> {
+async fn proxy_both_ways(one: TcpStream, other: TcpStream) -> io::Result<()> {
     let (one_read, one_write) = one.into_split();
     let (other_read, other_write) = other.into_split();
     tokio::try_join!(copy(one_read, other_write), copy(other_read, one_write))?;

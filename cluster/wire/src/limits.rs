@@ -32,7 +32,7 @@ pub(crate) const LISTEN_BACKLOG: u32 = 4096;
 pub(crate) const HANDSHAKES: usize = 2048;
 
 /// Lower bound for [`HANDSHAKES`], regardless of the process's file descriptor limit.
-pub(crate) const LEAST_HANDSHAKES: usize = 256;
+pub(crate) const MIN_HANDSHAKES: usize = 256;
 
 /// Maximum concurrent connections with no certificate or a removed node's certificate. At the
 /// limit, the address with the most connections loses one. If no address has more than the others,

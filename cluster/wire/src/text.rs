@@ -1,6 +1,6 @@
 //! Sanitizes text from peers for use in logs, errors, and tables.
 
-use waxseal_cluster::is_harmless;
+use waxseal_cluster::is_safe_to_display;
 
 /// Maximum number of bytes of a peer's text to display.
 pub const PEER_TEXT_LIMIT: usize = 256;
@@ -12,7 +12,7 @@ pub fn peer_text(text: &str) -> String {
     let mut shown = String::with_capacity(text.len().min(PEER_TEXT_LIMIT));
     for character in text.chars() {
         let start = shown.len();
-        if is_harmless(character) {
+        if is_safe_to_display(character) {
             shown.push(character);
         } else {
             shown.extend(character.escape_default());
@@ -28,13 +28,13 @@ pub fn peer_text(text: &str) -> String {
 
 /// Escapes characters in a name that a terminal would interpret or hide, in place.
 pub fn clean_name(name: &mut String) {
-    clean(name, is_harmless);
+    clean(name, is_safe_to_display);
 }
 
 /// Like [`clean_name`], but allows line breaks and tabs.
 pub fn clean_text(text: &mut String) {
     clean(text, |character| {
-        is_harmless(character) || matches!(character, '\n' | '\r' | '\t')
+        is_safe_to_display(character) || matches!(character, '\n' | '\r' | '\t')
     });
 }
 

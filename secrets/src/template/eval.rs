@@ -119,7 +119,7 @@ impl<'v> Evaluator<'v> {
 
     fn field(&self, field: Field<'_>) -> Result<Value<'v>, TemplateFault> {
         let names = &self.names;
-        Ok(Value::lent(match field {
+        Ok(Value::from_borrowed(match field {
             Field::ServiceId => names.service_id,
             Field::ServiceName => names.service_name,
             Field::ServiceLabels => return Ok(Value::Labels(names.service_labels)),

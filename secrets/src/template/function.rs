@@ -64,7 +64,7 @@ pub(super) fn names() -> String {
 }
 
 impl Function {
-    pub(super) fn of(name: &str) -> Option<Function> {
+    pub(super) fn from_name(name: &str) -> Option<Function> {
         let known = FUNCTIONS.iter().find(|(known, ..)| *known == name)?;
         Some(known.1)
     }
@@ -110,11 +110,11 @@ impl Function {
             Function::Ge => self.ordered(arguments, Ordering::is_ge),
             Function::Len => self.length(&arguments[0]),
             Function::Index => self.label(arguments),
-            Function::Print => Ok(made(print(arguments))),
-            Function::Println => Ok(made(println(arguments))),
+            Function::Print => Ok(owned_text(print(arguments))),
+            Function::Println => Ok(owned_text(println(arguments))),
             Function::Printf => self.printf(arguments),
-            Function::Html => Ok(made(escape_html(&print(arguments)))),
-            Function::Urlquery => Ok(made(escape_query(&print(arguments)))),
+            Function::Html => Ok(owned_text(escape_html(&print(arguments)))),
+            Function::Urlquery => Ok(owned_text(escape_query(&print(arguments)))),
             Function::Secret | Function::Config | Function::Env | Function::And | Function::Or => {
                 Err(self.fault("cannot be called this way"))
             }
@@ -138,7 +138,7 @@ impl Function {
             }
             parts.push(*text);
         }
-        Ok(made(concat(&parts)))
+        Ok(owned_text(concat(&parts)))
     }
 
     fn equals_any(self, arguments: &[Value<'_>]) -> Result<bool, TemplateFault> {
@@ -193,7 +193,7 @@ impl Function {
         let value = str::from_utf8(key.as_slice())
             .ok()
             .and_then(|key| labels.get(key));
-        Ok(Value::lent(value.map_or("", String::as_str)))
+        Ok(Value::from_borrowed(value.map_or("", String::as_str)))
     }
 
     fn printf<'v>(self, arguments: &[Value<'v>]) -> Result<Value<'v>, TemplateFault> {
@@ -205,7 +205,9 @@ impl Function {
                 Verb::Text(text) => text.to_vec(),
                 Verb::Percent => b"%".to_vec(),
                 Verb::Value(kind) => {
-                    let value = values.next().ok_or_else(|| self.fault(MISCOUNTED))?;
+                    let value = values
+                        .next()
+                        .ok_or_else(|| self.fault(VERB_COUNT_MISMATCH))?;
                     let fits = match value {
                         Value::Text(_) => kind != b'd',
                         Value::Number(_) => kind != b's',
@@ -223,10 +225,10 @@ impl Function {
             parts.push(Zeroizing::new(part));
         }
         if values.next().is_some() {
-            return Err(self.fault(MISCOUNTED));
+            return Err(self.fault(VERB_COUNT_MISMATCH));
         }
         let parts: Vec<&[u8]> = parts.iter().map(|part| part.as_slice()).collect();
-        Ok(made(concat(&parts)))
+        Ok(owned_text(concat(&parts)))
     }
 
     /// Checks that a format string has only supported verbs, and exactly one for each value.
@@ -242,12 +244,12 @@ impl Function {
         if count == values {
             Ok(())
         } else {
-            Err(self.fault(MISCOUNTED))
+            Err(self.fault(VERB_COUNT_MISMATCH))
         }
     }
 }
 
-const MISCOUNTED: &str = "needs exactly one value for each verb";
+const VERB_COUNT_MISMATCH: &str = "needs exactly one value for each verb";
 const NO_SUCH_VERB: &str = "supports only the verbs %s, %v, %d, and %%, without flags or widths";
 
 /// A segment of a `printf` format string.
@@ -279,7 +281,7 @@ fn verbs(format: &[u8]) -> impl Iterator<Item = Verb<'_>> {
     })
 }
 
-fn made<'v>(bytes: Zeroizing<Vec<u8>>) -> Value<'v> {
+fn owned_text<'v>(bytes: Zeroizing<Vec<u8>>) -> Value<'v> {
     Value::Text(Bytes::Made(bytes))
 }
 
@@ -370,9 +372,9 @@ mod tests {
     fn the_table_is_in_the_order_of_the_variants() {
         for (name, function, least, most) in FUNCTIONS {
             assert_eq!(function.name(), name);
-            assert_eq!(Function::of(name), Some(function));
+            assert_eq!(Function::from_name(name), Some(function));
             assert!(least <= most);
         }
-        assert_eq!(Function::of("range"), None);
+        assert_eq!(Function::from_name("range"), None);
     }
 }

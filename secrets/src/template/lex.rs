@@ -79,7 +79,7 @@ impl<'t> Lexer<'t> {
         TemplateError { line, fault }
     }
 
-    fn not_offered(&self, construct: &'static str) -> TemplateError {
+    fn unsupported(&self, construct: &'static str) -> TemplateError {
         self.error(TemplateFault::NotOffered { construct })
     }
 
@@ -171,8 +171,8 @@ impl<'t> Lexer<'t> {
                 self.take(1);
                 Ok(Token::Pipe)
             }
-            b'$' | b'=' | b':' => Err(self.not_offered("variables")),
-            b'\'' => Err(self.not_offered("character constants")),
+            b'$' | b'=' | b':' => Err(self.unsupported("variables")),
+            b'\'' => Err(self.unsupported("character constants")),
             b'.' => self.field(),
             b'+' | b'-' | b'0'..=b'9' => self.number(),
             b'_' | b'a'..=b'z' | b'A'..=b'Z' => {
@@ -206,9 +206,9 @@ impl<'t> Lexer<'t> {
     fn field(&mut self) -> Lexed<Token<'t>> {
         let field = self.word(1)?;
         match field {
-            "." => Err(self.not_offered("a bare dot")),
+            "." => Err(self.unsupported("a bare dot")),
             _ if field.as_bytes()[1].is_ascii_digit() => {
-                Err(self.not_offered("numbers other than decimal integers"))
+                Err(self.unsupported("numbers other than decimal integers"))
             }
             _ => Ok(Token::Field(field)),
         }
@@ -225,7 +225,7 @@ impl<'t> Lexer<'t> {
             && !self.rest.starts_with(b".");
         match word.parse() {
             Ok(number) if is_decimal => Ok(Token::Number(number)),
-            _ => Err(self.not_offered("numbers other than decimal integers")),
+            _ => Err(self.unsupported("numbers other than decimal integers")),
         }
     }
 

@@ -164,7 +164,7 @@ pub enum TemplateFault {
         what: &'static str,
     },
     /// Go supports the construct, but Waxseal doesn't.
-    #[error("templates don't support `{construct}`; use only {OFFERED}")]
+    #[error("templates don't support `{construct}`; use only {SUPPORTED_CONSTRUCTS}")]
     NotOffered {
         /// The name of the construct.
         construct: &'static str,
@@ -218,7 +218,7 @@ pub enum TemplateFault {
 }
 
 /// The supported constructs, for error messages.
-const OFFERED: &str = "fields, if, else, end, pipelines, and functions";
+const SUPPORTED_CONSTRUCTS: &str = "fields, if, else, end, pipelines, and functions";
 
 fn quoted(name: Option<&str>) -> String {
     name.map_or_else(String::new, |name| format!(" `{name}`"))

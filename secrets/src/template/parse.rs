@@ -68,11 +68,11 @@ pub(super) enum Field<'t> {
 }
 
 /// Go action keywords that are not supported.
-const REFUSED_ACTIONS: [&str; 7] = [
+const UNSUPPORTED_ACTIONS: [&str; 7] = [
     "range", "with", "define", "template", "block", "break", "continue",
 ];
 /// Go functions that are not supported.
-const REFUSED_FUNCTIONS: [&str; 3] = ["call", "js", "slice"];
+const UNSUPPORTED_FUNCTIONS: [&str; 3] = ["call", "js", "slice"];
 
 type Parsed<T> = Result<T, TemplateError>;
 type Tokens<'t> = Peekable<std::vec::IntoIter<Token<'t>>>;
@@ -116,7 +116,11 @@ impl<'t> Parser<'t> {
             };
             self.actions += 1;
             if self.actions > MAX_TEMPLATE_ACTIONS {
-                return Err(too_much(line, "too many actions", MAX_TEMPLATE_ACTIONS));
+                return Err(limit_exceeded(
+                    line,
+                    "too many actions",
+                    MAX_TEMPLATE_ACTIONS,
+                ));
             }
             let mut tokens = tokens.into_iter().peekable();
             skip_blanks(&mut tokens);
@@ -136,7 +140,7 @@ impl<'t> Parser<'t> {
                     nodes.push(self.conditional(tokens, line, depth + 1)?);
                 }
                 Some(Token::Name(name))
-                    if let Some(construct) = find_name(&REFUSED_ACTIONS, name) =>
+                    if let Some(construct) = find_name(&UNSUPPORTED_ACTIONS, name) =>
                 {
                     let fault = TemplateFault::NotOffered { construct };
                     return Err(TemplateError { line, fault });
@@ -204,7 +208,7 @@ impl<'t> Parser<'t> {
         depth: usize,
     ) -> Parsed<Pipeline<'t>> {
         if depth > MAX_TEMPLATE_DEPTH {
-            return Err(too_much(
+            return Err(limit_exceeded(
                 line,
                 "too many levels of nesting",
                 MAX_TEMPLATE_DEPTH,
@@ -275,15 +279,15 @@ impl<'t> Parser<'t> {
     }
 
     fn function(&self, name: &str, line: usize) -> Parsed<Function> {
-        let fault = match Function::of(name) {
+        let fault = match Function::from_name(name) {
             Some(function) if function.is_payload_only() && self.place == Place::Field => {
                 let function = function.name();
                 TemplateFault::PayloadOnly { function }
             }
             Some(function) => return Ok(function),
             None => {
-                let refused = find_name(&REFUSED_FUNCTIONS, name)
-                    .or_else(|| find_name(&REFUSED_ACTIONS, name))
+                let refused = find_name(&UNSUPPORTED_FUNCTIONS, name)
+                    .or_else(|| find_name(&UNSUPPORTED_ACTIONS, name))
                     .or_else(|| find_name(&["nil"], name));
                 match refused {
                     Some(construct) => TemplateFault::NotOffered { construct },
@@ -406,7 +410,7 @@ fn malformed(line: usize, what: &'static str) -> TemplateError {
     TemplateError { line, fault }
 }
 
-fn too_much(line: usize, what: &'static str, most: usize) -> TemplateError {
+fn limit_exceeded(line: usize, what: &'static str, most: usize) -> TemplateError {
     let fault = TemplateFault::TooMuch { what, most };
     TemplateError { line, fault }
 }

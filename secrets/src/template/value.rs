@@ -30,7 +30,7 @@ pub(super) enum Value<'v> {
 }
 
 impl<'v> Value<'v> {
-    pub(super) fn lent(text: &'v str) -> Value<'v> {
+    pub(super) fn from_borrowed(text: &'v str) -> Value<'v> {
         Value::Text(Bytes::Lent(text.as_bytes()))
     }
 

@@ -14,7 +14,7 @@ use waxseal_cluster::counted;
 use crate::{
     failure::Failure,
     input::signing_pair,
-    output::{self, Format, Table, shown, typed},
+    output::{self, Format, Table, decode_response, shown},
 };
 
 const ROUTE: &str = "/waxseal/v1/ca";
@@ -153,7 +153,7 @@ async fn rotate(client: &Client, args: RotateArgs) -> Result<(), Failure> {
         (body.cert, body.key) = (pair.cert_pem, Concealed(pair.key_pem));
     }
     client
-        .post_quietly(&format!("{ROUTE}/rotate"), &body)
+        .post_ignoring_response(&format!("{ROUTE}/rotate"), &body)
         .await?;
     if args.detach {
         return output::line(
@@ -168,7 +168,7 @@ async fn plan(client: &Client, format: Format) -> Result<(), Failure> {
     if format == Format::Json {
         return output::json(&raw);
     }
-    let status: RootStatus = typed(raw)?;
+    let status: RootStatus = decode_response(raw)?;
     let trouble = |node: &&NodeProgress| node.contact != "here" || node.progress == "silent";
     let hindered = status.nodes.iter().filter(trouble).count();
     output::line(format!(
@@ -198,7 +198,7 @@ async fn status(client: &Client, args: &StatusArgs) -> Result<(), Failure> {
     if args.format == Format::Json {
         return output::json(&raw);
     }
-    show(&typed(raw)?)
+    show(&decode_response(raw)?)
 }
 
 fn show(status: &RootStatus) -> Result<(), Failure> {
@@ -225,7 +225,7 @@ fn show(status: &RootStatus) -> Result<(), Failure> {
         }
         // Reached after an abort, or while switching to another issuer under the same root.
         output::line(format!("Renewed: {}", bar(status)))?;
-        return not_done(status);
+        return print_pending_nodes(status);
     }
     let target = status.target_digest.as_deref().unwrap_or_default();
     output::line(format!("Rotates to: {}", shown(target)))?;
@@ -245,11 +245,11 @@ fn show(status: &RootStatus) -> Result<(), Failure> {
     if let Some(wait) = &status.waits_for {
         output::line(format!("Waits for: {}", shown(wait)))?;
     }
-    not_done(status)
+    print_pending_nodes(status)
 }
 
 /// Lists the nodes that don't have a certificate from the current issuer yet, with the reason.
-fn not_done(status: &RootStatus) -> Result<(), Failure> {
+fn print_pending_nodes(status: &RootStatus) -> Result<(), Failure> {
     let mut table = Table::new(&["ID", "HOSTNAME", "ROLE", "PROGRESS", "SINCE", "REASON"]);
     for node in status.nodes.iter().filter(|node| node.progress != "done") {
         table.row([

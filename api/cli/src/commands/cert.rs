@@ -9,7 +9,7 @@ use crate::{
     commands::batch::inspect_each,
     failure::Failure,
     flags::filter_query,
-    output::{self, Format, ListFormat, Pairs, Table, ago, shown, typed, until},
+    output::{self, Format, ListFormat, Pairs, Table, ago, decode_response, shown, until},
 };
 
 const ROUTE: &str = "/waxseal/v1/certificates";
@@ -135,7 +135,7 @@ async fn list(client: &Client, args: ListArgs) -> Result<(), Failure> {
 
 async fn inspect(client: &Client, args: InspectArgs) -> Result<(), Failure> {
     let read = async |serial: &str| client.get_one(ROUTE, serial).await;
-    let print = |raw| details(typed(raw)?).print();
+    let print = |raw| details(decode_response(raw)?).print();
     inspect_each(&args.serials, args.format, read, print).await
 }
 

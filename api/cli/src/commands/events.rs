@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::Deserialize;
 use time::{OffsetDateTime, format_description::well_known::Rfc3339};
-use waxseal_client::{Client, next_part, segment};
+use waxseal_client::{Client, next_body_chunk, segment};
 
 use crate::{
     failure::Failure,
@@ -57,7 +57,7 @@ struct Actor {
 
 /// The last line of a stream that the daemon closed with an error.
 #[derive(Deserialize)]
-struct Ended {
+struct StreamErrorLine {
     error: String,
 }
 
@@ -73,7 +73,7 @@ pub(crate) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
         .stream(&format!("/events?{}", query.join("&")))
         .await?;
     let mut pending = Vec::new();
-    while let Some(data) = next_part(&mut body, "events").await? {
+    while let Some(data) = next_body_chunk(&mut body, "events").await? {
         pending.extend_from_slice(&data);
         while let Some(end) = pending.iter().position(|&byte| byte == b'\n') {
             let rest = pending.split_off(end + 1);
@@ -94,8 +94,8 @@ fn show(format: Format, line: &[u8]) -> Result<(), Failure> {
         return output::raw(line);
     }
     let Ok(event) = serde_json::from_slice::<Event>(line) else {
-        return match serde_json::from_slice::<Ended>(line) {
-            Ok(Ended { error }) => Err(Failure::refused(error)),
+        return match serde_json::from_slice::<StreamErrorLine>(line) {
+            Ok(StreamErrorLine { error }) => Err(Failure::refused(error)),
             Err(_) => Ok(()),
         };
     };

@@ -11,12 +11,12 @@ use waxseal_client::Client;
 use crate::{
     commands::{
         batch::remove_each,
-        swarm::{join_commands, manager_address, own_join_command},
+        swarm::{join_commands, manager_address, waxseal_join_command},
     },
     failure::Failure,
     flags::pairs,
     objects::SwarmInfo,
-    output::{self, Format, ListFormat, Table, ago, shown, typed, until},
+    output::{self, Format, ListFormat, Table, ago, decode_response, shown, until},
 };
 
 const ROUTE: &str = "/waxseal/v1/join-tokens";
@@ -89,7 +89,7 @@ async fn create(client: &Client, args: CreateArgs) -> Result<(), Failure> {
         ttl_secs: args.ttl.as_secs().try_into().unwrap_or(i64::MAX),
         uses: args.uses,
         cidrs: args.cidrs,
-        labels: typed(labels.into())?,
+        labels: decode_response(labels.into())?,
     };
     let raw: Value = client.post(ROUTE, &body).await?;
     if args.format == Format::Json && !args.quiet {
@@ -99,7 +99,7 @@ async fn create(client: &Client, args: CreateArgs) -> Result<(), Failure> {
         id,
         token: Concealed(token),
         ..
-    } = typed(raw)?;
+    } = decode_response(raw)?;
     if args.quiet {
         return output::line(&*token);
     }
@@ -112,7 +112,7 @@ async fn create(client: &Client, args: CreateArgs) -> Result<(), Failure> {
     output::line(match body.role.as_str() {
         "worker" => join_commands(&token, &address),
         // A Docker Engine can only be a worker.
-        _ => own_join_command(&token, &address),
+        _ => waxseal_join_command(&token, &address),
     })
 }
 

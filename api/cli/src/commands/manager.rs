@@ -7,7 +7,7 @@ use waxseal_client::Client;
 
 use crate::{
     failure::Failure,
-    output::{self, Format, Table, shown, typed},
+    output::{self, Format, Table, decode_response, shown},
 };
 
 const ROUTE: &str = "/waxseal/v1/managers";
@@ -68,7 +68,7 @@ async fn list(client: &Client, args: ListArgs) -> Result<(), Failure> {
     if args.format == Format::Json {
         return output::json(&raw);
     }
-    let group: Managers = typed(raw)?;
+    let group: Managers = decode_response(raw)?;
     let mut table = Table::new(&["ID", "", "HOSTNAME", "ADDRESS", "MANAGER"]);
     for manager in &group.managers {
         table.row([
@@ -88,7 +88,9 @@ async fn list(client: &Client, args: ListArgs) -> Result<(), Failure> {
 
 async fn peer(client: &Client, args: PeerArgs) -> Result<(), Failure> {
     let body = PeerRequest { addr: args.addr };
-    client.post_quietly(&format!("{ROUTE}/peer"), &body).await?;
+    client
+        .post_ignoring_response(&format!("{ROUTE}/peer"), &body)
+        .await?;
     output::line(format!(
         "this node is now connecting to the manager at {}; run `waxseal status` to check the \
          result",

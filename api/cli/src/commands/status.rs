@@ -13,7 +13,7 @@ use crate::{
         manager::{leader_text, quorum_text},
     },
     failure::{Exit, Failure},
-    output::{self, Format, Pairs, ago, shown, typed, until},
+    output::{self, Format, Pairs, ago, decode_response, shown, until},
 };
 
 /// Show the local node's state and what to do next
@@ -30,10 +30,10 @@ pub(crate) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
     let is_locked = raw["state"] == "locked";
     match args.format {
         Format::Json => output::json(&raw)?,
-        Format::Table => print(&typed(raw)?)?,
+        Format::Table => print(&decode_response(raw)?)?,
     }
     if is_locked {
-        Err(Failure::shown(Exit::Locked))
+        Err(Failure::already_reported(Exit::Locked))
     } else {
         Ok(())
     }
@@ -112,7 +112,7 @@ fn print(status: &NodeStatus) -> Result<(), Failure> {
         output::line(format!("Warning: {}", shown(text)))?;
     }
     output::line("What to do next:")?;
-    next(status)
+    suggested_steps(status)
         .iter()
         .try_for_each(|step| output::line(format!("  {}", shown(step))))
 }
@@ -145,7 +145,7 @@ fn last_backup(group: &GroupStatus) -> Option<String> {
 }
 
 /// Returns the daemon's suggested next steps, or the default ones for a healthy node.
-fn next(status: &NodeStatus) -> Vec<String> {
+fn suggested_steps(status: &NodeStatus) -> Vec<String> {
     if !status.next.is_empty() {
         return status.next.clone();
     }
@@ -194,12 +194,12 @@ mod tests {
             role: Some("worker".to_owned()),
             ..NodeStatus::default()
         };
-        assert!(next(&status)[0].starts_with("commands about"));
-        assert_eq!(next(&status)[1], ATTACH);
+        assert!(suggested_steps(&status)[0].starts_with("commands about"));
+        assert_eq!(suggested_steps(&status)[1], ATTACH);
         let warning = "no session with a manager: the managers refuse this node";
         status.warnings = vec![warning.to_owned()];
-        assert!(next(&status)[0].contains("warning above"));
+        assert!(suggested_steps(&status)[0].contains("warning above"));
         status.next = vec!["waxseal unlock".to_owned()];
-        assert_eq!(next(&status), ["waxseal unlock"]);
+        assert_eq!(suggested_steps(&status), ["waxseal unlock"]);
     }
 }

@@ -117,5 +117,7 @@ async fn add_share(client: &Client, share: &str) -> Result<bool, Failure> {
 
 pub(crate) async fn with_key(client: &Client, key: &str) -> Result<(), Failure> {
     let body = Body { unlock_key: key };
-    Ok(client.post_quietly("/swarm/unlock", &body).await?)
+    Ok(client
+        .post_ignoring_response("/swarm/unlock", &body)
+        .await?)
 }

@@ -11,7 +11,7 @@ use waxseal_client::Client;
 use crate::{
     commands::swarm::keys::{UnlockKeyArgs, unlock_key, warn_about_unlock},
     failure::Failure,
-    output::{self, Format, Pairs, Table, ago, shown, typed},
+    output::{self, Format, Pairs, Table, ago, decode_response, shown},
 };
 
 /// Print, rotate, or split the unlock key, or let managers unlock each other
@@ -154,13 +154,13 @@ async fn peers(client: &Client, args: PeersArgs) -> Result<(), Failure> {
                 args.networks
             },
         };
-        client.post_quietly(ROUTE, &body).await?;
+        client.post_ignoring_response(ROUTE, &body).await?;
     }
     let raw: serde_json::Value = client.get(ROUTE).await?;
     let is_enabled = raw["enabled"] == true;
     match args.format {
         Format::Json => output::json(&raw)?,
-        Format::Table => print_policy(&typed(raw)?)?,
+        Format::Table => print_policy(&decode_response(raw)?)?,
     }
     if is_enabled {
         warn_about_unlock(client).await;
@@ -210,7 +210,7 @@ async fn log(client: &Client, args: &LogArgs) -> Result<(), Failure> {
     if args.format == Format::Json {
         return output::json(&raw);
     }
-    let entries: Vec<Unlocked> = typed(raw)?;
+    let entries: Vec<Unlocked> = decode_response(raw)?;
     let mut table = Table::new(&["UNLOCKED", "WAY", "BY"]);
     for entry in entries.iter().rev() {
         table.row([ago(&entry.at), entry.way.clone(), entry.from.clone()]);

@@ -48,7 +48,7 @@ impl Server {
 
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
-struct Both<'a> {
+struct VersionReport<'a> {
     client: &'a str,
     server: Option<&'a Server>,
 }
@@ -58,7 +58,7 @@ pub(crate) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
     let ours = env!("CARGO_PKG_VERSION");
     let server = client.get::<Server>("/version").await;
     match args.format {
-        Format::Json => output::json(&Both {
+        Format::Json => output::json(&VersionReport {
             client: ours,
             server: server.as_ref().ok(),
         })?,

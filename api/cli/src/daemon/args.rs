@@ -125,7 +125,7 @@ pub(crate) struct Args {
 }
 
 /// Parses a boolean flag in the forms that dockerd accepts.
-fn switch(text: &str) -> Result<bool, &'static str> {
+fn parse_bool_flag(text: &str) -> Result<bool, &'static str> {
     match text {
         "1" | "t" | "T" | "true" | "TRUE" | "True" => Ok(true),
         "0" | "f" | "F" | "false" | "FALSE" | "False" => Ok(false),
@@ -150,7 +150,7 @@ impl Args {
             ("node-generic-resources", list(&self.generic_resources)),
             ("insecure-registries", list(&self.insecure_registries)),
             ("registry-mirrors", list(&self.registry_mirrors)),
-            ("debug", switch(self.debug)),
+            ("debug", parse_bool_flag(self.debug)),
             ("log-level", self.log_level.map(word)),
             ("log-format", self.log_format.map(word)),
             (
@@ -170,9 +170,9 @@ impl Args {
                 "unlock-key-save-command",
                 text(&self.unlock_key_save_command),
             ),
-            ("tls12", switch(self.tls12)),
-            ("tls", switch(self.tls)),
-            ("tlsverify", switch(self.tlsverify)),
+            ("tls12", parse_bool_flag(self.tls12)),
+            ("tls", parse_bool_flag(self.tls)),
+            ("tlsverify", parse_bool_flag(self.tlsverify)),
             ("tlscacert", text(&self.tlscacert)),
             ("tlscert", text(&self.tlscert)),
             ("tlskey", text(&self.tlskey)),
@@ -183,7 +183,7 @@ impl Args {
 }
 
 /// Returns the command-line spelling of a value.
-fn word<V: ValueEnum>(value: V) -> String {
+fn flag_value_name<V: ValueEnum>(value: V) -> String {
     let value = value.to_possible_value();
     value.map_or_else(String::new, |value| value.get_name().to_owned())
 }

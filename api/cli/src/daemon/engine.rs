@@ -28,7 +28,7 @@ pub(super) fn socket(
 ) -> Result<Option<PathBuf>, Failure> {
     let path = match setting.as_deref() {
         None | Some("none") => return Ok(None),
-        Some("auto") => return Ok(usual(hosts, Path::exists, is_installed())),
+        Some("auto") => return Ok(detect_engine_socket(hosts, Path::exists, is_installed())),
         Some(text) => match Socket::parse(text, "--engine")? {
             Socket::Unix(path) => path,
             Socket::Tcp(_) => {
@@ -56,7 +56,11 @@ pub(super) fn socket(
 
 /// Returns the first standard socket that exists and isn't the daemon's own. An installed engine
 /// may start after the daemon, so `is_installed` falls back to the first unused standard path.
-fn usual(hosts: &[PathBuf], exists: impl Fn(&Path) -> bool, is_installed: bool) -> Option<PathBuf> {
+fn detect_engine_socket(
+    hosts: &[PathBuf],
+    exists: impl Fn(&Path) -> bool,
+    is_installed: bool,
+) -> Option<PathBuf> {
     let is_free = |path: &PathBuf| !hosts.iter().any(|own| is_same(own, path));
     let free = |paths: [&'static str; 3]| paths.into_iter().map(PathBuf::from).filter(is_free);
     let found = free([BEHIND, USUAL, USUAL_IN_VAR]).find(|path| exists(path));
@@ -106,18 +110,30 @@ mod tests {
     fn auto_passes_over_the_daemons_own_socket() {
         let all = |_: &Path| true;
         let own = [PathBuf::from("/var/run/docker.sock")];
-        assert_eq!(usual(&own, all, false), Some(PathBuf::from(BEHIND)));
+        assert_eq!(
+            detect_engine_socket(&own, all, false),
+            Some(PathBuf::from(BEHIND))
+        );
         let only_usual = |path: &Path| path != Path::new(BEHIND);
-        assert_eq!(usual(&own, only_usual, false), None);
-        assert_eq!(usual(&[], only_usual, false), Some(PathBuf::from(USUAL)));
+        assert_eq!(detect_engine_socket(&own, only_usual, false), None);
+        assert_eq!(
+            detect_engine_socket(&[], only_usual, false),
+            Some(PathBuf::from(USUAL))
+        );
     }
 
     #[test]
     fn auto_expects_an_installed_engine_that_starts_later() {
         let none = |_: &Path| false;
-        assert_eq!(usual(&[], none, false), None);
-        assert_eq!(usual(&[], none, true), Some(PathBuf::from(USUAL)));
+        assert_eq!(detect_engine_socket(&[], none, false), None);
+        assert_eq!(
+            detect_engine_socket(&[], none, true),
+            Some(PathBuf::from(USUAL))
+        );
         let own = [PathBuf::from(USUAL)];
-        assert_eq!(usual(&own, none, true), Some(PathBuf::from(BEHIND)));
+        assert_eq!(
+            detect_engine_socket(&own, none, true),
+            Some(PathBuf::from(BEHIND))
+        );
     }
 }

@@ -17,7 +17,7 @@ use tokio::sync::Notify;
 
 use crate::{
     Underlay,
-    failure::{Failure, chain, no_runtime},
+    failure::{Failure, chain, runtime_failure},
     memory,
 };
 
@@ -63,7 +63,7 @@ pub(crate) fn run(
         .on_thread_park(waxseal_autolock::scrub_registers)
         .enable_all()
         .build()
-        .map_err(|error| no_runtime(&error))?;
+        .map_err(|error| runtime_failure(&error))?;
     let stop = Arc::new(Notify::new());
     let reload = reload::Reload::start(reload::Configuration {
         args,
@@ -72,7 +72,7 @@ pub(crate) fn run(
         live: settings.live,
         filter,
     });
-    signals::answer(signals::Daemon {
+    signals::answer(signals::SignalTargets {
         reload: reload
             .map_err(|error| Failure::refused(format!("failed to start a thread: {error}")))?,
         report: Arc::clone(&settings.daemon.report),

@@ -20,7 +20,7 @@ use super::{
 use crate::{Underlay, failure::Failure};
 
 /// Configuration keys that take effect without a restart.
-const FOLLOWED: [&str; 10] = [
+const RELOADABLE_KEYS: [&str; 10] = [
     "debug",
     "log-level",
     "labels",
@@ -52,10 +52,10 @@ impl Reload {
     /// # Errors
     /// Fails if the thread can't be spawned.
     pub(super) fn start(mut configuration: Configuration) -> io::Result<Reload> {
-        Reload::of(move || notify::reloading(|| configuration.read_again()))
+        Reload::spawn_with(move || notify::reloading(|| configuration.reload_file()))
     }
 
-    fn of(mut read: impl FnMut() + Send + 'static) -> io::Result<Reload> {
+    fn spawn_with(mut read: impl FnMut() + Send + 'static) -> io::Result<Reload> {
         let (ask, asked) = sync_channel(1);
         let reading = move || asked.iter().for_each(|()| read());
         thread::Builder::new()
@@ -72,7 +72,7 @@ impl Reload {
 
 impl Configuration {
     /// Applies changes from the file. If the file is invalid, nothing changes.
-    pub(super) fn read_again(&mut self) {
+    pub(super) fn reload_file(&mut self) {
         if let Err(failure) = self.try_read() {
             let hint = failure
                 .hint
@@ -87,9 +87,9 @@ impl Configuration {
 
     fn try_read(&mut self) -> Result<(), Failure> {
         let settings = Settings::from_flags(&self.args, &self.hosts, Underlay::default())?;
-        let (followed, fixed): (Vec<_>, Vec<_>) = changed(&self.keys, &settings.keys)
+        let (followed, fixed): (Vec<_>, Vec<_>) = changed_keys(&self.keys, &settings.keys)
             .into_iter()
-            .partition(|key| FOLLOWED.contains(&key.as_str()));
+            .partition(|key| RELOADABLE_KEYS.contains(&key.as_str()));
         self.filter.follow(&settings.log)?;
         self.live.send_replace(settings.live.borrow().clone());
         let what = match followed.join(", ") {
@@ -116,7 +116,7 @@ impl Configuration {
 }
 
 /// Returns the keys whose values differ, in alphabetical order.
-fn changed(former: &Map<String, Value>, now: &Map<String, Value>) -> Vec<String> {
+fn changed_keys(former: &Map<String, Value>, now: &Map<String, Value>) -> Vec<String> {
     let keys: BTreeSet<&String> = former.keys().chain(now.keys()).collect();
     let is_changed = |key: &&String| former.get(*key) != now.get(*key);
     keys.into_iter().filter(is_changed).cloned().collect()
@@ -132,7 +132,7 @@ mod tests {
     fn requests_during_a_reload_cause_one_more() {
         let (begun, readings) = mpsc::channel();
         let (finish, finished) = mpsc::channel();
-        let reload = Reload::of(move || {
+        let reload = Reload::spawn_with(move || {
             begun.send(()).unwrap();
             finished.recv().unwrap();
         })

@@ -6,7 +6,7 @@ use serde_json::{Map, Value};
 use tokio::sync::{Notify, watch};
 use waxseal_agent::parse_generic_resources;
 use waxseal_client::{DEFAULT_SOCKET, Socket};
-use waxseal_daemon::{DaemonConfig, LiveConfig, MetricsAddress, NotAnAddress, TlsFiles};
+use waxseal_daemon::{DaemonConfig, InvalidMetricsAddress, LiveConfig, MetricsAddress, TlsFiles};
 use waxseal_registry::Registries;
 
 use super::{
@@ -44,7 +44,7 @@ impl Settings {
         underlay: Underlay,
     ) -> Result<Settings, Failure> {
         let file = file::read(args.config_file.as_deref())?;
-        refuse_both(args, hosts, &file)?;
+        reject_duplicate_options(args, hosts, &file)?;
         let from_file = file.settings;
         let log = log(args, &from_file);
         let (live, followed) = watch::channel(live(args, &from_file, log.level)?);
@@ -169,7 +169,11 @@ fn live(args: &Args, file: &FileSettings, level: Level) -> Result<LiveConfig, Fa
 }
 
 /// Rejects options set both as a flag and in the file. Like dockerd, it doesn't guess which wins.
-fn refuse_both(args: &Args, hosts: &[String], file: &ConfigFile) -> Result<(), Failure> {
+fn reject_duplicate_options(
+    args: &Args,
+    hosts: &[String],
+    file: &ConfigFile,
+) -> Result<(), Failure> {
     let both: Vec<String> = args
         .given(hosts)
         .into_iter()
@@ -287,7 +291,7 @@ impl Tls {
 
 fn metrics_address(given: Option<String>) -> Result<Option<MetricsAddress>, Failure> {
     let address = given.map(|given| given.parse()).transpose();
-    address.map_err(|error: NotAnAddress| {
+    address.map_err(|error: InvalidMetricsAddress| {
         Failure::usage(error.to_string()).hint("use HOST:PORT, such as 127.0.0.1:9323")
     })
 }

@@ -33,7 +33,7 @@ const IGNORED: [i32; 9] = [
 ];
 
 /// The parts of the daemon that signals act on.
-pub(super) struct Daemon {
+pub(super) struct SignalTargets {
     /// Triggered by SIGHUP.
     pub(super) reload: Reload,
     /// Notified when the daemon should log its state.
@@ -54,7 +54,7 @@ struct Signals {
 }
 
 /// Installs the signal handlers. Until this is called, most signals terminate the process.
-pub(super) fn answer(daemon: Daemon) -> Result<(), Failure> {
+pub(super) fn answer(daemon: SignalTargets) -> Result<(), Failure> {
     let refused =
         |error: io::Error| Failure::refused(format!("failed to install signal handlers: {error}"));
     let runtime = tokio::runtime::Builder::new_current_thread()
@@ -93,7 +93,7 @@ impl Signals {
         })
     }
 
-    async fn answer(mut self, daemon: Daemon) {
+    async fn answer(mut self, daemon: SignalTargets) {
         let mut stops = 0;
         loop {
             let (name, number) = tokio::select! {

@@ -2,7 +2,7 @@
 
 use std::{ffi::OsString, path::PathBuf};
 
-use waxseal_daemon::{CommandLine, KeyPlace, UnlockSettings};
+use waxseal_daemon::{CommandLine, KeyLocation, UnlockSettings};
 
 use super::{
     args::Args,
@@ -24,14 +24,14 @@ pub(super) fn settings(
     let save = text(&args.unlock_key_save_command, &file.unlock_key_save_command);
     let settings = UnlockSettings {
         key_file: key_file
-            .map(|given| place(&given, credentials))
+            .map(|given| parse_key_location(&given, credentials))
             .transpose()?,
         command: command_line("--unlock-key-command", command)?,
         save_command: command_line("--unlock-key-save-command", save)?,
     };
     let stores_nowhere = settings.save_command.is_some()
         && settings.command.is_none()
-        && !matches!(settings.key_file, Some(KeyPlace::Credential { .. }));
+        && !matches!(settings.key_file, Some(KeyLocation::Credential { .. }));
     if stores_nowhere {
         return Err(Failure::usage(
             "--unlock-key-save-command requires --unlock-key-command or a systemd credential",
@@ -41,7 +41,7 @@ pub(super) fn settings(
     Ok(settings)
 }
 
-fn place(given: &str, credentials: Option<OsString>) -> Result<KeyPlace, Failure> {
+fn parse_key_location(given: &str, credentials: Option<OsString>) -> Result<KeyLocation, Failure> {
     let refused = |why: &str, hint: &str| {
         Failure::usage(format!("--unlock-key-file: {why}")).hint(hint.to_owned())
     };
@@ -57,11 +57,11 @@ fn place(given: &str, credentials: Option<OsString>) -> Result<KeyPlace, Failure
             &format!("'{name}' is not a valid systemd credential name"),
             "use credential:NAME, with the name from LoadCredentialEncrypted=NAME:FILE",
         )),
-        Some(name) => Ok(KeyPlace::Credential {
+        Some(name) => Ok(KeyLocation::Credential {
             name: name.to_owned(),
             directory: credentials.map(PathBuf::from),
         }),
-        None if given.starts_with('/') => Ok(KeyPlace::File(PathBuf::from(given))),
+        None if given.starts_with('/') => Ok(KeyLocation::File(PathBuf::from(given))),
         None => Err(refused(
             &format!("'{given}' is not an absolute path"),
             "use /PATH/TO/FILE or credential:NAME",
@@ -71,7 +71,7 @@ fn place(given: &str, credentials: Option<OsString>) -> Result<KeyPlace, Failure
 
 fn command_line(flag: &str, given: Option<String>) -> Result<Option<CommandLine>, Failure> {
     let line = given.map(|given| given.parse()).transpose();
-    line.map_err(|error: waxseal_daemon::NotACommandLine| {
+    line.map_err(|error: waxseal_daemon::CommandLineError| {
         Failure::usage(format!("{flag}: {error}"))
             .hint("specify the program's absolute path and its arguments, separated by spaces")
     })
@@ -120,7 +120,10 @@ mod tests {
         let on = read("credential:key", "/bin/get a", "/bin/store").unwrap();
         let directory = Some(PathBuf::from("/run/credentials/x"));
         let name = "key".to_owned();
-        assert_eq!(on.key_file, Some(KeyPlace::Credential { name, directory }));
+        assert_eq!(
+            on.key_file,
+            Some(KeyLocation::Credential { name, directory })
+        );
         assert_eq!(on.command.unwrap().to_string(), "/bin/get");
     }
 }

@@ -19,7 +19,7 @@ use tempfile::TempDir;
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::{
-    failure::{Exit, Failure, no_runtime},
+    failure::{Exit, Failure, runtime_failure},
     output,
 };
 use leftovers::Leftovers;
@@ -78,7 +78,7 @@ pub(crate) fn run(args: Args, hosts: &[String]) -> Result<(), Failure> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
-        .map_err(|error| no_runtime(&error))?;
+        .map_err(|error| runtime_failure(&error))?;
     runtime.block_on(async {
         match args.remove {
             Some(dir) => kept::remove(&dir).await,

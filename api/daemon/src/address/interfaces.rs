@@ -11,7 +11,7 @@ use rustix::net::{
 };
 
 /// The kernel normally responds immediately.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+const NETLINK_TIMEOUT: Duration = Duration::from_secs(2);
 /// The kernel's maximum size for one part of a dump.
 const PART_BYTES: usize = 32 << 10;
 /// Maximum number of parts to read. Each part holds about 20 interfaces.
@@ -51,7 +51,7 @@ pub(crate) enum Link {
 
 /// An interface as reported by the kernel.
 #[derive(Debug)]
-struct Described {
+struct InterfaceInfo {
     name: String,
     index: u32,
     /// Index of the bridge or bond that this interface belongs to.
@@ -68,14 +68,14 @@ struct Described {
 pub(super) fn read() -> io::Result<BTreeMap<String, Link>> {
     let flags = SocketFlags::CLOEXEC;
     let socket = socket_with(AddressFamily::NETLINK, SocketType::RAW, flags, None)?;
-    set_socket_timeout(&socket, Timeout::Recv, Some(ANSWER_TIMEOUT))?;
+    set_socket_timeout(&socket, Timeout::Recv, Some(NETLINK_TIMEOUT))?;
     send(&socket, &request(), SendFlags::empty())?;
     let mut links = Vec::new();
     let mut part = vec![0; PART_BYTES];
     for _ in 0..MAX_PARTS {
         let (_, size) = recv(&socket, part.as_mut_slice(), RecvFlags::empty())?;
         let message = part.get(..size).ok_or(io::ErrorKind::InvalidData)?;
-        if take(message, &mut links)? {
+        if parse_dump_part(message, &mut links)? {
             return Ok(classify(&links));
         }
     }
@@ -93,13 +93,13 @@ fn request() -> [u8; HEADER_BYTES + INFO_BYTES] {
 }
 
 /// Adds the interfaces in one part of the dump to `links`. Returns true for the last part.
-fn take(mut part: &[u8], links: &mut Vec<Described>) -> io::Result<bool> {
+fn parse_dump_part(mut part: &[u8], links: &mut Vec<InterfaceInfo>) -> io::Result<bool> {
     while !part.is_empty() {
         let (kind, message, rest) = split_message(part).ok_or(io::ErrorKind::InvalidData)?;
         match kind {
             NLMSG_DONE => return Ok(true),
             NLMSG_ERROR => return Err(io::ErrorKind::Unsupported.into()),
-            RTM_NEWLINK => links.extend(describe(message)),
+            RTM_NEWLINK => links.extend(parse_link_message(message)),
             _ => {}
         }
         part = rest;
@@ -116,11 +116,11 @@ fn split_message(part: &[u8]) -> Option<(u16, &[u8], &[u8])> {
 }
 
 /// Parses an `RTM_NEWLINK` message.
-fn describe(message: &[u8]) -> Option<Described> {
+fn parse_link_message(message: &[u8]) -> Option<InterfaceInfo> {
     let attributes = message.get(INFO_BYTES..)?;
     let kind =
         attribute(attributes, IFLA_LINKINFO).and_then(|info| attribute(info, IFLA_INFO_KIND));
-    Some(Described {
+    Some(InterfaceInfo {
         name: text(attribute(attributes, IFLA_IFNAME)?),
         index: u32_at(message, 4)?,
         master: attribute(attributes, IFLA_MASTER).and_then(|master| u32_at(master, 0)),
@@ -129,18 +129,18 @@ fn describe(message: &[u8]) -> Option<Described> {
     })
 }
 
-fn classify(links: &[Described]) -> BTreeMap<String, Link> {
-    let leads_out = |bridge: &Described| {
+fn classify(links: &[InterfaceInfo]) -> BTreeMap<String, Link> {
+    let leads_out = |bridge: &InterfaceInfo| {
         let is_inner = |kind: &str| matches!(kind, "veth" | "tun" | "dummy");
         let mut ports = links
             .iter()
             .filter(|port| port.master == Some(bridge.index));
         ports.any(|port| !port.kind.as_deref().is_some_and(is_inner))
     };
-    let link = |described: &Described| match described.kind.as_deref() {
+    let link = |described: &InterfaceInfo| match described.kind.as_deref() {
         _ if !described.is_up => Link::Down,
         None => Link::Device,
-        Some("bridge") if is_of_engine(&described.name) => Link::Engine,
+        Some("bridge") if is_docker_bridge(&described.name) => Link::Engine,
         Some("bridge") if !leads_out(described) => Link::Inner,
         Some(_) => Link::Virtual,
     };
@@ -152,7 +152,7 @@ fn classify(links: &[Described]) -> BTreeMap<String, Link> {
 
 /// Returns true for Docker's bridge names: `docker0`, `docker_gwbridge`, and `br-` followed by the
 /// first 12 digits of a network ID.
-pub(super) fn is_of_engine(name: &str) -> bool {
+pub(super) fn is_docker_bridge(name: &str) -> bool {
     let is_id = |id: &str| id.len() == 12 && id.bytes().all(|byte| byte.is_ascii_hexdigit());
     matches!(name, "docker0" | "docker_gwbridge") || name.strip_prefix("br-").is_some_and(is_id)
 }
@@ -220,11 +220,14 @@ mod tests {
     fn truncated_and_endless_messages_are_refused() {
         let whole = message(1, "eth0", Some("veth"), IFF_UP, 0);
         for end in 1..whole.len() {
-            assert!(take(&whole[..end], &mut Vec::new()).is_err(), "{end}");
+            assert!(
+                parse_dump_part(&whole[..end], &mut Vec::new()).is_err(),
+                "{end}"
+            );
         }
         // Zero-length attributes and messages must not cause an infinite loop.
         assert_eq!(attribute(&[0; 64], 1), None);
-        assert!(take(&[0; 64], &mut Vec::new()).is_err());
+        assert!(parse_dump_part(&[0; 64], &mut Vec::new()).is_err());
     }
 
     #[test]
@@ -240,7 +243,7 @@ mod tests {
             message(8, "veth1", Some("veth"), IFF_UP, 7),
         ];
         let mut links = Vec::new();
-        assert!(!take(&part.concat(), &mut links).unwrap());
+        assert!(!parse_dump_part(&part.concat(), &mut links).unwrap());
         let links = classify(&links);
         let found: Vec<_> = links.iter().map(|(name, link)| (&**name, *link)).collect();
         let expected = [

@@ -85,7 +85,7 @@ fn moved_addresses(
         return None;
     }
     // A requested IP address is gone by now, but an interface name can be resolved again.
-    let asked = if is_by_number(&file.advertise_asked) {
+    let asked = if is_ip_literal(&file.advertise_asked) {
         ""
     } else {
         file.advertise_asked.as_str()
@@ -104,7 +104,7 @@ fn moved_addresses(
 }
 
 /// Returns true if the requested address is an IP address, rather than an interface or empty.
-fn is_by_number(asked: &str) -> bool {
+fn is_ip_literal(asked: &str) -> bool {
     let host = asked.rsplit_once(':').map_or(asked, |(host, _)| host);
     let host = host.trim_matches(['[', ']']);
     asked.parse::<IpAddr>().is_ok() || host.parse::<IpAddr>().is_ok()

@@ -92,7 +92,7 @@ pub(crate) fn local_addresses() -> Result<Vec<LocalAddress>, AddressError> {
     });
     let link = |name: &str| match links.get(name) {
         Some(link) => *link,
-        None if interfaces::is_of_engine(name) => Link::Engine,
+        None if interfaces::is_docker_bridge(name) => Link::Engine,
         None => Link::Virtual,
     };
     Ok(interfaces
@@ -230,10 +230,12 @@ fn interface_address(
     local: &[LocalAddress],
 ) -> Result<Option<IpAddr>, AddressError> {
     let entries = || local.iter().filter(|entry| entry.interface == interface);
-    if let Some(address) = only_one(entries().filter(|entry| entry.address.is_ipv4()))? {
+    if let Some(address) = single_candidate(entries().filter(|entry| entry.address.is_ipv4()))? {
         return Ok(Some(address));
     }
-    only_one(entries().filter(|entry| entry.address.is_ipv6() && !is_link_local(&entry.address)))
+    single_candidate(
+        entries().filter(|entry| entry.address.is_ipv6() && !is_link_local(&entry.address)),
+    )
 }
 
 /// Returns the system's only reachable address, preferring IPv4. As in Docker Engine, hardware
@@ -245,7 +247,7 @@ fn system_address(local: &[LocalAddress]) -> Result<IpAddr, AddressError> {
             let candidates = local.iter().filter(|entry| {
                 entry.link == link && entry.address.is_ipv4() == v4 && is_reachable(&entry.address)
             });
-            if let Some(address) = only_one(candidates)? {
+            if let Some(address) = single_candidate(candidates)? {
                 return Ok(address);
             }
         }
@@ -254,7 +256,7 @@ fn system_address(local: &[LocalAddress]) -> Result<IpAddr, AddressError> {
 }
 
 /// Returns the only candidate, if any. Fails if there are several, so that the operator chooses.
-fn only_one<'a>(
+fn single_candidate<'a>(
     mut candidates: impl Iterator<Item = &'a LocalAddress>,
 ) -> Result<Option<IpAddr>, AddressError> {
     match (candidates.next(), candidates.next()) {

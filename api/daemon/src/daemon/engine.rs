@@ -20,7 +20,7 @@ const KNOWN_INTERVAL: Duration = Duration::from_millis(50);
 
 impl Daemon {
     /// Assigns the engine to run this node's containers.
-    pub(crate) fn give_engine(&self, node: &NodeFile) {
+    pub(crate) fn assign_engine(&self, node: &NodeFile) {
         let Some(gate) = &self.context.gate else {
             return;
         };
@@ -39,7 +39,7 @@ impl Daemon {
 
     /// Waits until the engine can run a new member's containers, so that services can be created
     /// right after `docker swarm init` or `join`. Doesn't wait for an engine that isn't running.
-    pub(crate) async fn engine_joined(&self) {
+    pub(crate) async fn wait_for_engine_join(&self) {
         let Some(gate) = &self.context.gate else {
             return;
         };
@@ -63,7 +63,7 @@ impl Daemon {
 
     /// Waits until the engine has also left, so that nothing from the cluster remains when `docker
     /// swarm leave` returns.
-    pub(crate) async fn engine_left(&self) {
+    pub(crate) async fn wait_for_engine_leave(&self) {
         if let Some(gate) = &self.context.gate
             && tokio::time::timeout(LEAVE_TIMEOUT, gate.left())
                 .await

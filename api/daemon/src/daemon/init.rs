@@ -62,15 +62,18 @@ impl Addresses {
 }
 
 /// A validated request.
-pub(crate) struct Plan {
+pub(crate) struct InitPlan {
     addresses: Addresses,
     request: InitRequest,
 }
 
 /// Validates the addresses before anything is created.
-pub(crate) fn plan(context: &DaemonContext, request: InitRequest) -> Result<Plan, ClusterError> {
+pub(crate) fn plan(
+    context: &DaemonContext,
+    request: InitRequest,
+) -> Result<InitPlan, ClusterError> {
     context.take_data_path(&request.data_path_addr)?;
-    Ok(Plan {
+    Ok(InitPlan {
         addresses: Addresses::resolve(context, &request.listen_addr, &request.advertise_addr)?,
         request,
     })
@@ -87,7 +90,7 @@ pub(crate) struct FirstNode {
 /// Creates a cluster and starts its first manager.
 pub(crate) async fn create_cluster(
     context: &Arc<DaemonContext>,
-    plan: Plan,
+    plan: InitPlan,
 ) -> Result<Member, ClusterError> {
     let authority = authority(&plan.request, context.clock.now())
         .map_err(|error| ClusterError::InvalidArgument(chain_text(&error)))?;
@@ -193,11 +196,11 @@ fn authority(
 
 fn new_state(
     context: &DaemonContext,
-    plan: &Plan,
+    plan: &InitPlan,
     authority: &RootAuthority,
     unlock_key: Option<&UnlockKey>,
 ) -> Result<(Cluster, FirstNode), AnyError> {
-    let Plan { addresses, request } = plan;
+    let InitPlan { addresses, request } = plan;
     let mut cluster = cluster_object(request, &random_id(getrandom::fill)?, authority, unlock_key)?;
     if let Some(level) = context.config.danger_feature_level {
         cluster.feature_level = level;

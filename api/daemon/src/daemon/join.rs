@@ -48,7 +48,7 @@ impl Daemon {
             let not_running = self.view().not_running();
             return Err(not_running.unwrap_or(ClusterError::AlreadyInSwarm));
         }
-        self.check_blank()?;
+        self.ensure_no_cluster_state()?;
         let remotes = request
             .remote_addrs
             .iter()
@@ -63,7 +63,7 @@ impl Daemon {
         let (daemon, told) = (Arc::clone(self), cancel.clone());
         let task = tokio::spawn(async move {
             let joined = join(&daemon.context, request, &told).await;
-            let ended = daemon.join_ended(&told, joined, &done).await;
+            let ended = daemon.finish_join(&told, joined, &done).await;
             // The caller may have stopped waiting.
             let _ = done.send(ended);
         });
@@ -78,7 +78,7 @@ impl Daemon {
 
     /// Applies the result of a join. A transition that cancels the join holds the control lock
     /// while it waits for this function, so cancellation must interrupt the wait for that lock.
-    async fn join_ended(
+    async fn finish_join(
         self: &Arc<Daemon>,
         told: &CancellationToken,
         joined: Result<Member, ClusterError>,
@@ -94,7 +94,7 @@ impl Daemon {
                 // Report a manager that is still joining the Raft group as a slow join.
                 let goes_on =
                     member.local_manager.is_manager() && member.local_manager.manager().is_none();
-                self.became_member(&mut control, member);
+                self.enter_member_state(&mut control, member);
                 if goes_on {
                     Err(ClusterError::JoinTimeout)
                 } else {
@@ -105,12 +105,12 @@ impl Daemon {
                 // The caller timed out and was told to check the node's status for the result.
                 let addr = self.view().node_addr.clone();
                 self.clear_files();
-                self.failed_with(&mut control, chain_text(&error), false, &addr);
+                self.enter_error_state(&mut control, chain_text(&error), false, &addr);
                 Err(error)
             }
             (Some(mut control), Err(error)) => {
                 *control = Control::Inactive;
-                self.undo();
+                self.reset_to_inactive();
                 Err(error)
             }
             (None, Ok(member)) => {
@@ -123,7 +123,7 @@ impl Daemon {
 }
 
 /// Cancels a join and waits for it to stop.
-pub(crate) async fn give_up(cancel: CancellationToken, task: JoinHandle<()>) {
+pub(crate) async fn cancel_join(cancel: CancellationToken, task: JoinHandle<()>) {
     cancel.cancel();
     if let Err(error) = task.await {
         tracing::warn!(%error, "the join task failed");
@@ -151,7 +151,7 @@ async fn join(
     let member = match written.start(context).await {
         Ok(member) => member,
         Err(error) if withdrawal.withdraw().await || !is_manager => return Err(error.into()),
-        Err(error) => return Err(leaves_record(error.into(), &node_id)),
+        Err(error) => return Err(with_cleanup_hint(error.into(), &node_id)),
     };
     withdrawal.keep();
     let mut status = member.status();
@@ -174,7 +174,7 @@ async fn begin(
     mut request: JoinRequest,
 ) -> Result<(WrittenJoin, Withdrawal), ClusterError> {
     // Validate the request before contacting any manager.
-    Addresses::of(context, &request)?;
+    Addresses::from_join_request(context, &request)?;
     if request.join_token.is_empty() {
         return Err(ClusterError::InvalidArgument(NO_TOKEN.to_owned()));
     }
@@ -193,11 +193,11 @@ async fn begin(
     let joined = waxseal_agent::join(asked, Arc::clone(&context.clock))
         .await
         .map_err(|error| join_error(&error))?;
-    let withdrawal = Withdrawal::of(&joined, &context.clock);
+    let withdrawal = Withdrawal::for_join(&joined, &context.clock);
     // A hostname can have several addresses. Only now do we know which one responded, and therefore
     // which local address routes to the manager.
     request.remote_addrs = vec![joined.manager_address.to_string()];
-    let addresses = Addresses::of(context, &request)?;
+    let addresses = Addresses::from_join_request(context, &request)?;
     Ok((
         WrittenJoin::write(context, joined, addresses).await?,
         withdrawal,
@@ -298,7 +298,7 @@ impl WrittenJoin {
 
 /// Adds cleanup instructions to an error. Unlike a worker's record, the record of a manager that
 /// never connected isn't removed automatically.
-fn leaves_record(error: ClusterError, node_id: &str) -> ClusterError {
+fn with_cleanup_hint(error: ClusterError, node_id: &str) -> ClusterError {
     ClusterError::Internal(format!(
         "{error}; to remove the node record left by this attempt, run `docker node demote \
          {node_id}` and `docker node rm --force {node_id}` on a manager"
@@ -317,7 +317,10 @@ struct Addresses {
 
 impl Addresses {
     /// Validates the requested addresses for both roles.
-    fn of(context: &DaemonContext, request: &JoinRequest) -> Result<Addresses, ClusterError> {
+    fn from_join_request(
+        context: &DaemonContext,
+        request: &JoinRequest,
+    ) -> Result<Addresses, ClusterError> {
         let (listen, advertise) = (&request.listen_addr, &request.advertise_addr);
         let as_worker = advertised(context, request)?;
         let as_manager = manager_addresses(context, listen, advertise, &request.remote_addrs);

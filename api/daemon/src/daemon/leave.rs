@@ -13,7 +13,7 @@ use waxseal_manager::{Leader, Manager};
 use crate::{
     daemon::{
         Control, Daemon,
-        join::give_up,
+        join::cancel_join,
         status::{next_steps::StateCopy, view::View},
     },
     files::node_file::Phase,
@@ -47,10 +47,12 @@ impl Daemon {
                 return Err(ClusterError::LeaveRefused(LEAVE_LOCKED.to_owned()));
             }
             Control::Member(member) if member.local_manager.is_manager() && !force => {
-                return Err(refusal(member.local_manager.manager().as_deref()));
+                return Err(manager_leave_error(
+                    member.local_manager.manager().as_deref(),
+                ));
             }
             Control::Error if !force && self.view().state_copy != StateCopy::None => {
-                let refused = refusal_in_error(&self.view().error);
+                let refused = failed_manager_leave_error(&self.view().error);
                 return Err(refused);
             }
             Control::Member(member) => {
@@ -83,7 +85,7 @@ impl Daemon {
         self.release_engine();
         match left {
             Control::Joining { cancel, task } => {
-                give_up(cancel, task).await;
+                cancel_join(cancel, task).await;
                 self.remove_tasks().await;
             }
             Control::Member(member) => {
@@ -140,13 +142,13 @@ impl Daemon {
 
 /// Manager counts by reachability, as recorded by the leader.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Counts {
+struct ReachabilityCounts {
     reachable: usize,
     unreachable: usize,
 }
 
 /// Returns Docker Engine's error for a manager that tries to leave without `--force`.
-fn refusal(manager: Option<&Manager>) -> ClusterError {
+fn manager_leave_error(manager: Option<&Manager>) -> ClusterError {
     let text = match manager {
         None => format!("{MANAGER}{LOSE_CONSENSUS}{RESTORE}"),
         Some(manager) => {
@@ -161,15 +163,15 @@ fn refusal(manager: Option<&Manager>) -> ClusterError {
 }
 
 /// Returns the error for a failed manager that tries to leave without `--force`.
-fn refusal_in_error(cause: &str) -> ClusterError {
+fn failed_manager_leave_error(cause: &str) -> ClusterError {
     ClusterError::LeaveRefused(format!(
         "{MANAGER}The manager is not running, and leaving would remove its copy of the swarm's \
          state: {cause}"
     ))
 }
 
-fn counts(state: &State) -> Counts {
-    let mut counts = Counts::default();
+fn counts(state: &State) -> ReachabilityCounts {
+    let mut counts = ReachabilityCounts::default();
     for status in state
         .nodes()
         .filter_map(|node| node.manager_status.as_ref())
@@ -183,8 +185,8 @@ fn counts(state: &State) -> Counts {
     counts
 }
 
-fn refusal_text(counts: Option<Counts>) -> String {
-    let Some(Counts {
+fn refusal_text(counts: Option<ReachabilityCounts>) -> String {
+    let Some(ReachabilityCounts {
         reachable,
         unreachable,
     }) = counts
@@ -261,7 +263,7 @@ mod tests {
     use super::*;
 
     fn text(reachable: usize, unreachable: usize) -> String {
-        refusal_text(Some(Counts {
+        refusal_text(Some(ReachabilityCounts {
             reachable,
             unreachable,
         }))
@@ -279,7 +281,7 @@ mod tests {
         assert_eq!(text(4, 1), other);
         assert!(text(2, 1).contains("leaves 1 managers out of 3"));
         assert!(text(3, 2).contains("leaves 2 managers out of 5"));
-        let ClusterError::LeaveRefused(starting) = refusal(None) else {
+        let ClusterError::LeaveRefused(starting) = manager_leave_error(None) else {
             panic!("another refusal");
         };
         assert!(starting.contains("Doing so may lose the consensus"));

@@ -27,7 +27,7 @@ use crate::{
     context::DaemonContext,
     daemon::{
         init::Addresses,
-        join::give_up,
+        join::cancel_join,
         restore::restore_cluster,
         status::{
             next_steps::StateCopy,
@@ -96,7 +96,7 @@ impl Daemon {
         self.settled.cancel();
     }
 
-    pub(crate) fn became_member(self: &Arc<Daemon>, control: &mut Control, member: Member) {
+    pub(crate) fn enter_member_state(self: &Arc<Daemon>, control: &mut Control, member: Member) {
         let view = View {
             node_id: member.node_file.node_id.clone(),
             node_addr: host_of(&member.node_file.advertise_addr),
@@ -106,7 +106,7 @@ impl Daemon {
         };
         self.context.note_member(member.local_manager.is_manager());
         self.watch_local_manager(&member.local_manager);
-        self.give_engine(&member.node_file);
+        self.assign_engine(&member.node_file);
         self.set_view(view);
         *control = Control::Member(Box::new(member));
     }
@@ -132,14 +132,14 @@ impl Daemon {
             }
             let addr = daemon.view().node_addr.clone();
             let failed = std::mem::replace(&mut *control, Control::Error);
-            daemon.failed_with(&mut control, cause, false, &addr);
+            daemon.enter_error_state(&mut control, cause, false, &addr);
             if let Control::Member(member) = failed {
                 member.stop(false).await;
             }
         });
     }
 
-    pub(crate) fn failed_with(
+    pub(crate) fn enter_error_state(
         &self,
         control: &mut Control,
         cause: String,
@@ -158,7 +158,7 @@ impl Daemon {
             error: cause,
             expired,
             node_addr: addr.to_owned(),
-            state_copy: StateCopy::on(&self.context),
+            state_copy: StateCopy::from_disk(&self.context),
             ..View::bare(state)
         });
     }
@@ -188,13 +188,13 @@ impl Daemon {
             _ if request.force_new_cluster => return Err(ClusterError::NotManager),
             _ => return Err(ClusterError::AlreadyInSwarm),
         }
-        self.check_blank()?;
+        self.ensure_no_cluster_state()?;
         let plan = init::plan(&self.context, request)?;
-        self.moved(LocalNodeEvent::Begin);
+        self.publish_transition(LocalNodeEvent::Begin);
         let started = init::create_cluster(&self.context, plan).await;
-        let member = started.inspect_err(|_| self.undo())?;
+        let member = started.inspect_err(|_| self.reset_to_inactive())?;
         let node_id = member.node_file.node_id.clone();
-        self.became_member(&mut control, member);
+        self.enter_member_state(&mut control, member);
         Ok(node_id)
     }
 
@@ -207,20 +207,20 @@ impl Daemon {
         if !matches!(*control, Control::Inactive) {
             return Err(ClusterError::AlreadyInSwarm);
         }
-        self.check_blank()?;
+        self.ensure_no_cluster_state()?;
         let addresses =
             Addresses::resolve(&self.context, &request.listen_addr, &request.advertise_addr)?;
-        self.moved(LocalNodeEvent::Begin);
+        self.publish_transition(LocalNodeEvent::Begin);
         let started = restore_cluster(&self.context, addresses, request).await;
-        let (member, restored) = started.inspect_err(|_| self.undo())?;
-        self.became_member(&mut control, member);
+        let (member, restored) = started.inspect_err(|_| self.reset_to_inactive())?;
+        self.enter_member_state(&mut control, member);
         Ok(restored)
     }
 
     /// Fails if cluster state appeared after the daemon started, such as from a disk mounted late
     /// or a copied backup. This protects that state, because a failed init or join clears the
     /// directory.
-    pub(crate) fn check_blank(&self) -> Result<(), ClusterError> {
+    pub(crate) fn ensure_no_cluster_state(&self) -> Result<(), ClusterError> {
         let swarm = self.context.root.swarm();
         match self.context.root.has_swarm() {
             Ok(false) => Ok(()),
@@ -250,7 +250,7 @@ impl Daemon {
     }
 
     /// Adds a manager's address to this node's agent and saves it for the next start.
-    pub(crate) async fn know_manager(&self, addr: &str) -> Result<(), ClusterError> {
+    pub(crate) async fn remember_manager(&self, addr: &str) -> Result<(), ClusterError> {
         let control = self.control.lock().await;
         let Control::Member(member) = &*control else {
             return Ok(());
@@ -271,7 +271,7 @@ impl Daemon {
     }
 
     /// Immediately applies the cluster's current unlock key to the key file.
-    pub(crate) async fn follow_key(&self) -> Result<(), ClusterError> {
+    pub(crate) async fn sync_unlock_key(&self) -> Result<(), ClusterError> {
         let local_manager = match &*self.control.lock().await {
             Control::Member(member) => Arc::clone(&member.local_manager),
             _ => return Ok(()),
@@ -309,7 +309,7 @@ impl Daemon {
             Control::Member(member) => {
                 member.stop(false).await;
             }
-            Control::Joining { cancel, task } => give_up(cancel, task).await,
+            Control::Joining { cancel, task } => cancel_join(cancel, task).await,
             Control::Inactive | Control::Locked { .. } | Control::Error => {}
         }
     }
@@ -334,7 +334,7 @@ impl Daemon {
                 ))),
             },
             (None, LocalNodeState::Active) if view.is_manager() => Err(ClusterError::Preparing),
-            (_, LocalNodeState::Pending) if self.context.root.was_member() == Some(true) => {
+            (_, LocalNodeState::Pending) if self.context.root.read_role_marker() == Some(true) => {
                 Err(ClusterError::Preparing)
             }
             (_, LocalNodeState::Locked) => Err(ClusterError::Locked),
@@ -350,7 +350,7 @@ impl Daemon {
         self.context.clock.now()
     }
 
-    pub(crate) fn undo(&self) {
+    pub(crate) fn reset_to_inactive(&self) {
         self.clear_files();
         self.set_view(View::bare(LocalNodeState::Inactive));
     }
@@ -371,7 +371,7 @@ impl Daemon {
     }
 
     /// Applies an event to the state that readers see.
-    pub(crate) fn moved(&self, event: LocalNodeEvent) {
+    pub(crate) fn publish_transition(&self, event: LocalNodeEvent) {
         let view = self.view();
         self.set_view(View {
             node_addr: view.node_addr.clone(),

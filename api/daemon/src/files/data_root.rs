@@ -138,7 +138,7 @@ impl DataRoot {
     }
 
     /// Returns whether the node was a manager when the daemon last ran, or `None` if not a member.
-    pub(crate) fn was_member(&self) -> Option<bool> {
+    pub(crate) fn read_role_marker(&self) -> Option<bool> {
         let content = std::fs::read(self.path.join(MEMBER)).ok()?;
         Some(content == MANAGER)
     }
@@ -150,8 +150,8 @@ impl DataRoot {
     pub(crate) fn note_member(&self, is_manager: Option<bool>) -> io::Result<()> {
         let path = self.path.join(MEMBER);
         match is_manager {
-            None => remove_if_there(&path),
-            known if known == self.was_member() => Ok(()),
+            None => remove_file_if_exists(&path),
+            known if known == self.read_role_marker() => Ok(()),
             Some(is_manager) => {
                 std::fs::write(&path, if is_manager { MANAGER } else { b"" })?;
                 File::open(&self.path)?.sync_all()
@@ -168,18 +168,18 @@ impl DataRoot {
         let swarm = self.swarm();
         let certificates = swarm.join("certificates");
         for name in ["swarm-node.key", "swarm-node.crt", ".swarm-node.crt"] {
-            remove_if_there(&certificates.join(name))?;
+            remove_file_if_exists(&certificates.join(name))?;
         }
         for entry in std::fs::read_dir(&swarm)? {
             let path = entry?.path();
             if path.symlink_metadata()?.is_dir() {
                 std::fs::remove_dir_all(&path)?;
             } else if !path.ends_with(NODE_FILE) {
-                remove_if_there(&path)?;
+                remove_file_if_exists(&path)?;
             }
         }
         File::open(&swarm)?.sync_all()?;
-        remove_if_there(&swarm.join(NODE_FILE))?;
+        remove_file_if_exists(&swarm.join(NODE_FILE))?;
         File::open(&swarm)?.sync_all()
     }
 
@@ -201,7 +201,7 @@ impl DataRoot {
     }
 
     /// Returns the state directories that were set aside and still exist.
-    pub(crate) fn aside(&self) -> Vec<PathBuf> {
+    pub(crate) fn set_aside_dirs(&self) -> Vec<PathBuf> {
         let Ok(entries) = std::fs::read_dir(&self.path) else {
             return Vec::new();
         };
@@ -248,7 +248,7 @@ pub(crate) fn make_dir(path: &Path) -> io::Result<()> {
     }
 }
 
-fn remove_if_there(path: &Path) -> io::Result<()> {
+fn remove_file_if_exists(path: &Path) -> io::Result<()> {
     match std::fs::remove_file(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         _ => Ok(()),
@@ -289,16 +289,16 @@ mod tests {
     fn membership_is_recorded_outside_the_swarm_directory() {
         let dir = tempfile::tempdir().unwrap();
         let root = DataRoot::open(dir.path()).unwrap();
-        assert_eq!(root.was_member(), None);
+        assert_eq!(root.read_role_marker(), None);
         for is_manager in [true, false, false, true] {
             root.note_member(Some(is_manager)).unwrap();
-            assert_eq!(root.was_member(), Some(is_manager));
+            assert_eq!(root.read_role_marker(), Some(is_manager));
         }
         std::fs::remove_dir_all(root.swarm()).unwrap();
-        assert!(root.was_member().is_some());
+        assert!(root.read_role_marker().is_some());
         root.note_member(None).unwrap();
         root.note_member(None).unwrap();
-        assert_eq!(root.was_member(), None);
+        assert_eq!(root.read_role_marker(), None);
     }
 
     #[test]
@@ -307,12 +307,12 @@ mod tests {
         let root = DataRoot::open(dir.path()).unwrap();
         std::fs::create_dir_all(root.swarm().join("raft")).unwrap();
         std::fs::write(root.swarm().join("raft/vote"), "x").unwrap();
-        assert!(root.aside().is_empty());
+        assert!(root.set_aside_dirs().is_empty());
         let now = OffsetDateTime::UNIX_EPOCH;
         let aside = root.set_swarm_aside(now).unwrap();
         assert_eq!(std::fs::read(aside.join("raft/vote")).unwrap(), b"x");
         assert!(!root.has_swarm().unwrap());
-        assert_eq!(root.aside(), [aside]);
+        assert_eq!(root.set_aside_dirs(), [aside]);
         assert!(root.set_swarm_aside(now).is_err(), "it would be replaced");
     }
 

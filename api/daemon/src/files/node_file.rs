@@ -227,7 +227,7 @@ impl NodeFile {
         }
         let file = NodeFile::decode(bytes.as_slice()).map_err(|_| damaged())?;
         match file.format {
-            1..=NODE_FILE_FORMAT if file.is_sound(&bytes) => Ok(Some(file)),
+            1..=NODE_FILE_FORMAT if file.passes_integrity_check(&bytes) => Ok(Some(file)),
             0..=NODE_FILE_FORMAT => Err(damaged()),
             format => Err(NodeFileError::TooNew {
                 path: path.to_owned(),
@@ -238,7 +238,7 @@ impl NodeFile {
 
     /// Returns true if the file is intact. The checksum is the last field and covers the raw bytes,
     /// because different encodings can decode to the same content.
-    fn is_sound(&self, bytes: &[u8]) -> bool {
+    fn passes_integrity_check(&self, bytes: &[u8]) -> bool {
         let phase = Phase::try_from(self.phase);
         let known = !self.cluster_id.is_empty() && !self.node_id.is_empty();
         let summed = bytes

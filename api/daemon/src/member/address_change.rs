@@ -36,7 +36,7 @@ impl AddressFollower {
                     advertise: file.advertise_addr.parse().ok()?,
                 })
             });
-        let mut seen = Stable::default();
+        let mut seen = AddressDebouncer::default();
         while self.local_manager.pause(POLL_INTERVAL).await {
             let now = self.new_addresses(home);
             let Some(moved) = seen.observe(now) else {
@@ -77,21 +77,21 @@ impl AddressFollower {
 }
 
 /// Debounces address changes.
-pub(super) struct Stable<T> {
+pub(super) struct AddressDebouncer<T> {
     addresses: Option<T>,
     times: u32,
 }
 
-impl<T> Default for Stable<T> {
-    fn default() -> Stable<T> {
-        Stable {
+impl<T> Default for AddressDebouncer<T> {
+    fn default() -> AddressDebouncer<T> {
+        AddressDebouncer {
             addresses: None,
             times: 0,
         }
     }
 }
 
-impl<T: Copy + PartialEq> Stable<T> {
+impl<T: Copy + PartialEq> AddressDebouncer<T> {
     /// Returns the address once it has been stable for long enough.
     pub(super) fn observe(&mut self, now: Option<T>) -> Option<T> {
         self.times = if now.is_some() && now == self.addresses {
@@ -118,7 +118,7 @@ mod tests {
             })
         };
         let (one, other) = (at("10.0.0.1:2377"), at("10.0.0.2:2377"));
-        let mut seen = Stable::default();
+        let mut seen = AddressDebouncer::default();
         for (now, answer) in [
             (None, None),
             (one, None),

@@ -9,7 +9,7 @@ use crate::{
     address::{host_of, manager::is_local, source_address},
     files::node_file::NodeFile,
     member::{
-        address_change::{POLL_INTERVAL, Stable},
+        address_change::{AddressDebouncer, POLL_INTERVAL},
         local_manager::LocalManager,
     },
 };
@@ -20,7 +20,7 @@ pub(super) async fn follow_engine_address(local_manager: Arc<LocalManager>) {
     let Some(gate) = &context.gate else {
         return;
     };
-    let mut seen = Stable::default();
+    let mut seen = AddressDebouncer::default();
     while local_manager.pause(POLL_INTERVAL).await {
         let file = context.node_file().ok();
         let now = file.as_ref().and_then(engine_address);

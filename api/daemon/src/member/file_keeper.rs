@@ -21,7 +21,7 @@ const FIRST_INTERVAL: Duration = Duration::from_millis(50);
 /// Watches `node.pb` and the files in `certificates`.
 pub(super) async fn keep_files(local_manager: Arc<LocalManager>) {
     let swarm = local_manager.context.root.swarm();
-    let home = identity_of(&swarm);
+    let home = device_and_inode(&swarm);
     let mut node_file = None;
     loop {
         let interval = match node_file {
@@ -32,7 +32,7 @@ pub(super) async fn keep_files(local_manager: Arc<LocalManager>) {
             return;
         }
         // If the disk was unmounted, don't write to the bare mount point.
-        if home.is_none() || identity_of(&swarm) != home {
+        if home.is_none() || device_and_inode(&swarm) != home {
             continue;
         }
         if let Err(error) = restore(&local_manager, &mut node_file).await {
@@ -86,7 +86,7 @@ fn report(file: &str) {
 }
 
 /// Returns a directory's device and inode.
-fn identity_of(path: &Path) -> Option<(u64, u64)> {
+fn device_and_inode(path: &Path) -> Option<(u64, u64)> {
     let metadata = path.metadata().ok()?;
     Some((metadata.dev(), metadata.ino()))
 }

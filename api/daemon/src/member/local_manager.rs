@@ -220,7 +220,7 @@ impl LocalManager {
         let config = self.config(&*self.keys.lock().await, &file)?;
         let disk = Arc::clone(&self.context.config.disk);
         let manager = Manager::start_on(disk, config, start).await?;
-        if let Err(error) = self.record_entry(&manager) {
+        if let Err(error) = self.record_raft_membership(&manager) {
             manager
                 .shutdown(self.context.config.shutdown_timeout())
                 .await;
@@ -230,7 +230,7 @@ impl LocalManager {
     }
 
     /// Records that the manager is in the Raft group, after joining or forcing a new cluster.
-    fn record_entry(&self, manager: &Manager) -> Result<(), NodeFileError> {
+    fn record_raft_membership(&self, manager: &Manager) -> Result<(), NodeFileError> {
         let incarnation = manager.read(|state| state.cluster().map(|c| c.incarnation));
         match self.context.node_file()?.phase() {
             // The node that creates a cluster becomes a member once its certificate is written.

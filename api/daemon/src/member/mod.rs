@@ -112,7 +112,7 @@ impl Member {
         }
         let former = context.node_file().map_err(|error| internal(&error))?;
         let mut file = former.clone();
-        take_addresses(context, &mut file, request)?;
+        apply_requested_addresses(context, &mut file, request)?;
         file.phase = Phase::ForcingNewCluster.into();
         // This log now defines the cluster, even if it was about to be discarded for a new join.
         file.log_void = false;
@@ -177,7 +177,7 @@ fn start_agent(
 }
 
 /// Applies newly requested addresses. Addresses that weren't specified stay unchanged.
-fn take_addresses(
+fn apply_requested_addresses(
     context: &DaemonContext,
     file: &mut NodeFile,
     request: &InitRequest,

@@ -82,7 +82,7 @@ impl Supervisor {
                 }
                 if *leaderless >= MAX_LEADERLESS_POLLS {
                     *leaderless = 0;
-                    self.check_standing(&manager).await?;
+                    self.check_raft_membership(&manager).await?;
                 }
             }
             (false, None) => {}
@@ -92,7 +92,7 @@ impl Supervisor {
 
     /// Checks this manager's membership with the other managers. They may have removed it from the
     /// group, for example if it was demoted and promoted again before it noticed.
-    async fn check_standing(&self, manager: &Manager) -> Result<(), MemberError> {
+    async fn check_raft_membership(&self, manager: &Manager) -> Result<(), MemberError> {
         if manager.raft.is_left_behind() {
             self.report_left_behind();
             return Ok(());
@@ -112,13 +112,13 @@ impl Supervisor {
             return Ok(());
         };
         let left_behind = &local_manager.left_behind;
-        match standing(&others, &local_manager.tls, raft_id, incarnation).await {
-            Standing::Unknown => {}
-            Standing::Member => left_behind.store(false, Ordering::Relaxed),
+        match find_membership_status(&others, &local_manager.tls, raft_id, incarnation).await {
+            RaftMembershipStatus::Unknown => {}
+            RaftMembershipStatus::Member => left_behind.store(false, Ordering::Relaxed),
             // The warnings already explain that there are two swarms and how to keep either one.
-            Standing::LeftBehind if manager.raft.has_parted() => {}
-            Standing::LeftBehind => self.report_left_behind(),
-            Standing::Removed => {
+            RaftMembershipStatus::LeftBehind if manager.raft.has_parted() => {}
+            RaftMembershipStatus::LeftBehind => self.report_left_behind(),
+            RaftMembershipStatus::Removed => {
                 tracing::info!(
                     "the other managers removed this manager from the Raft group; joining again"
                 );
@@ -149,7 +149,7 @@ impl Supervisor {
 
 /// A leaderless manager's membership status, according to managers that have a leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Standing {
+enum RaftMembershipStatus {
     /// No manager responded with a status.
     Unknown,
     /// The manager is in the Raft group.
@@ -161,14 +161,14 @@ enum Standing {
 }
 
 /// Queries the other managers for this manager's membership status. Only a leader responds.
-async fn standing(
+async fn find_membership_status(
     others: &[String],
     tls: &Arc<LiveTls>,
     raft_id: u64,
     incarnation: u64,
-) -> Standing {
+) -> RaftMembershipStatus {
     for manager in others {
-        let asking = ask_standing(manager, tls, raft_id, incarnation);
+        let asking = query_membership_status(manager, tls, raft_id, incarnation);
         match tokio::time::timeout(CALL_TIMEOUT, asking).await {
             Ok(Ok(standing)) => return standing,
             Ok(Err(error)) => {
@@ -179,15 +179,15 @@ async fn standing(
             }
         }
     }
-    Standing::Unknown
+    RaftMembershipStatus::Unknown
 }
 
-async fn ask_standing(
+async fn query_membership_status(
     manager: &str,
     tls: &Arc<LiveTls>,
     raft_id: u64,
     incarnation: u64,
-) -> Result<Standing, String> {
+) -> Result<RaftMembershipStatus, String> {
     let channel = ManagerChannel::dial(manager, Credentials::Member(tls))
         .await
         .map_err(|error| error.to_string())?;
@@ -199,11 +199,13 @@ async fn ask_standing(
         .iter()
         .any(|member| member.raft_id == raft_id)
     {
-        return Ok(Standing::Member);
+        return Ok(RaftMembershipStatus::Member);
     }
     match control.read_index(ReadIndexRequest { incarnation }).await {
-        Ok(_) => Ok(Standing::Removed),
-        Err(status) if status.code() == Code::FailedPrecondition => Ok(Standing::LeftBehind),
+        Ok(_) => Ok(RaftMembershipStatus::Removed),
+        Err(status) if status.code() == Code::FailedPrecondition => {
+            Ok(RaftMembershipStatus::LeftBehind)
+        }
         Err(status) => Err(engine_text(&status)),
     }
 }

@@ -12,16 +12,16 @@ pub struct MetricsAddress {
 /// Error for an invalid metrics address.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("`{given}` is not a valid metrics address")]
-pub struct NotAnAddress {
+pub struct InvalidMetricsAddress {
     /// The invalid input.
     pub given: String,
 }
 
 impl FromStr for MetricsAddress {
-    type Err = NotAnAddress;
+    type Err = InvalidMetricsAddress;
 
-    fn from_str(given: &str) -> Result<MetricsAddress, NotAnAddress> {
-        let refused = || NotAnAddress {
+    fn from_str(given: &str) -> Result<MetricsAddress, InvalidMetricsAddress> {
+        let refused = || InvalidMetricsAddress {
             given: given.to_owned(),
         };
         let (host, port) = given.rsplit_once(':').ok_or_else(refused)?;

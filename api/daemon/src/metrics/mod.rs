@@ -19,7 +19,7 @@ use waxseal_cluster::{
 use waxseal_manager::{Leader, Manager, Measured};
 use waxseal_secrets::Kind;
 
-pub use address::{MetricsAddress, NotAnAddress};
+pub use address::{InvalidMetricsAddress, MetricsAddress};
 pub(crate) use serve::serve;
 use text_format::Page;
 
@@ -56,7 +56,7 @@ fn host(page: &mut Page, daemon: &Daemon) {
         ("os_type", "linux"),
         ("version", env!("CARGO_PKG_VERSION")),
     ];
-    page.facts("engine_daemon_engine_info", help, &labels);
+    page.info_metric("engine_daemon_engine_info", help, &labels);
     let help = "The number of cpus that the host system of the engine has";
     page.gauge("engine_daemon_engine_cpus_cpus", help, info.cpus);
     let help = "The number of bytes of memory that the host system of the engine has";
@@ -72,7 +72,7 @@ fn node(page: &mut Page, daemon: &Daemon, view: &View, manager: Option<&Manager>
             ("node_id", identity.node_id.as_str()),
             ("swarm_id", &identity.cluster_id),
         ];
-        page.facts(
+        page.info_metric(
             "swarm_node_info",
             "Information related to the swarm",
             &labels,

@@ -65,7 +65,7 @@ async fn accept(listener: TcpListener, daemon: Arc<Daemon>) {
             Ok((stream, _)) => {
                 let daemon = Arc::clone(&daemon);
                 let service = service_fn(move |request: Request<Incoming>| {
-                    let answer = answer(&daemon, request.uri().path());
+                    let answer = metrics_response(&daemon, request.uri().path());
                     std::future::ready(Ok::<_, Infallible>(answer))
                 });
                 let connection = http1::Builder::new()
@@ -88,7 +88,7 @@ async fn accept(listener: TcpListener, daemon: Arc<Daemon>) {
     }
 }
 
-fn answer(daemon: &Daemon, path: &str) -> Response<String> {
+fn metrics_response(daemon: &Daemon, path: &str) -> Response<String> {
     let (status, media_type, body) = match path {
         "/metrics" => (StatusCode::OK, text_format::CONTENT_TYPE, page(daemon)),
         _ => (

@@ -2,7 +2,7 @@
 
 use std::fmt::{Display, Write};
 
-use waxseal_raft_store::Durations;
+use waxseal_raft_store::DurationHistogram;
 
 pub(super) const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
@@ -35,7 +35,7 @@ impl Page {
     }
 
     /// Adds an info metric, which carries its data in labels and always has the value 1.
-    pub(super) fn facts(&mut self, name: &str, help: &str, labels: &[(&str, &str)]) {
+    pub(super) fn info_metric(&mut self, name: &str, help: &str, labels: &[(&str, &str)]) {
         self.family(name, "gauge", help);
         self.sample(name, labels, 1);
     }
@@ -46,7 +46,7 @@ impl Page {
     }
 
     /// Adds a histogram of durations, in seconds.
-    pub(super) fn histogram(&mut self, name: &str, help: &str, durations: &Durations) {
+    pub(super) fn histogram(&mut self, name: &str, help: &str, durations: &DurationHistogram) {
         self.family(name, "histogram", help);
         let bucket = format!("{name}_bucket");
         let mut most = 0;
@@ -101,7 +101,7 @@ mod tests {
     #[test]
     fn a_label_cannot_end_its_line() {
         let mut page = Page::default();
-        page.facts("x_info", "Facts", &[("os", "a\"} 2\nb\\"), ("type", "t")]);
+        page.info_metric("x_info", "Facts", &[("os", "a\"} 2\nb\\"), ("type", "t")]);
         assert_eq!(
             page.finish(),
             "# HELP x_info Facts\n# TYPE x_info gauge\nx_info{os=\"a\\\"} 2\\nb\\\\\",type=\"t\"} 1\n"
@@ -110,7 +110,7 @@ mod tests {
 
     #[test]
     fn a_histogram_has_the_buckets_of_dockerd() {
-        let durations = Durations::default();
+        let durations = DurationHistogram::default();
         durations.note(Duration::from_millis(20));
         durations.note(Duration::from_secs(60));
         let mut page = Page::default();

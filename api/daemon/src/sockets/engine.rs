@@ -17,7 +17,7 @@ pub const ENGINE_SOCKET_BEHIND: &str = "/run/docker-engine.sock";
 /// Resolves the `--engine` setting. If systemd passed the standard socket to the daemon, this
 /// returns the alternate socket, so the same setting works before and after `waxseal engine
 /// attach`.
-pub(crate) fn behind_activated(setting: PathBuf, activated: &[PathBuf]) -> PathBuf {
+pub(crate) fn resolve_engine_socket(setting: PathBuf, activated: &[PathBuf]) -> PathBuf {
     let is_usual = is_same(&setting, Path::new(ENGINE_SOCKET_USUAL));
     if is_usual && activated.iter().any(|own| is_same(own, &setting)) {
         PathBuf::from(ENGINE_SOCKET_BEHIND)
@@ -30,7 +30,7 @@ pub(crate) fn behind_activated(setting: PathBuf, activated: &[PathBuf]) -> PathB
 ///
 /// # Errors
 /// Returns [`SocketError::OwnEngine`] if it is.
-pub(crate) fn check_apart(engine: &Path, own: &[PathBuf]) -> Result<(), SocketError> {
+pub(crate) fn ensure_not_own_socket(engine: &Path, own: &[PathBuf]) -> Result<(), SocketError> {
     if own.iter().any(|own| is_same(own, engine)) {
         Err(SocketError::OwnEngine {
             path: engine.to_owned(),
@@ -60,9 +60,9 @@ mod tests {
         let _listeners = [&own, &engine].map(|path| UnixListener::bind(path).unwrap());
         symlink(&own, &link).unwrap();
         let own = [own];
-        assert!(check_apart(&link, &own).is_err());
-        check_apart(&engine, &own).unwrap();
-        check_apart(&later, &own).unwrap();
-        assert_eq!(behind_activated(link.clone(), &own), link);
+        assert!(ensure_not_own_socket(&link, &own).is_err());
+        ensure_not_own_socket(&engine, &own).unwrap();
+        ensure_not_own_socket(&later, &own).unwrap();
+        assert_eq!(resolve_engine_socket(link.clone(), &own), link);
     }
 }

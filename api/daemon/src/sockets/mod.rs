@@ -117,23 +117,23 @@ pub(crate) async fn listen(path: &Path, group: Option<&str>) -> Result<UnixListe
     match group {
         Some(group) => {
             let gid = group_id(group)?;
-            give(path, gid).map_err(io)?;
+            set_socket_group(path, gid).map_err(io)?;
         }
-        None => give_by_default(path),
+        None => set_default_socket_group(path),
     }
     std::fs::set_permissions(path, std::fs::Permissions::from_mode(MODE)).map_err(io)?;
     Ok(listener)
 }
 
-fn give(path: &Path, gid: u32) -> io::Result<()> {
+fn set_socket_group(path: &Path, gid: u32) -> io::Result<()> {
     Ok(rustix::fs::chown(path, None, Some(Gid::from_raw(gid)))?)
 }
 
 /// Assigns the socket to the `docker` group. If that fails, it keeps the daemon's group.
-fn give_by_default(path: &Path) {
+fn set_default_socket_group(path: &Path) {
     let given = group_id(DEFAULT_GROUP)
         .map_err(|error| error.to_string())
-        .and_then(|gid| give(path, gid).map_err(|error| error.to_string()));
+        .and_then(|gid| set_socket_group(path, gid).map_err(|error| error.to_string()));
     if let Err(reason) = given {
         tracing::info!(socket = %path.display(), reason, "could not assign the API socket to the docker group; keeping the daemon's group");
     }

@@ -130,7 +130,7 @@ impl TlsFiles {
         let flag = "--tlskey";
         let certificates = certificates("--tlscert", &self.cert)?;
         let file = read(flag, &self.key)?;
-        if is_open(&self.key) {
+        if is_accessible_to_others(&self.key) {
             // Only warn, because Docker Engine also accepts such a file.
             let path = self.key.display();
             tracing::warn!(%path, "the {flag} file is accessible to users other than its owner; run `chmod 600` on \
@@ -309,7 +309,7 @@ fn certificates(flag: &'static str, path: &Path) -> Result<Vec<CertificateDer<'s
 }
 
 /// Returns true if users other than the owner can read or change a file.
-fn is_open(path: &Path) -> bool {
+fn is_accessible_to_others(path: &Path) -> bool {
     std::fs::metadata(path).is_ok_and(|file| file.mode() & 0o077 != 0)
 }
 
@@ -420,7 +420,7 @@ mod tests {
         std::fs::write(&path, "").unwrap();
         for (mode, open) in [(0o600, false), (0o400, false), (0o640, true), (0o604, true)] {
             std::fs::set_permissions(&path, std::fs::Permissions::from_mode(mode)).unwrap();
-            assert_eq!(is_open(&path), open, "{mode:o}");
+            assert_eq!(is_accessible_to_others(&path), open, "{mode:o}");
         }
     }
 

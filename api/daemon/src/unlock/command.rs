@@ -41,7 +41,7 @@ pub struct CommandLine {
 /// Error for a command line that can't be run without a shell.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
-pub enum NotACommandLine {
+pub enum CommandLineError {
     /// The command doesn't start with an absolute path.
     #[error("'{0}' does not start with the absolute path of a program")]
     Path(String),
@@ -53,11 +53,11 @@ pub enum NotACommandLine {
 }
 
 impl FromStr for CommandLine {
-    type Err = NotACommandLine;
+    type Err = CommandLineError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         if let Some(character) = text.trim().chars().find(|it| SHELL_CHARACTERS.contains(it)) {
-            return Err(NotACommandLine::Shell(character));
+            return Err(CommandLineError::Shell(character));
         }
         let mut words = text.split_whitespace().map(str::to_owned);
         match words.next() {
@@ -65,7 +65,7 @@ impl FromStr for CommandLine {
                 program,
                 arguments: words.collect(),
             }),
-            _ => Err(NotACommandLine::Path(text.trim().to_owned())),
+            _ => Err(CommandLineError::Path(text.trim().to_owned())),
         }
     }
 }
@@ -147,7 +147,7 @@ impl CommandLine {
             .process_group(0)
             .spawn()
             .map_err(start)?;
-        let mut group = ProcessGroup::of(&child);
+        let mut group = ProcessGroup::from_child(&child);
         let mut output = Buffer::new(MAX_SAVED_KEYS_BYTES + 1);
         let mut errors = Buffer::new(MAX_STDERR_BYTES);
         let (stdin, stdout, stderr) =
@@ -194,7 +194,7 @@ impl CommandLine {
 struct ProcessGroup(Option<Pid>);
 
 impl ProcessGroup {
-    fn of(child: &Child) -> ProcessGroup {
+    fn from_child(child: &Child) -> ProcessGroup {
         let pid = child.id().and_then(|pid| i32::try_from(pid).ok());
         ProcessGroup(pid.and_then(Pid::from_raw))
     }
@@ -239,13 +239,13 @@ impl Buffer {
         let text = String::from_utf8_lossy(&self.0);
         match text.trim() {
             "" => String::new(),
-            text => format!(": {}", peer_text(&without_keys(text))),
+            text => format!(": {}", peer_text(&redact_keys(text))),
         }
     }
 }
 
 /// Redacts unlock keys, because some programs echo their input in error messages.
-fn without_keys(text: &str) -> String {
+fn redact_keys(text: &str) -> String {
     let mut parts = text.split(UNLOCK_KEY_PREFIX);
     let mut shown = parts.next().unwrap_or_default().to_owned();
     for part in parts {
@@ -280,11 +280,11 @@ mod tests {
     #[test]
     fn only_plain_command_lines_are_accepted() {
         let refused = |text: &str| text.parse::<CommandLine>().unwrap_err();
-        assert!(matches!(refused("vault kv get"), NotACommandLine::Path(_)));
-        assert!(matches!(refused(" "), NotACommandLine::Path(_)));
+        assert!(matches!(refused("vault kv get"), CommandLineError::Path(_)));
+        assert!(matches!(refused(" "), CommandLineError::Path(_)));
         for shell in ["/bin/cat /k | tail", "/bin/echo $KEY", "/bin/sh -c 'x'"] {
             assert!(
-                matches!(refused(shell), NotACommandLine::Shell(_)),
+                matches!(refused(shell), CommandLineError::Shell(_)),
                 "{shell}"
             );
         }

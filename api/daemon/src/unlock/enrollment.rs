@@ -18,7 +18,7 @@ use waxseal_cluster::{
 use waxseal_manager::{Manager, ProposeError, component};
 
 use super::{
-    Way,
+    UnlockMethod,
     peers::{PeersError, hardware, owner, read, write},
     state::EnrollmentTimes,
     stores::{QUORUM_TIMEOUT, catch_up},
@@ -34,7 +34,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// This manager's valid enrollment, as recorded in the cluster state.
-struct Record {
+struct EnrollmentRecord {
     public_key: Vec<u8>,
     secret: UnlockKey,
 }
@@ -67,7 +67,9 @@ impl LocalManager {
             _ => CHECK_INTERVAL,
         };
         let ways = &self.context.unlock_ways;
-        ways.set_peers(self.context.has_machine_file() || ways.problem(Way::Peers).is_some());
+        ways.set_peers(
+            self.context.has_machine_file() || ways.problem(UnlockMethod::Peers).is_some(),
+        );
         pause
     }
 
@@ -79,12 +81,12 @@ impl LocalManager {
         }
         let mut times = self.enrollment.lock().await;
         match self.enrollment_step(manager, &mut times).await {
-            Ok(()) => self.note(Way::Peers, None),
+            Ok(()) => self.report_unlock_problem(UnlockMethod::Peers, None),
             Err(PeersError::Enrolment(ProposeError::Refused(Refusal::Stale))) => {
                 return RETRY_INTERVAL;
             }
             Err(error) => {
-                self.note(Way::Peers, Some(chain_text(&error)));
+                self.report_unlock_problem(UnlockMethod::Peers, Some(chain_text(&error)));
                 return RETRY_INTERVAL;
             }
         }
@@ -115,7 +117,7 @@ impl LocalManager {
         let mut keys: Vec<&UnlockKey> = cluster.key.iter().chain(&held.key).collect();
         keys.dedup();
         let file = read(&self.context.machine_file()).ok();
-        let known = file.zip(Record::of_node(manager, &node.node_id));
+        let known = file.zip(EnrollmentRecord::of_node(manager, &node.node_id));
         let known = known.filter(|(file, record)| record.belongs_to(file));
         let opened = known
             .as_ref()
@@ -131,7 +133,7 @@ impl LocalManager {
             EnrollmentStep::Forget => self.context.remove_machine_file(),
             EnrollmentStep::Confirm => {
                 let node_id = node.node_id.clone();
-                record(manager, Op::ConfirmMachine(ConfirmMachine { node_id })).await?;
+                propose_unlock_op(manager, Op::ConfirmMachine(ConfirmMachine { node_id })).await?;
                 *times = times.map(|times| EnrollmentTimes {
                     confirmed: now,
                     ..times
@@ -155,7 +157,7 @@ impl LocalManager {
         &self,
         manager: &Manager,
         node: &NodeFile,
-        known: Option<(MachineFile, Record)>,
+        known: Option<(MachineFile, EnrollmentRecord)>,
         keys: &[&UnlockKey],
         epoch: u64,
     ) -> Result<(), PeersError> {
@@ -190,25 +192,25 @@ impl LocalManager {
             key_epoch: if is_tracked { epoch } else { 0 },
         });
         // The command may still be applied after a timeout, so keep both copies on failure.
-        record(manager, op).await?;
+        propose_unlock_op(manager, op).await?;
         file.keep_only(&secret, owner);
         write(disk, &path, &file)
     }
 }
 
 /// Proposes an unlock-related command and waits for it to be applied.
-pub(super) async fn record(manager: &Manager, op: Op) -> Result<(), PeersError> {
+pub(super) async fn propose_unlock_op(manager: &Manager, op: Op) -> Result<(), PeersError> {
     let recording = manager.propose(component("unlock"), op);
     let recorded = tokio::time::timeout(QUORUM_TIMEOUT, recording).await;
     recorded.map_err(|_| PeersError::Late)??;
     Ok(())
 }
 
-impl Record {
-    fn of_node(manager: &Manager, node_id: &str) -> Option<Record> {
+impl EnrollmentRecord {
+    fn of_node(manager: &Manager, node_id: &str) -> Option<EnrollmentRecord> {
         manager.read(|state| {
             let machine = peer_unlock::enrollment(state.node(node_id)?)?;
-            Some(Record {
+            Some(EnrollmentRecord {
                 public_key: machine.public_key.clone(),
                 secret: UnlockKey::from_slice(&machine.secret).ok()?,
             })

@@ -15,8 +15,8 @@ use waxseal_cluster::{
 };
 
 use super::{
-    UnlockSettings, Way,
-    enrollment::record,
+    UnlockMethod, UnlockSettings,
+    enrollment::propose_unlock_op,
     stores::{NotStored, Store, catch_up, plan_keys},
 };
 use crate::{member::local_manager::LocalManager, unlock::cluster_key::cluster_unlock_state};
@@ -101,7 +101,7 @@ impl SavedKeyKeeper {
         let result = match &held.key {
             // Without a quorum, rerunning the key command would not help.
             Some(key) => {
-                self.check_ways(key, held.epoch, (!is_behind).then_some(checked))
+                self.check_methods(key, held.epoch, (!is_behind).then_some(checked))
                     .await
             }
             None => Ok(()),
@@ -114,7 +114,7 @@ impl SavedKeyKeeper {
     }
 
     /// Checks the key file. Also checks the command if `checked` is set and a run is due.
-    async fn check_ways(
+    async fn check_methods(
         &self,
         held: &UnlockKey,
         epoch: u64,
@@ -125,7 +125,7 @@ impl SavedKeyKeeper {
         let mut result = Ok(());
         if settings.key_file.is_some() {
             result = self
-                .check_way(&settings, Way::KeyFile, held, &obsolete)
+                .check_method(&settings, UnlockMethod::KeyFile, held, &obsolete)
                 .await;
         }
         let checked = checked.ok_or(Behind)?;
@@ -134,7 +134,7 @@ impl SavedKeyKeeper {
             .as_ref()
             .is_none_or(|last| is_changed(last) || Instant::now() >= last.next_at);
         if settings.command.is_some() && is_due {
-            self.check_way(&settings, Way::Command, held, &obsolete)
+            self.check_method(&settings, UnlockMethod::Command, held, &obsolete)
                 .await?;
             let interval = if checked.as_ref().is_some_and(is_changed) {
                 FOLLOW_UP_DELAY
@@ -142,7 +142,7 @@ impl SavedKeyKeeper {
                 .local_manager
                 .context
                 .unlock_ways
-                .problem(Way::Command)
+                .problem(UnlockMethod::Command)
                 .is_some()
             {
                 FAILED_COMMAND_INTERVAL
@@ -159,10 +159,10 @@ impl SavedKeyKeeper {
     }
 
     /// Checks one method, updates its store if necessary, and reports the result in the status.
-    async fn check_way(
+    async fn check_method(
         &self,
         settings: &UnlockSettings,
-        way: Way,
+        way: UnlockMethod,
         held: &UnlockKey,
         obsolete: &[UnlockKey],
     ) -> Result<(), Behind> {
@@ -192,7 +192,7 @@ impl SavedKeyKeeper {
                     .map_or_else(String::new, |(from, _)| from)
             )),
         };
-        local_manager.note(way, problem);
+        local_manager.report_unlock_problem(way, problem);
         if is_behind { Err(Behind) } else { Ok(()) }
     }
 
@@ -252,6 +252,6 @@ impl SavedKeyKeeper {
         });
         let Some(epoch) = due else { return Ok(()) };
         let op = Op::ConfirmUnlockKey(ConfirmUnlockKey { node_id, epoch });
-        record(&manager, op).await.map_err(|_| Behind)
+        propose_unlock_op(&manager, op).await.map_err(|_| Behind)
     }
 }

@@ -13,14 +13,14 @@ use waxseal_raft_store::{Disk, write_atomically};
 use zeroize::Zeroizing;
 
 /// Mode bits that let users other than the owner read or replace the key.
-const OTHERS: u32 = 0o077;
+const FORBIDDEN_FILE_MODE: u32 = 0o077;
 /// Forbidden mode bits for a credential. Group bits are allowed because systemd grants the
 /// service's user access through an ACL, whose mask appears in those bits.
-const OTHERS_OF_CREDENTIAL: u32 = 0o007;
+const FORBIDDEN_CREDENTIAL_MODE: u32 = 0o007;
 
 /// The location of the unlock key on this machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum KeyPlace {
+pub enum KeyLocation {
     /// A file, which the daemon updates when the key is rotated.
     File(PathBuf),
     /// A systemd credential that is configured in the daemon's unit.
@@ -38,7 +38,7 @@ pub(crate) enum KeyFileError {
     #[error(
         "{} does not exist; create it with the key from an unlocked manager: (umask 077; waxseal \
          swarm unlock-key -q >{})",
-        path.display(), shell_word(path)
+        path.display(), shell_quote_path(path)
     )]
     Missing { path: PathBuf },
     #[error(
@@ -51,13 +51,13 @@ pub(crate) enum KeyFileError {
     #[error(
         "ignoring the key in {} because other users can read or modify the file (mode \
          {mode:04o}); run chmod 600 {}, and rotate the key if someone may have read it",
-        path.display(), shell_word(path)
+        path.display(), shell_quote_path(path)
     )]
     Permissions { path: PathBuf, mode: u32 },
     #[error(
         "ignoring the key in {} because the file is owned by user {owner}, who can read it; run \
          chown root {}",
-        path.display(), shell_word(path)
+        path.display(), shell_quote_path(path)
     )]
     Owner { path: PathBuf, owner: u32 },
     #[error("failed to access {}", path.display())]
@@ -69,23 +69,23 @@ pub(crate) enum KeyFileError {
     },
 }
 
-impl fmt::Display for KeyPlace {
+impl fmt::Display for KeyLocation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            KeyPlace::File(path) => write!(f, "{}", path.display()),
-            KeyPlace::Credential { name, .. } => write!(f, "the systemd credential {name}"),
+            KeyLocation::File(path) => write!(f, "{}", path.display()),
+            KeyLocation::Credential { name, .. } => write!(f, "the systemd credential {name}"),
         }
     }
 }
 
-impl KeyPlace {
+impl KeyLocation {
     pub(crate) fn protection(&self) -> &'static str {
         match self {
-            KeyPlace::File(_) => {
+            KeyLocation::File(_) => {
                 "this protects copies of the data directory that don't include the key file, but \
                  not a stolen host or disk that has both"
             }
-            KeyPlace::Credential { .. } => {
+            KeyLocation::Credential { .. } => {
                 "this protects disks that are separated from the host's TPM (or from \
                  /var/lib/systemd/credential.secret if there is no TPM), but not a stolen host"
             }
@@ -98,12 +98,12 @@ impl KeyPlace {
     /// Returns a [`KeyFileError`] if the file is missing, invalid, or accessible to other users.
     pub(crate) fn read(&self) -> Result<SavedKeys, KeyFileError> {
         let (path, forbidden) = match self {
-            KeyPlace::File(path) => (path.clone(), OTHERS),
-            KeyPlace::Credential { name, directory } => {
+            KeyLocation::File(path) => (path.clone(), FORBIDDEN_FILE_MODE),
+            KeyLocation::Credential { name, directory } => {
                 let path = directory.as_ref().map(|directory| directory.join(name));
                 let path = path.filter(|path| path.exists());
                 let path = path.ok_or_else(|| KeyFileError::NoCredential { name: name.clone() })?;
-                (path, OTHERS_OF_CREDENTIAL)
+                (path, FORBIDDEN_CREDENTIAL_MODE)
             }
         };
         let bytes = read_private(&path, forbidden)?;
@@ -122,10 +122,10 @@ impl KeyPlace {
         disk: &dyn Disk,
         keys: &[&UnlockKey],
     ) -> Result<bool, KeyFileError> {
-        let KeyPlace::File(path) = self else {
+        let KeyLocation::File(path) = self else {
             return Ok(false);
         };
-        let bytes = read_private(path, OTHERS)?;
+        let bytes = read_private(path, FORBIDDEN_FILE_MODE)?;
         match SavedKeys::parse(&bytes) {
             Ok(present) if !present.is_bare() => return Ok(false),
             Ok(_) | Err(SavedKeysError::Empty) => {}
@@ -193,7 +193,7 @@ fn check_access(path: &Path, metadata: &Metadata, forbidden: u32) -> Result<(), 
 }
 
 /// Quotes a path for use in a shell command.
-pub(super) fn shell_word(path: &Path) -> String {
+pub(super) fn shell_quote_path(path: &Path) -> String {
     let text = path.display().to_string();
     let is_plain = |character: char| {
         character.is_ascii_alphanumeric() || matches!(character, '/' | '.' | '-' | '_' | '+' | ',')
@@ -217,12 +217,12 @@ mod tests {
         UnlockKey::from_slice(&[byte; 32]).unwrap()
     }
 
-    fn place(content: &[u8], mode: u32) -> (tempfile::TempDir, PathBuf, KeyPlace) {
+    fn place(content: &[u8], mode: u32) -> (tempfile::TempDir, PathBuf, KeyLocation) {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("unlock key");
         fs::write(&path, content).unwrap();
         fs::set_permissions(&path, fs::Permissions::from_mode(mode)).unwrap();
-        let place = KeyPlace::File(path.clone());
+        let place = KeyLocation::File(path.clone());
         (dir, path, place)
     }
 
@@ -247,7 +247,7 @@ mod tests {
         // A file that contains something other than a key is never replaced.
         assert!(place.replace(&OsDisk, &[&key(2)]).is_err());
         assert_eq!(fs::read(&path).unwrap(), b"hunter2");
-        let error = KeyPlace::File(dir.path().to_owned()).read().unwrap_err();
+        let error = KeyLocation::File(dir.path().to_owned()).read().unwrap_err();
         assert!(matches!(error, KeyFileError::NotAFile { .. }));
         fs::remove_file(&path).unwrap();
         let missing = place.read().unwrap_err().to_string();
@@ -281,18 +281,18 @@ mod tests {
         let link = dir.path().join("link");
         std::os::unix::fs::symlink(&path, &link).unwrap();
         assert!(
-            KeyPlace::File(link.clone())
+            KeyLocation::File(link.clone())
                 .replace(&OsDisk, &[&key(2)])
                 .unwrap()
         );
         assert!(link.symlink_metadata().unwrap().is_symlink());
-        assert_eq!(KeyPlace::File(path).read().unwrap().keys(), [key(2)]);
+        assert_eq!(KeyLocation::File(path).read().unwrap().keys(), [key(2)]);
     }
 
     #[test]
     fn a_credential_is_read_and_never_written() {
         let (dir, path, _place) = place(key(1).to_text().as_bytes(), 0o440);
-        let credential = |directory| KeyPlace::Credential {
+        let credential = |directory| KeyLocation::Credential {
             name: path.file_name().unwrap().to_str().unwrap().to_owned(),
             directory,
         };

@@ -16,7 +16,7 @@ pub(crate) mod state;
 pub(crate) mod stores;
 mod ways;
 
-pub use command::{CommandLine, NotACommandLine};
-pub use key_file::KeyPlace;
+pub use command::{CommandLine, CommandLineError};
+pub use key_file::KeyLocation;
 pub use settings::UnlockSettings;
-pub(crate) use ways::{Way, WayStates};
+pub(crate) use ways::{UnlockMethod, UnlockMethodStates};

@@ -5,8 +5,8 @@ use waxseal_cluster::chain_text;
 
 use super::{
     command::{self, CommandLine},
-    key_file::{KeyPlace, shell_word},
-    ways::Way,
+    key_file::{KeyLocation, shell_quote_path},
+    ways::UnlockMethod,
 };
 
 const PEERS_PROTECTION: &str = "this protects a disk that is booted at a different address, on different hardware, or while \
@@ -17,7 +17,7 @@ const PEERS_PROTECTION: &str = "this protects a disk that is booted at a differe
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct UnlockSettings {
     /// A file or systemd credential that contains the unlock key.
-    pub key_file: Option<KeyPlace>,
+    pub key_file: Option<KeyLocation>,
     /// A command that prints the unlock key.
     pub command: Option<CommandLine>,
     /// A command that reads a new unlock key from standard input and stores it.
@@ -26,32 +26,34 @@ pub struct UnlockSettings {
 
 impl UnlockSettings {
     /// Returns the enabled methods.
-    pub(crate) fn ways(&self) -> impl Iterator<Item = Way> + use<> {
-        let file = self.key_file.is_some().then_some(Way::KeyFile);
-        let command = self.command.is_some().then_some(Way::Command);
+    pub(crate) fn ways(&self) -> impl Iterator<Item = UnlockMethod> + use<> {
+        let file = self.key_file.is_some().then_some(UnlockMethod::KeyFile);
+        let command = self.command.is_some().then_some(UnlockMethod::Command);
         file.into_iter().chain(command)
     }
 
     /// Describes a method's key source and the protection that it offers.
-    pub(crate) fn describe(&self, way: Way) -> Option<(String, &'static str)> {
+    pub(crate) fn describe(&self, way: UnlockMethod) -> Option<(String, &'static str)> {
         match way {
-            Way::KeyFile => {
+            UnlockMethod::KeyFile => {
                 let place = self.key_file.as_ref()?;
                 Some((format!("the key in {place}"), place.protection()))
             }
-            Way::Command => {
+            UnlockMethod::Command => {
                 let command = self.command.as_ref()?;
                 Some((format!("the key from {command}"), command::PROTECTION))
             }
-            Way::Peers => Some(("help from the other managers".to_owned(), PEERS_PROTECTION)),
-            Way::Operator | Way::Shares => None,
+            UnlockMethod::Peers => {
+                Some(("help from the other managers".to_owned(), PEERS_PROTECTION))
+            }
+            UnlockMethod::Operator | UnlockMethod::Shares => None,
         }
     }
 
     /// Fetches the keys that an unlock method currently provides.
-    pub(crate) async fn fetch(&self, way: Way) -> Result<Vec<UnlockKey>, String> {
+    pub(crate) async fn fetch(&self, way: UnlockMethod) -> Result<Vec<UnlockKey>, String> {
         match (way, &self.key_file, &self.command) {
-            (Way::KeyFile, Some(place), _) => {
+            (UnlockMethod::KeyFile, Some(place), _) => {
                 // The file may be on a network file system that hangs.
                 let place = place.clone();
                 let read = tokio::task::spawn_blocking(move || place.read()).await;
@@ -59,7 +61,7 @@ impl UnlockSettings {
                 read.map(SavedKeys::into_keys)
                     .map_err(|error| chain_text(&error))
             }
-            (Way::Command, _, Some(command)) => {
+            (UnlockMethod::Command, _, Some(command)) => {
                 let fetched = command.fetch().await;
                 fetched
                     .map(SavedKeys::into_keys)
@@ -70,7 +72,7 @@ impl UnlockSettings {
     }
 
     /// Returns the message for a method that provides a wrong or outdated key.
-    pub(crate) fn outdated(&self, way: Way, is_locked: bool) -> String {
+    pub(crate) fn outdated(&self, way: UnlockMethod, is_locked: bool) -> String {
         let from = self
             .describe(way)
             .map_or_else(String::new, |(from, _)| from);
@@ -89,17 +91,17 @@ impl UnlockSettings {
     }
 
     /// Returns advice on how to update a method with the current key.
-    fn renewal_hint(&self, way: Way) -> String {
+    fn renewal_hint(&self, way: UnlockMethod) -> String {
         match (way, &self.key_file) {
             _ if self.save_command.is_some() && !self.is_file(way) => {
                 "the daemon will run its save command to store the current key".to_owned()
             }
-            (Way::KeyFile, Some(KeyPlace::File(path))) => format!(
+            (UnlockMethod::KeyFile, Some(KeyLocation::File(path))) => format!(
                 "the daemon updates the file if it contains only keys; otherwise, run (umask 077; \
                  waxseal swarm unlock-key -q >{})",
-                shell_word(path)
+                shell_quote_path(path)
             ),
-            (Way::KeyFile, Some(KeyPlace::Credential { name, .. })) => format!(
+            (UnlockMethod::KeyFile, Some(KeyLocation::Credential { name, .. })) => format!(
                 "run waxseal swarm unlock-key -q | systemd-creds encrypt --name={name} - FILE, \
                  where FILE is the path in the daemon's unit, and restart the daemon"
             ),
@@ -109,7 +111,7 @@ impl UnlockSettings {
         }
     }
 
-    fn is_file(&self, way: Way) -> bool {
-        way == Way::KeyFile && matches!(self.key_file, Some(KeyPlace::File(_)))
+    fn is_file(&self, way: UnlockMethod) -> bool {
+        way == UnlockMethod::KeyFile && matches!(self.key_file, Some(KeyLocation::File(_)))
     }
 }

@@ -20,7 +20,7 @@ use waxseal_cluster::{
 };
 use waxseal_manager::Manager;
 
-use super::{CommandLine, KeyPlace, UnlockSettings, Way, state::MAX_STORED_KEYS};
+use super::{CommandLine, KeyLocation, UnlockMethod, UnlockSettings, state::MAX_STORED_KEYS};
 use crate::{member::local_manager::LocalManager, unlock::cluster_key::cluster_unlock_state};
 
 /// Timeout for a response from a majority of the managers.
@@ -32,7 +32,7 @@ const REMOVAL_DELAY: Duration = Duration::from_secs(10);
 /// A destination to which this daemon writes unlock keys.
 #[derive(Clone, Copy)]
 pub(super) enum Store<'a> {
-    File(&'a KeyPlace),
+    File(&'a KeyLocation),
     Command(&'a CommandLine),
 }
 
@@ -49,9 +49,9 @@ pub(crate) enum NotStored {
 
 impl UnlockSettings {
     /// Returns the store that a method reads its key from, if the daemon can write to it.
-    pub(super) fn store(&self, way: Way) -> Option<Store<'_>> {
+    pub(super) fn store(&self, way: UnlockMethod) -> Option<Store<'_>> {
         match (way, &self.key_file) {
-            (Way::KeyFile, Some(place @ KeyPlace::File(_))) => Some(Store::File(place)),
+            (UnlockMethod::KeyFile, Some(place @ KeyLocation::File(_))) => Some(Store::File(place)),
             _ => self.save_command.as_ref().map(Store::Command),
         }
     }
@@ -109,8 +109,8 @@ impl LocalManager {
             };
             let Some(keys) = keys else { continue };
             match self.write_store(store, next, &keys).await {
-                Ok(_) => self.note(way, None),
-                Err(NotStored::Failed(problem)) => self.note(way, Some(problem)),
+                Ok(_) => self.report_unlock_problem(way, None),
+                Err(NotStored::Failed(problem)) => self.report_unlock_problem(way, Some(problem)),
                 Err(behind) => return Err(behind),
             }
         }
@@ -121,10 +121,10 @@ impl LocalManager {
     pub(super) async fn read_store(
         &self,
         settings: &UnlockSettings,
-        way: Way,
+        way: UnlockMethod,
     ) -> Result<Vec<UnlockKey>, String> {
         // A running process doesn't see that its credential was replaced.
-        if way == Way::KeyFile && matches!(settings.store(way), Some(Store::Command(_))) {
+        if way == UnlockMethod::KeyFile && matches!(settings.store(way), Some(Store::Command(_))) {
             let saved = self.stores.last_saved();
             if !saved.is_empty() {
                 return Ok(saved);
@@ -205,7 +205,7 @@ impl LocalManager {
     }
 
     /// Sets or clears a method's problem, and logs the problem if it is new.
-    pub(super) fn note(&self, way: Way, problem: Option<String>) {
+    pub(super) fn report_unlock_problem(&self, way: UnlockMethod, problem: Option<String>) {
         let is_news = self.context.unlock_ways.set(way, problem.clone());
         if let Some(problem) = problem.filter(|_| is_news) {
             tracing::warn!(way = way.name(), "{problem}");

@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 
 /// A method of unlocking a manager.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Way {
+pub(crate) enum UnlockMethod {
     /// An operator entered the unlock key.
     Operator,
     /// A file or a systemd credential.
@@ -22,32 +22,32 @@ pub(crate) enum Way {
     Peers,
 }
 
-impl Way {
+impl UnlockMethod {
     /// Returns the name used in logs and in the API.
     pub(crate) fn name(self) -> &'static str {
         match self {
-            Way::Operator => "operator",
-            Way::KeyFile => "key file",
-            Way::Command => "command",
-            Way::Shares => "shares",
-            Way::Peers => "managers",
+            UnlockMethod::Operator => "operator",
+            UnlockMethod::KeyFile => "key file",
+            UnlockMethod::Command => "command",
+            UnlockMethod::Shares => "shares",
+            UnlockMethod::Peers => "managers",
         }
     }
 }
 
 /// The state of the unlock methods, readable without waiting.
 #[derive(Default)]
-pub(crate) struct WayStates {
-    problems: Mutex<BTreeMap<Way, String>>,
+pub(crate) struct UnlockMethodStates {
+    problems: Mutex<BTreeMap<UnlockMethod, String>>,
     /// True if this node's keys are sealed with an unlock key.
     is_sealed: AtomicBool,
     /// True if the other managers may unlock this one.
     has_peers: AtomicBool,
 }
 
-impl WayStates {
+impl UnlockMethodStates {
     /// Sets or clears a method's problem. Returns true if it changed.
-    pub(crate) fn set(&self, way: Way, problem: Option<String>) -> bool {
+    pub(crate) fn set(&self, way: UnlockMethod, problem: Option<String>) -> bool {
         let mut problems = self.problems.lock();
         match problem {
             None => problems.remove(&way).is_some(),
@@ -59,7 +59,7 @@ impl WayStates {
         }
     }
 
-    pub(crate) fn problem(&self, way: Way) -> Option<String> {
+    pub(crate) fn problem(&self, way: UnlockMethod) -> Option<String> {
         self.problems.lock().get(&way).cloned()
     }
 

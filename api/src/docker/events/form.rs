@@ -25,7 +25,7 @@ pub(super) struct EventFormat {
 }
 
 impl EventFormat {
-    fn of(headers: &HeaderMap, version: ApiVersion) -> EventFormat {
+    fn negotiate(headers: &HeaderMap, version: ApiVersion) -> EventFormat {
         let preferred = preferred(headers);
         let content_type = match preferred {
             Some(media_type) => HeaderValue::from_static(media_type),
@@ -77,7 +77,7 @@ impl<S: Send + Sync> FromRequestParts<S> for EventFormat {
 
     async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<EventFormat, Infallible> {
         let version = ApiVersion::from_request_parts(parts, state).await?;
-        Ok(EventFormat::of(&parts.headers, version))
+        Ok(EventFormat::negotiate(&parts.headers, version))
     }
 }
 
@@ -90,7 +90,7 @@ mod tests {
     fn form(accept: &'static str, minor: u32) -> (String, Bytes) {
         let mut headers = HeaderMap::new();
         headers.insert(ACCEPT, HeaderValue::from_static(accept));
-        let form = EventFormat::of(&headers, ApiVersion::new(minor));
+        let form = EventFormat::negotiate(&headers, ApiVersion::new(minor));
         let written = form.write(Bytes::from_static(b"{}\n"));
         let content_type = form.content_type.to_str().unwrap().to_owned();
         (content_type, written)

@@ -47,7 +47,7 @@ pub(crate) fn routes() -> Routes {
         doc("Stream events, one JSON object per line")
             .query(&["since", "until", "filters"])
             .media_type(JSON_LINES)
-            .answers::<crate::http::event_hub::Line>(),
+            .returns::<crate::http::event_hub::Line>(),
         events,
     )
 }

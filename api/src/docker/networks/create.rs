@@ -101,13 +101,14 @@ pub(super) async fn create(
 ) -> Result<Response, ApiError> {
     check_name(&request.name, version)?;
     if has_networks(&api) {
-        api.read(|state| check_free(state, &request.name)).await??;
+        api.read(|state| check_name_unused(state, &request.name))
+            .await??;
     }
     check(&request, version)?;
     check_role(&api)?;
     let id = new_id()?;
     let network = network(id.clone(), request);
-    api.read(|state| check_in(state, &network)).await??;
+    api.read(|state| check_conflicts(state, &network)).await??;
     let op = Op::CreateNetwork(CreateNetwork {
         network: Some(network),
     });
@@ -134,7 +135,7 @@ fn invalid(version: ApiVersion, text: String) -> ApiError {
 }
 
 /// Builds the 409 error for a network name that is already in use.
-pub(crate) fn taken(name: &str) -> ApiError {
+pub(crate) fn name_conflict(name: &str) -> ApiError {
     ApiError::new(
         StatusCode::CONFLICT,
         format!("network with name {name} already exists"),
@@ -152,22 +153,22 @@ fn check_name(name: &str, version: ApiVersion) -> Result<(), ApiError> {
         )));
     }
     if name == GATEWAY_BRIDGE || predefined::find(name).is_some() {
-        Err(taken(name))
+        Err(name_conflict(name))
     } else {
         Ok(())
     }
 }
 
 /// Rejects a name that is already in use, regardless of the driver.
-fn check_free(state: &State, name: &str) -> Result<(), ApiError> {
+fn check_name_unused(state: &State, name: &str) -> Result<(), ApiError> {
     if state.is_network_name_taken(name) {
-        return Err(taken(name));
+        return Err(name_conflict(name));
     }
     Ok(())
 }
 
 /// Checks the network for conflicts with the cluster's existing networks.
-fn check_in(state: &State, network: &Network) -> Result<(), ApiError> {
+fn check_conflicts(state: &State, network: &Network) -> Result<(), ApiError> {
     let spec = network.spec.as_ref();
     if spec.is_some_and(|spec| spec.ingress && !spec.attachable)
         && let Some(present) = state.ingress_network()

@@ -27,7 +27,7 @@ const IPV4_SINCE: ApiVersion = ApiVersion::new(48);
 /// The first API version in which networks report their address usage.
 pub(super) const STATUS_SINCE: ApiVersion = ApiVersion::new(52);
 /// The length of an engine's name in a network's peer list.
-const PEER_NAME: usize = 12;
+const PEER_NAME_LEN: usize = 12;
 
 /// `NetworkResource`.
 #[derive(Clone, Debug, Serialize, JsonSchema)]
@@ -163,7 +163,7 @@ struct SubnetJson {
 
 impl NetworkJson {
     /// Converts a cluster network.
-    pub(super) fn of(
+    pub(super) fn from_network(
         network: &Network,
         details: Option<Details>,
         version: ApiVersion,
@@ -178,7 +178,7 @@ impl NetworkJson {
         NetworkJson {
             name: annotations.name,
             id: network.id.clone(),
-            created: Time::of(meta.and_then(|meta| meta.created_at.as_ref())),
+            created: Time::from_timestamp(meta.and_then(|meta| meta.created_at.as_ref())),
             scope: "swarm",
             driver: driver.name,
             enable_ipv4: (version >= IPV4_SINCE).then_some(true),
@@ -251,7 +251,7 @@ fn ipam_config(config: &IpamConfig) -> IpamConfigJson {
 
 impl Details {
     /// Collects a network's peers and, if requested, its services and status.
-    pub(super) fn of(
+    pub(super) fn for_network(
         state: &State,
         network: &Network,
         is_verbose: bool,
@@ -263,7 +263,7 @@ impl Details {
             .nodes()
             .filter(|node| runs_containers(node) && node.addresses.iter().any(|one| is_in(&one)));
         let peer = |node: &Node| PeerJson {
-            name: node.id.chars().take(PEER_NAME).collect(),
+            name: node.id.chars().take(PEER_NAME_LEN).collect(),
             ip: address_of(Some(node)),
         };
         let usage = || state.subnet_usage(network);

@@ -56,7 +56,7 @@ pub(super) async fn list(
     };
     let networks = api.store.read(select).await.ok();
     let shown = networks.iter().flatten();
-    let shown = shown.map(|network| NetworkJson::of(network, None, version));
+    let shown = shown.map(|network| NetworkJson::from_network(network, None, version));
     let mut response = respond::list(shown.chain(predefined))?;
     if networks.is_some() {
         response.extensions_mut().insert(CompleteList);
@@ -96,7 +96,7 @@ fn is_predefined_listed(network: Predefined, filters: &Filters) -> bool {
         && filters.any("scope", |scope| scope == LOCAL)
         && filters.any("type", |kind| kind == "builtin")
         // Predefined networks are never dangling.
-        && filters.any("dangling", is_no)
+        && filters.any("dangling", is_false_value)
         && filters.labels("label", &Labels::new())
 }
 
@@ -111,12 +111,12 @@ fn is_listed(state: &State, network: &Network, filters: &Filters) -> bool {
         && filters.any("scope", |scope| scope == "swarm")
         && filters.any("type", |kind| kind == "custom")
         && filters.any("dangling", |wanted| {
-            is_no(wanted) != state.check_network_removal(&network.id).is_ok()
+            is_false_value(wanted) != state.check_network_removal(&network.id).is_ok()
         })
         && filters.labels("label", labels(network))
 }
 
-fn is_no(value: &str) -> bool {
+fn is_false_value(value: &str) -> bool {
     ["false", "0"].contains(&value)
 }
 
@@ -137,7 +137,7 @@ pub(super) async fn prune(
     let filters = params.filters(&PRUNE_FILTERS)?;
     let until = match filters.values("until") {
         [] => None,
-        [until] => Some(moment(until, api.node.now())?),
+        [until] => Some(parse_until(until, api.node.now())?),
         _ => {
             return Err(ApiError::bad_request(
                 "more than one until filter specified",
@@ -169,7 +169,7 @@ pub(super) async fn prune(
 }
 
 /// Parses a time given as a duration before now (`24h`), a date, or Unix seconds.
-fn moment(text: &str, now: OffsetDateTime) -> Result<OffsetDateTime, ApiError> {
+fn parse_until(text: &str, now: OffsetDateTime) -> Result<OffsetDateTime, ApiError> {
     if let Ok(ago) = humantime::parse_duration(text) {
         return Ok(now - ago);
     }

@@ -33,7 +33,7 @@ use crate::{
     },
 };
 
-pub(crate) use self::{create::taken, list::CompleteList};
+pub(crate) use self::{create::name_conflict, list::CompleteList};
 
 pub(crate) fn routes() -> Routes {
     Routes::new()
@@ -53,14 +53,14 @@ pub(crate) fn routes() -> Routes {
             "/networks/prune",
             doc("Remove unused networks")
                 .query(&["filters"])
-                .answers::<PrunedJson>(),
+                .returns::<PrunedJson>(),
             list::prune,
         )
         .get(
             "/networks/{id}",
             doc("Inspect a network")
                 .query(&["scope", "verbose"])
-                .answers::<NetworkJson>(),
+                .returns::<NetworkJson>(),
             inspect,
         )
         .delete(
@@ -71,7 +71,7 @@ pub(crate) fn routes() -> Routes {
 }
 
 /// Finds a cluster network by ID, exact name, or ID prefix.
-fn found(state: &State, input: &str) -> Result<Arc<Network>, ApiError> {
+fn lookup_network(state: &State, input: &str) -> Result<Arc<Network>, ApiError> {
     match state.find_network(input) {
         Lookup::Found(network) => Ok(network),
         Lookup::NotFound => Err(ApiError::not_found("network", input)),
@@ -91,7 +91,7 @@ pub(crate) fn resolve(state: &State, spec: &mut ServiceSpec) -> Result<(), ApiEr
     for asked in task.into_iter().flat_map(|task| &mut task.networks) {
         match predefined::find(&asked.target) {
             Some(network) => network.name.clone_into(&mut asked.target),
-            None => found(state, &asked.target)?
+            None => lookup_network(state, &asked.target)?
                 .id
                 .clone_into(&mut asked.target),
         }
@@ -127,9 +127,9 @@ async fn inspect(
     // For an unversioned path, `version` is the engine's, which may predate the status field.
     let has_status = version >= STATUS_SINCE || (is_verbose && named.is_none());
     let lookup = move |state: &State| {
-        let network = found(state, &id)?;
-        let details = Details::of(state, &network, is_verbose, has_status);
-        Ok::<_, ApiError>(NetworkJson::of(&network, Some(details), version))
+        let network = lookup_network(state, &id)?;
+        let details = Details::for_network(state, &network, is_verbose, has_status);
+        Ok::<_, ApiError>(NetworkJson::from_network(&network, Some(details), version))
     };
     respond::ok(&api.read(lookup).await??)
 }
@@ -151,7 +151,7 @@ async fn remove(
     if !has_networks(&api) {
         return Err(ApiError::not_found("network", &id));
     }
-    let network = api.read(move |state| found(state, &id)).await??;
+    let network = api.read(move |state| lookup_network(state, &id)).await??;
     let op = Op::RemoveNetwork(RemoveNetwork {
         network_id: network.id.clone(),
     });

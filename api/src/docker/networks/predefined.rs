@@ -50,7 +50,7 @@ pub(crate) fn find(input: &str) -> Option<Predefined> {
 pub(super) async fn created(api: &Shared) -> Option<Time> {
     let created = api.store.read(|state| {
         let meta = state.cluster().and_then(|cluster| cluster.meta.as_ref());
-        Time::of(meta.and_then(|meta| meta.created_at.as_ref()))
+        Time::from_timestamp(meta.and_then(|meta| meta.created_at.as_ref()))
     });
     created.await.ok()
 }

@@ -17,7 +17,7 @@ pub(super) fn not_empty(what: &str, address: &str) -> Result<(), ApiError> {
 }
 
 /// Normalizes a manager address, adding the default port if it is missing.
-pub(crate) fn remote(address: &str) -> Result<String, ApiError> {
+pub(crate) fn normalize_remote_addr(address: &str) -> Result<String, ApiError> {
     not_empty("remoteAddr", address)?;
     let address = address.strip_prefix("tcp://").unwrap_or(address);
     let bare_v6 = address.parse::<IpAddr>().is_ok_and(|ip| ip.is_ipv6());
@@ -36,11 +36,14 @@ mod tests {
 
     #[test]
     fn fills_in_the_port() {
-        assert!(remote("").is_err());
-        assert_eq!(remote("host").unwrap(), "host:2377");
-        assert_eq!(remote("10.0.0.1:4000").unwrap(), "10.0.0.1:4000");
-        assert_eq!(remote("::1").unwrap(), "[::1]:2377");
-        assert_eq!(remote("[::1]").unwrap(), "[::1]:2377");
-        assert_eq!(remote("[::1]:7").unwrap(), "[::1]:7");
+        assert!(normalize_remote_addr("").is_err());
+        assert_eq!(normalize_remote_addr("host").unwrap(), "host:2377");
+        assert_eq!(
+            normalize_remote_addr("10.0.0.1:4000").unwrap(),
+            "10.0.0.1:4000"
+        );
+        assert_eq!(normalize_remote_addr("::1").unwrap(), "[::1]:2377");
+        assert_eq!(normalize_remote_addr("[::1]").unwrap(), "[::1]:2377");
+        assert_eq!(normalize_remote_addr("[::1]:7").unwrap(), "[::1]:7");
     }
 }

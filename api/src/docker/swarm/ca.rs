@@ -5,10 +5,9 @@ use waxseal_ca::{
     rotation::{Change, ChangeRefusal, CurrentCa, RequestedCa, decide_change},
 };
 use waxseal_cluster::{
-    ISSUERS_LEVEL, ROOTS_LEVEL, ROTATION_LEVEL, RotationOptions, change_issuer, described_level,
-    node_name,
+    ISSUERS_LEVEL, ROOTS_LEVEL, ROTATION_LEVEL, RotationOptions, change_issuer, node_name,
     objects::{Cluster as ClusterObject, NodeRole, RootCa},
-    start_rotation, timestamp,
+    reported_feature_level, start_rotation, timestamp,
 };
 
 use super::signer::{Signers, external_cas_of};
@@ -24,9 +23,13 @@ use crate::{
 ///
 /// # Errors
 /// Fails if the certificate or the key is malformed.
-pub(crate) fn wanted(cert: &str, key: &Concealed, forced: u64) -> Result<RequestedCa, ApiError> {
+pub(crate) fn parse_requested_ca(
+    cert: &str,
+    key: &Concealed,
+    forced: u64,
+) -> Result<RequestedCa, ApiError> {
     RequestedCa::read(cert.as_bytes(), key.0.as_bytes(), forced)
-        .map_err(|refusal| refused(&refusal))
+        .map_err(|refusal| ca_change_error(&refusal))
 }
 
 /// Applies a requested root CA change to the cluster object, which must already have the new
@@ -51,8 +54,8 @@ pub(crate) async fn change_root(
     };
     // 1. If the cluster doesn't have the current root's key, its external CA must be reachable,
     //    because that CA signs until a new root takes over.
-    if root.ca_key.is_empty() && !is_key_of_current(wanted, root) {
-        signers.reach(&root.ca_cert, "current").await?;
+    if root.ca_key.is_empty() && !has_current_root_key(wanted, root) {
+        signers.check_reachable(&root.ca_cert, "current").await?;
     }
     // 2. Decide what the request changes.
     let target = root.root_rotation.as_ref();
@@ -63,11 +66,12 @@ pub(crate) async fn change_root(
         target_pem: target.map(|target| target.ca_cert.as_slice()),
         forced: root.last_forced_rotation,
     };
-    let change = decide_change(&present, wanted, now).map_err(|refusal| refused(&refusal))?;
+    let change =
+        decide_change(&present, wanted, now).map_err(|refusal| ca_change_error(&refusal))?;
     if matches!(change, Change::Nothing) {
         return match target {
             Some(target) if target.ca_key.is_empty() => {
-                signers.reach(&target.ca_cert, "next").await
+                signers.check_reachable(&target.ca_cert, "next").await
             }
             _ => Ok(()),
         };
@@ -76,7 +80,7 @@ pub(crate) async fn change_root(
     // 3. If the new root comes without a key, its external CA must be reachable.
     if !wanted.cert_pem().is_empty() && !wanted.has_key() {
         signers
-            .reach(wanted.cert_pem().as_bytes(), "desired")
+            .check_reachable(wanted.cert_pem().as_bytes(), "desired")
             .await?;
     }
     let change = match change {
@@ -93,7 +97,7 @@ pub(crate) async fn change_root(
 }
 
 /// Returns true if the request includes the current root's key, replacing the external CA.
-fn is_key_of_current(wanted: &RequestedCa, root: &RootCa) -> bool {
+fn has_current_root_key(wanted: &RequestedCa, root: &RootCa) -> bool {
     wanted.has_key() && import::same_certificates(wanted.cert_pem().as_bytes(), &root.ca_cert)
 }
 
@@ -124,7 +128,7 @@ fn apply(
 }
 
 /// Converts a rejected change to the matching Docker Engine error.
-pub(super) fn refused(refusal: &ChangeRefusal) -> ApiError {
+pub(super) fn ca_change_error(refusal: &ChangeRefusal) -> ApiError {
     match refusal {
         ChangeRefusal::CrossSign(_) => ApiError::rpc(Code::Internal, refusal),
         _ => ApiError::invalid_argument(refusal),
@@ -154,7 +158,7 @@ async fn check_level(
         let managers = state
             .nodes()
             .filter(|node| node.role() == NodeRole::Manager);
-        let behind = managers.filter(|node| described_level(node) < Some(level));
+        let behind = managers.filter(|node| reported_feature_level(node) < Some(level));
         let named: Vec<String> = behind
             .map(|node| format!("{} ({})", node.id, node_name(node)))
             .collect();

@@ -11,7 +11,7 @@ use waxseal_cluster::{
 };
 
 use super::{
-    ca::wanted,
+    ca::parse_requested_ca,
     overlay,
     update::{Rotate, with_settings},
 };
@@ -92,7 +92,7 @@ impl ForcedSettings {
         let forced = spec.ca_config.as_ref().map_or(0, |ca| ca.force_rotate);
         Ok(Some((
             spec,
-            wanted(&ca.signing_ca_cert, &ca.signing_ca_key, forced)?,
+            parse_requested_ca(&ca.signing_ca_cert, &ca.signing_ca_key, forced)?,
         )))
     }
 

@@ -9,8 +9,8 @@ use waxseal_cluster::{
     validate_cluster_spec,
 };
 
-use super::address::{not_empty, remote};
-use super::ca::refused;
+use super::address::{normalize_remote_addr, not_empty};
+use super::ca::ca_change_error;
 use super::forced::ForcedSettings;
 use super::overlay;
 use super::signer::{check_addresses, external_cas};
@@ -129,7 +129,7 @@ fn signing_ca(spec: &Spec) -> Result<CaConfig, ApiError> {
     let (cert, key) = (&ca.signing_ca_cert, &ca.signing_ca_key.0);
     let (cert, key) = match (cert.is_empty(), key.is_empty()) {
         (true, true) => Default::default(),
-        (true, false) => return Err(refused(&ChangeRefusal::KeyAlone)),
+        (true, false) => return Err(ca_change_error(&ChangeRefusal::KeyAlone)),
         (false, _) => {
             let pair = import::signing_pair(cert.as_bytes(), key.as_bytes());
             let pair = pair.map_err(ApiError::invalid_argument)?;
@@ -159,7 +159,7 @@ pub(super) async fn join(
     let remote_addrs = body
         .remote_addrs
         .iter()
-        .map(|address| remote(address))
+        .map(|address| normalize_remote_addr(address))
         .collect::<Result<_, _>>()?;
     let request = JoinRequest {
         listen_addr: body.listen_addr,

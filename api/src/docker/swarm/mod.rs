@@ -8,7 +8,7 @@ mod overlay;
 mod signer;
 mod update;
 
-pub(crate) use address::remote;
+pub(crate) use address::normalize_remote_addr;
 
 use axum::{extract::State, response::Response};
 use http::StatusCode;
@@ -32,12 +32,12 @@ pub(crate) fn routes() -> Routes {
     Routes::new()
         .get(
             "/swarm",
-            doc("Inspect the cluster").answers::<Swarm>(),
+            doc("Inspect the cluster").returns::<Swarm>(),
             inspect,
         )
         .post(
             "/swarm/init",
-            doc("Create a cluster and return this node's ID").answers::<String>(),
+            doc("Create a cluster and return this node's ID").returns::<String>(),
             join::init,
         )
         .post("/swarm/join", doc("Join a cluster").empty(), join::join)
@@ -60,7 +60,7 @@ pub(crate) fn routes() -> Routes {
         )
         .get(
             "/swarm/unlockkey",
-            doc("Get the unlock key").answers::<Shown>(),
+            doc("Get the unlock key").returns::<Shown>(),
             unlock_key,
         )
         .post("/swarm/unlock", doc("Unlock this manager").empty(), unlock)
@@ -72,7 +72,7 @@ async fn inspect(State(api): State<Shared>) -> Result<Response, ApiError> {
 }
 
 async fn leave(State(api): State<Shared>, params: Params) -> Result<Response, ApiError> {
-    match api.node.leave(params.loose("force")).await {
+    match api.node.leave(params.lenient_bool("force")).await {
         Ok(()) => {
             api.hub.forget();
             Ok(respond::empty(StatusCode::OK))

@@ -97,7 +97,7 @@ pub(super) struct Signers<'a> {
 
 impl Signers<'_> {
     /// Checks that a CA holding the key of `root` responds. `which` names the root in the error.
-    pub(super) async fn reach(&self, root: &[u8], which: &str) -> Result<(), ApiError> {
+    pub(super) async fn check_reachable(&self, root: &[u8], which: &str) -> Result<(), ApiError> {
         let urls = signer_urls(&self.cas, root, &self.current);
         let node = &self.api.node;
         let reached = !urls.is_empty() && node.reaches_signer(urls, root.to_vec()).await?;

@@ -12,7 +12,7 @@ use waxseal_cluster::{
 use zeroize::Zeroizing;
 
 use super::{
-    ca::{change_root, wanted},
+    ca::{change_root, parse_requested_ca},
     signer::{check_addresses, external_cas, external_cas_of},
 };
 use crate::{
@@ -34,7 +34,7 @@ pub(super) struct Rotate {
 }
 
 impl Rotate {
-    fn of(params: &Params) -> Result<Rotate, ApiError> {
+    fn from_params(params: &Params) -> Result<Rotate, ApiError> {
         let flag = |name: &str| {
             params.strict(name).map_err(|value| {
                 ApiError::bad_request(format!("invalid value for {name}: {value}"))
@@ -61,7 +61,7 @@ pub(super) async fn update(
 ) -> Result<Response, ApiError> {
     // 1. Validate the query parameters.
     let read = params.version("swarm")?;
-    let rotate = Rotate::of(&params)?;
+    let rotate = Rotate::from_params(&params)?;
     // 2. Check this node's state and read the current cluster object.
     let old = api.cluster_object().await?;
     // 3. Validate the settings.
@@ -77,7 +77,7 @@ pub(super) async fn update(
     let key = std::mem::take(&mut spec.ca_config.signing_ca_key);
     let forced = spec.ca_config.force_rotate;
     let cas = external_cas(&spec.ca_config.external_cas)?;
-    let mut spec = spec.replacing();
+    let mut spec = spec.into_replacement();
     if let Some(settings) = &mut spec.ca_config {
         settings.external_cas = cas;
     }
@@ -90,7 +90,7 @@ pub(super) async fn update(
     if is_outdated || present.await? != Some(expected_version) {
         return Err(Refusal::Stale.into());
     }
-    let wanted = wanted(&cert, &key, forced)?;
+    let wanted = parse_requested_ca(&cert, &key, forced)?;
     let new = with_settings(&api, &old, spec, &wanted, rotate).await?;
     api.update_cluster(actor, new, expected_version).await?;
     Ok(respond::empty(StatusCode::OK))

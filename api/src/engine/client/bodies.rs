@@ -41,7 +41,7 @@ impl Upload {
         Body::new(WatchedBody { body, upload })
     }
 
-    pub(super) fn is_whole(&self) -> bool {
+    pub(super) fn is_complete(&self) -> bool {
         self.0.load(Ordering::Relaxed)
     }
 }
@@ -77,7 +77,7 @@ impl hyper::body::Body for WatchedBody {
 }
 
 /// A response body and the connection that it is read from.
-pub(super) struct AnswerBody {
+pub(super) struct EngineResponseBody {
     body: Incoming,
     /// True once `body` has been read to the end.
     has_ended: bool,
@@ -95,14 +95,14 @@ pub(super) struct Reuse {
     pub(super) idle: IdleSockets,
 }
 
-impl AnswerBody {
+impl EngineResponseBody {
     pub(super) fn new(
         body: Incoming,
         driver: Option<Driver>,
         connection: Connection,
         reuse: Reuse,
-    ) -> AnswerBody {
-        AnswerBody {
+    ) -> EngineResponseBody {
+        EngineResponseBody {
             body,
             has_ended: false,
             driver,
@@ -112,7 +112,7 @@ impl AnswerBody {
     }
 }
 
-impl Drop for AnswerBody {
+impl Drop for EngineResponseBody {
     /// Keeps the connection if hyper would send another request on it. Otherwise closes it, which
     /// cancels the request in the engine.
     fn drop(&mut self) {
@@ -132,7 +132,7 @@ impl Drop for AnswerBody {
     }
 }
 
-impl hyper::body::Body for AnswerBody {
+impl hyper::body::Body for EngineResponseBody {
     type Data = Bytes;
     type Error = hyper::Error;
 

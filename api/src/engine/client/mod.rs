@@ -22,7 +22,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 pub(super) use self::bodies::Connection;
 use self::{
-    bodies::{AnswerBody, Driver, Reuse, Upload},
+    bodies::{Driver, EngineResponseBody, Reuse, Upload},
     idle::IdleSockets,
     stream::EngineWriter,
 };
@@ -42,13 +42,13 @@ const SMALL_BODY_BYTES: u64 = 64 << 10;
      docker\"",
     socket.display()
 )]
-pub(super) struct NoAnswer {
+pub(super) struct EngineUnreachable {
     socket: PathBuf,
     cause: String,
 }
 
-impl From<NoAnswer> for ApiError {
-    fn from(error: NoAnswer) -> ApiError {
+impl From<EngineUnreachable> for ApiError {
+    fn from(error: EngineUnreachable) -> ApiError {
         ApiError::unavailable(error.to_string())
     }
 }
@@ -80,19 +80,20 @@ impl EngineClient {
     /// Sends a request and returns the response as soon as its headers arrive.
     ///
     /// # Errors
-    /// Returns [`NoAnswer`] if the engine is unreachable or closes the connection.
+    /// Returns [`EngineUnreachable`] if the engine is unreachable or closes the connection.
     pub(super) async fn send(
         &self,
         mut request: Request<Body>,
         if_down: IfDown,
-    ) -> Result<(Response<Body>, Connection), NoAnswer> {
+    ) -> Result<(Response<Body>, Connection), EngineUnreachable> {
         let is_upgrade = request.headers().contains_key(header::UPGRADE);
         let socket = self.connect(if_down).await?;
         let length = request.body().size_hint().exact();
         if length.is_none_or(|length| length > SMALL_BODY_BYTES) {
             unix::enlarge_send_buffer(&socket);
         }
-        let (reader, socket) = unix::split(socket).map_err(|error| self.no_answer(error))?;
+        let (reader, socket) =
+            unix::split(socket).map_err(|error| self.unreachable_error(error))?;
         let shared = socket.socket();
         let writer = EngineWriter {
             socket,
@@ -101,7 +102,9 @@ impl EngineClient {
         let handshake = http1::Builder::new()
             .preserve_header_case(true)
             .handshake(TokioIo::new(join(reader, writer)));
-        let (mut sender, connection) = handshake.await.map_err(|error| self.no_answer(error))?;
+        let (mut sender, connection) = handshake
+            .await
+            .map_err(|error| self.unreachable_error(error))?;
         let mut driver: Driver = Box::pin(async move {
             // The sender or the response body reports the same error.
             let _ = connection.with_upgrades().await;
@@ -121,39 +124,45 @@ impl EngineClient {
         };
         // From here on, sending and receiving must not block each other.
         let (driver, connection) = match driver {
-            Some(driver) if is_upgrade || !upload.is_whole() => {
+            Some(driver) if is_upgrade || !upload.is_complete() => {
                 let task = AbortOnDropHandle::new(tokio::spawn(driver));
                 (None, Some(Arc::new(task)))
             }
             driver => (driver, None),
         };
-        let answer = answer.map_err(|error| self.no_answer(error))?;
+        let answer = answer.map_err(|error| self.unreachable_error(error))?;
         let reuse = Reuse {
             sender,
             socket: shared,
             idle: self.idle.clone(),
         };
-        let answer =
-            answer.map(|body| Body::new(AnswerBody::new(body, driver, connection.clone(), reuse)));
+        let answer = answer.map(|body| {
+            Body::new(EngineResponseBody::new(
+                body,
+                driver,
+                connection.clone(),
+                reuse,
+            ))
+        });
         Ok((answer, connection))
     }
 
     /// Sends an encoded request and returns the connection to read the response from.
     ///
     /// # Errors
-    /// Returns [`NoAnswer`] if the engine is unreachable.
-    pub(super) async fn ask(&self, request: &[u8]) -> Result<UnixStream, NoAnswer> {
+    /// Returns [`EngineUnreachable`] if the engine is unreachable.
+    pub(super) async fn ask(&self, request: &[u8]) -> Result<UnixStream, EngineUnreachable> {
         let socket = self.connect(IfDown::Wait).await?;
         let sent = async {
             let mut connection = UnixStream::from_std(socket)?;
             connection.write_all(request).await?;
             io::Result::Ok(connection)
         };
-        sent.await.map_err(|error| self.no_answer(error))
+        sent.await.map_err(|error| self.unreachable_error(error))
     }
 
     /// Waits for the engine to exit, which is detected when an idle connection closes.
-    pub(super) async fn ended(&self) {
+    pub(super) async fn wait_for_exit(&self) {
         let held = async {
             let mut connection = UnixStream::connect(&self.socket).await?;
             // Send a ping, because a stopping engine waits for connections with no request yet.
@@ -166,11 +175,11 @@ impl EngineClient {
     }
 
     /// Returns true if the engine accepts connections.
-    pub(super) async fn is_there(&self) -> bool {
+    pub(super) async fn is_listening(&self) -> bool {
         UnixStream::connect(&self.socket).await.is_ok()
     }
 
-    async fn connect(&self, if_down: IfDown) -> Result<StdUnixStream, NoAnswer> {
+    async fn connect(&self, if_down: IfDown) -> Result<StdUnixStream, EngineUnreachable> {
         match self.idle.take() {
             Some(socket) => Ok(socket),
             None => self.open(if_down).await,
@@ -178,7 +187,7 @@ impl EngineClient {
     }
 
     /// Opens a connection that hasn't carried a request yet.
-    pub(super) async fn open(&self, if_down: IfDown) -> Result<StdUnixStream, NoAnswer> {
+    pub(super) async fn open(&self, if_down: IfDown) -> Result<StdUnixStream, EngineUnreachable> {
         let end = Instant::now() + START_TIMEOUT;
         loop {
             let error = match unix::connect(&self.socket) {
@@ -190,17 +199,17 @@ impl EngineClient {
                 io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused
             );
             if !is_off {
-                return Err(self.no_answer(error));
+                return Err(self.unreachable_error(error));
             }
             if if_down == IfDown::Fail || Instant::now() >= end {
-                return Err(self.no_answer("it is not running"));
+                return Err(self.unreachable_error("it is not running"));
             }
             tokio::time::sleep(CONNECT_INTERVAL).await;
         }
     }
 
-    pub(super) fn no_answer(&self, cause: impl ToString) -> NoAnswer {
-        NoAnswer {
+    pub(super) fn unreachable_error(&self, cause: impl ToString) -> EngineUnreachable {
+        EngineUnreachable {
             socket: self.socket.clone(),
             cause: cause.to_string(),
         }

@@ -26,7 +26,7 @@ use crate::{
         extract::Peer,
         respond::Streamed,
         server::{
-            hangup::{self, AnswerKind, CurrentAnswer},
+            hangup::{self, CurrentResponse, ResponseKind},
             http2,
             listen::VerifiedConnection,
             repoll::repoll,
@@ -36,7 +36,7 @@ use crate::{
         },
         shared::Shared,
         socket::{
-            raw_answer::{self, RawAnswers, Traffic},
+            raw_answer::{self, RawHandoffReceiver, Traffic},
             splice,
             tunnel::tunnel,
             unix,
@@ -78,7 +78,7 @@ impl ConnectionServer {
         match stream.into_std().and_then(unix::split) {
             Ok((reader, writer)) => {
                 let socket = Some(writer.socket());
-                let current = CurrentAnswer::default();
+                let current = CurrentResponse::default();
                 let halves: Halves = (Box::new(reader), Box::new(writer));
                 let served = pin!(self.serve(halves, socket, peer, gone, current));
                 repoll(served).await;
@@ -96,7 +96,7 @@ impl ConnectionServer {
             not_after,
             slot,
         } = connection;
-        let current = CurrentAnswer::default();
+        let current = CurrentResponse::default();
         let gone = pin!(hangup::tcp_closed(stream.get_ref().0, current.clone()));
         let (reader, writer) = tokio::io::split(stream);
         let halves: Halves = (Box::new(reader), Box::new(writer));
@@ -117,7 +117,7 @@ impl ConnectionServer {
         socket: Option<Arc<StdUnixStream>>,
         peer: Option<Peer>,
         mut gone: Pin<&mut (dyn Future<Output = ()> + Send)>,
-        current: CurrentAnswer,
+        current: CurrentResponse,
     ) {
         let detected = tokio::select! {
             biased;
@@ -140,11 +140,11 @@ impl ConnectionServer {
         let answer = |mut request: Request<Incoming>| {
             request.extensions_mut().insert(after_upgrade.clone());
             request.extensions_mut().insert(raw_answer.clone());
-            let answer = service.answer(RequestBody::of(request));
+            let answer = service.answer(RequestBody::wrap(request));
             let (current, closes) = (current.clone(), escaped.get());
             async move {
                 let mut response = answer.await;
-                current.set(kind_of(&response));
+                current.set(response_kind(&response));
                 if closes && response.status() != StatusCode::SWITCHING_PROTOCOLS {
                     let close = HeaderValue::from_static("close");
                     response.headers_mut().insert(header::CONNECTION, close);
@@ -179,7 +179,7 @@ impl ConnectionServer {
                 () = self.api.stopped() => {}
             }
         } else if let Some((raw, rest)) = raw.zip(connection.into_parts()) {
-            current.set(AnswerKind::Tunnel);
+            current.set(ResponseKind::Tunnel);
             let (reader, writer) = rest.io.into_inner().into_inner();
             let client = join(rest.read_buf[..].chain(reader), writer);
             if let Err(error) = pass_raw(raw, client, socket, gone).await {
@@ -222,7 +222,7 @@ async fn with_last_bytes<T>(
 /// Drives a connection until it closes or is handed to another socket, which is returned.
 async fn until_raw(
     connection: impl Future<Output = hyper::Result<()>>,
-    raw_answers: &mut RawAnswers,
+    raw_answers: &mut RawHandoffReceiver,
 ) -> Option<(Traffic, UnixStream)> {
     tokio::select! {
         biased;
@@ -236,13 +236,13 @@ async fn until_raw(
     }
 }
 
-fn kind_of(response: &Response) -> AnswerKind {
+fn response_kind(response: &Response) -> ResponseKind {
     if response.status() == StatusCode::SWITCHING_PROTOCOLS {
-        AnswerKind::Tunnel
+        ResponseKind::Tunnel
     } else if response.extensions().get::<Streamed>().is_some() {
-        AnswerKind::Stream
+        ResponseKind::Stream
     } else {
-        AnswerKind::Finite
+        ResponseKind::Finite
     }
 }
 
@@ -271,7 +271,7 @@ mod tests {
 
     use super::*;
     use crate::{
-        http::{server::service::Answers, shared::Api, swarm_api::SwarmApi},
+        http::{server::service::ApiBackend, shared::Api, swarm_api::SwarmApi},
         testing::FakeCluster,
     };
 
@@ -300,7 +300,7 @@ mod tests {
             let (near, mut far) = UnixStream::pair().unwrap();
             let server = ConnectionServer {
                 api: Arc::clone(&api),
-                service: EngineService::new(Answers::Swarm(routes.clone())),
+                service: EngineService::new(ApiBackend::Swarm(routes.clone())),
             };
             let stop = Arc::clone(&server.api);
             let served = tokio::spawn(server.serve_unix(near, None));

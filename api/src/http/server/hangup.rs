@@ -3,7 +3,7 @@
 //! A client may half-close its connection and still read the response (`nc -N`, `socat`), so a
 //! half-close is not a disconnect. For a Unix socket, the kernel reports when the peer has fully
 //! closed. Over TCP, the two cases look the same until something is sent, so the behavior depends
-//! on the [`AnswerKind`], as it does in Docker Engine.
+//! on the [`ResponseKind`], as it does in Docker Engine.
 
 use std::{io, sync::Arc, time::Duration};
 
@@ -27,7 +27,7 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 
 /// The kind of response, which determines how a TCP half-close is handled.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) enum AnswerKind {
+pub(crate) enum ResponseKind {
     /// The response must finish within [`HALF_CLOSED_TIMEOUT`].
     #[default]
     Finite,
@@ -39,14 +39,14 @@ pub(crate) enum AnswerKind {
 
 /// The kind of response that a connection is currently sending.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct CurrentAnswer(Arc<Mutex<AnswerKind>>);
+pub(crate) struct CurrentResponse(Arc<Mutex<ResponseKind>>);
 
-impl CurrentAnswer {
-    pub(crate) fn set(&self, kind: AnswerKind) {
+impl CurrentResponse {
+    pub(crate) fn set(&self, kind: ResponseKind) {
         *self.0.lock() = kind;
     }
 
-    fn get(&self) -> AnswerKind {
+    fn get(&self) -> ResponseKind {
         *self.0.lock()
     }
 }
@@ -61,7 +61,7 @@ pub(crate) fn unix_closed(stream: &UnixStream) -> impl Future<Output = ()> + Sen
 /// Completes once a half-closed client is considered disconnected.
 pub(crate) fn tcp_closed(
     stream: &TcpStream,
-    current: CurrentAnswer,
+    current: CurrentResponse,
 ) -> impl Future<Output = ()> + Send + use<> {
     let watched = second_descriptor(stream, Interest::READABLE);
     pending_on_error(async move {
@@ -76,9 +76,9 @@ pub(crate) fn tcp_closed(
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
             let is_gone = match current.get() {
-                AnswerKind::Finite => Instant::now() >= end,
-                AnswerKind::Stream => true,
-                AnswerKind::Tunnel => getpeername(&watched).is_err(),
+                ResponseKind::Finite => Instant::now() >= end,
+                ResponseKind::Stream => true,
+                ResponseKind::Tunnel => getpeername(&watched).is_err(),
             };
             if is_gone {
                 return Ok(());
@@ -124,7 +124,7 @@ mod tests {
             .await
             .unwrap();
         let (near, _) = listener.accept().await.unwrap();
-        let current = CurrentAnswer::default();
+        let current = CurrentResponse::default();
         let mut gone = std::pin::pin!(tcp_closed(&near, current.clone()));
         far.write_all(b"request").await.unwrap();
         assert!(timeout(SHORT_TIMEOUT, gone.as_mut()).await.is_err());
@@ -138,12 +138,12 @@ mod tests {
         );
         timeout(HALF_CLOSED_TIMEOUT, gone).await.unwrap();
         // A client that is reading events or logs is considered gone immediately.
-        current.set(AnswerKind::Stream);
+        current.set(ResponseKind::Stream);
         timeout(2 * POLL_INTERVAL, tcp_closed(&near, current.clone()))
             .await
             .unwrap();
         // A client attached to a container is not gone until its host resets the connection.
-        current.set(AnswerKind::Tunnel);
+        current.set(ResponseKind::Tunnel);
         let mut gone = std::pin::pin!(tcp_closed(&near, current));
         assert!(
             timeout(2 * HALF_CLOSED_TIMEOUT, gone.as_mut())

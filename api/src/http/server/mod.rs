@@ -20,12 +20,12 @@ pub use self::service::EngineService;
 use self::{
     connection::ConnectionServer,
     listen::{Accepted, Listener},
-    service::Answers,
+    service::ApiBackend,
 };
 use crate::{
     cluster::Cluster,
     docker::{distribution, events, lists, logs, networks, nodes, payloads, swarm, system, tasks},
-    engine::WholeApi,
+    engine::CombinedApi,
     http::{
         extract::Peer,
         openapi,
@@ -50,7 +50,7 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 pub struct Server {
     api: Shared,
     service: EngineService,
-    whole: Option<Arc<WholeApi>>,
+    whole: Option<Arc<CombinedApi>>,
 }
 
 impl Server {
@@ -68,7 +68,7 @@ impl Server {
             .with_state(Arc::clone(&api));
         Server {
             api,
-            service: EngineService::new(Answers::Swarm(SwarmApi::new(router, start))),
+            service: EngineService::new(ApiBackend::Swarm(SwarmApi::new(router, start))),
             whole: None,
         }
     }
@@ -77,9 +77,9 @@ impl Server {
     /// engine's API version is saved in `version_file`, so that it's known at the next start.
     #[must_use]
     pub fn with_engine(mut self, socket: PathBuf, version_file: PathBuf) -> Server {
-        if let Answers::Swarm(swarm) = self.service.answers {
-            let whole = Arc::new(WholeApi::new(swarm, socket, version_file));
-            self.service = EngineService::new(Answers::Whole(whole.router()));
+        if let ApiBackend::Swarm(swarm) = self.service.answers {
+            let whole = Arc::new(CombinedApi::new(swarm, socket, version_file));
+            self.service = EngineService::new(ApiBackend::Whole(whole.router()));
             self.whole = Some(whole);
         }
         self

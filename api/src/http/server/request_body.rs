@@ -37,7 +37,7 @@ pub(crate) struct RequestBody {
 
 impl RequestBody {
     /// Wraps the body of `request`.
-    pub(crate) fn of(request: Request<Incoming>) -> Request<RequestBody> {
+    pub(crate) fn wrap(request: Request<Incoming>) -> Request<RequestBody> {
         let is_awaited = request.headers().contains_key(EXPECT);
         request.map(|body| RequestBody {
             body: Some(body),

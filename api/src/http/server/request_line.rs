@@ -54,7 +54,7 @@ impl<R> EscapedLine<R> {
         let end = received.iter().position(|byte| *byte == b'\n');
         self.in_line = end.is_none();
         let (line, rest) = received.split_at(end.unwrap_or(received.len()));
-        if !line.iter().any(|byte| is_raw(*byte)) {
+        if !line.iter().any(|byte| needs_url_escape(*byte)) {
             return None;
         }
         self.is_escaped.0.store(true, Ordering::Relaxed);
@@ -90,7 +90,7 @@ impl<R: AsyncRead + Unpin> AsyncRead for EscapedLine<R> {
 }
 
 /// Returns true for bytes that should be escaped in a request target but often aren't.
-fn is_raw(byte: u8) -> bool {
+fn needs_url_escape(byte: u8) -> bool {
     matches!(
         byte,
         b'"' | b'#' | b'<' | b'>' | b'\\' | b'^' | b'`' | b'{' | b'|' | b'}'
@@ -101,7 +101,7 @@ fn escaped(line: &[u8]) -> Vec<u8> {
     const DIGITS: &[u8; 16] = b"0123456789ABCDEF";
     let mut out = Vec::with_capacity(line.len() * 2);
     for byte in line {
-        if is_raw(*byte) {
+        if needs_url_escape(*byte) {
             let digit = |value: u8| DIGITS[usize::from(value & 15)];
             out.extend_from_slice(&[b'%', digit(byte >> 4), digit(*byte)]);
         } else {

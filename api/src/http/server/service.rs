@@ -8,28 +8,28 @@ use http::Request;
 
 use super::path;
 use crate::{
-    engine::WholeRouter,
+    engine::CombinedRouter,
     http::{extract::Peer, swarm_api::SwarmApi},
 };
 
 /// The API as a service; cheap to clone.
 #[derive(Clone)]
 pub struct EngineService {
-    pub(super) answers: Answers,
+    pub(super) answers: ApiBackend,
     peer: Option<Peer>,
 }
 
 /// The backend that handles requests.
 #[derive(Clone)]
-pub(super) enum Answers {
+pub(super) enum ApiBackend {
     /// Only the swarm API is served.
     Swarm(SwarmApi),
     /// The host's engine handles everything outside the swarm API.
-    Whole(WholeRouter),
+    Whole(CombinedRouter),
 }
 
 impl EngineService {
-    pub(super) fn new(answers: Answers) -> EngineService {
+    pub(super) fn new(answers: ApiBackend) -> EngineService {
         EngineService {
             answers,
             peer: None,
@@ -56,8 +56,8 @@ impl EngineService {
             return Either::Left(ready(response));
         }
         Either::Right(match &self.answers {
-            Answers::Swarm(swarm) => Either::Left(swarm.answer(request)),
-            Answers::Whole(whole) => Either::Right(whole.answer(request)),
+            ApiBackend::Swarm(swarm) => Either::Left(swarm.answer(request)),
+            ApiBackend::Whole(whole) => Either::Right(whole.answer(request)),
         })
     }
 }

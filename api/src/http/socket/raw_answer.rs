@@ -7,10 +7,10 @@ use tokio::{net::UnixStream, sync::mpsc};
 /// Lets a handler hand the rest of the connection over to another socket. Every request that
 /// arrives over a connection has this extension.
 #[derive(Clone, Debug)]
-pub(crate) struct RawAnswer(mpsc::Sender<(Traffic, UnixStream)>);
+pub(crate) struct RawHandoff(mpsc::Sender<(Traffic, UnixStream)>);
 
 /// The channel on which the server receives the handover.
-pub(crate) type RawAnswers = mpsc::Receiver<(Traffic, UnixStream)>;
+pub(crate) type RawHandoffReceiver = mpsc::Receiver<(Traffic, UnixStream)>;
 
 /// The kind of traffic to forward between the client and the other socket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -21,15 +21,15 @@ pub(crate) enum Traffic {
     Interactive,
 }
 
-pub(crate) fn channel() -> (RawAnswer, RawAnswers) {
+pub(crate) fn channel() -> (RawHandoff, RawHandoffReceiver) {
     let (sender, receiver) = mpsc::channel(1);
-    (RawAnswer(sender), receiver)
+    (RawHandoff(sender), receiver)
 }
 
-impl RawAnswer {
+impl RawHandoff {
     /// Forwards everything from `source`, including the response head, and then closes the client's
     /// connection. Never returns to the handler.
-    pub(crate) async fn leave_to(self, source: UnixStream, traffic: Traffic) -> Infallible {
+    pub(crate) async fn hand_off(self, source: UnixStream, traffic: Traffic) -> Infallible {
         // The server outlives its handlers.
         let _ = self.0.send((traffic, source)).await;
         pending().await

@@ -64,7 +64,7 @@ impl SwarmApi {
                 Err(never) => match never {},
             };
             if response.extensions().get::<PageNotFound>().is_none() {
-                describe(response.headers_mut(), versions.announced.newest);
+                add_version_headers(response.headers_mut(), versions.announced.newest);
             }
             response
         }
@@ -140,7 +140,7 @@ fn too_old(text: &str, oldest: ApiVersion) -> Response {
 }
 
 /// Adds the headers that clients use for version negotiation.
-fn describe(headers: &mut HeaderMap, newest: ApiVersion) {
+fn add_version_headers(headers: &mut HeaderMap, newest: ApiVersion) {
     const SERVER: HeaderValue =
         HeaderValue::from_static(concat!("Waxseal/", env!("CARGO_PKG_VERSION"), " (linux)"));
     if let Ok(newest) = HeaderValue::try_from(newest.to_string()) {

@@ -11,7 +11,7 @@ use tokio_util::sync::CancellationToken;
 /// How long after server startup requests stop waiting.
 const START_TIMEOUT: Duration = Duration::from_secs(20);
 /// Paths that don't depend on node startup, or that report its progress.
-const ANSWERED_AT_ONCE: [&str; 4] = [
+const STARTUP_EXEMPT_PATHS: [&str; 4] = [
     "/_ping",
     "/version",
     "/waxseal/v1/healthz",
@@ -35,7 +35,7 @@ impl NodeStart {
 
     /// Returns a future to await if a request for the unversioned `path` must wait.
     pub(crate) fn wait(&self, path: &str) -> Option<impl Future<Output = ()> + Send + use<>> {
-        if self.ended.is_cancelled() || ANSWERED_AT_ONCE.contains(&path) {
+        if self.ended.is_cancelled() || STARTUP_EXEMPT_PATHS.contains(&path) {
             return None;
         }
         let ended = timeout_at(self.deadline, self.ended.clone().cancelled_owned());

@@ -9,7 +9,7 @@ use super::super::{
 };
 use crate::{
     http::error::ApiError,
-    json::decode::{Rest, decode},
+    json::decode::{TrailingBytes, decode},
 };
 
 /// Requests sent to Docker Engine 20.10, and the specs that it returned for them.
@@ -32,7 +32,7 @@ struct Refused {
 }
 
 fn object(sent: &Value) -> Result<ServiceSpec, ApiError> {
-    let json = decode::<ServiceSpecJson>(sent.to_string().as_bytes(), Rest::Refused)
+    let json = decode::<ServiceSpecJson>(sent.to_string().as_bytes(), TrailingBytes::Refused)
         .map_err(|error| ApiError::bad_request(error.to_string()))?;
     let spec = into_object::service_spec(json)?;
     validate_service_spec(&spec)?;

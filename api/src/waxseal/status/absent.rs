@@ -62,7 +62,7 @@ fn remedy(state: &State, node: &Node, now: OffsetDateTime) -> Option<Remedy> {
     } else {
         MAX_DETECTION_DELAY
     };
-    Some(if has_come_back(state, node, found_after) {
+    Some(if was_replaced(state, node, found_after) {
         Remedy::RemoveRecord
     } else if parted {
         Remedy::JoinThisSwarm
@@ -91,7 +91,7 @@ fn is_unreachable(node: &Node) -> bool {
 
 /// Returns true if the same host has joined again with a different ID since this node was lost. The
 /// loss may have been detected up to `found_after` late.
-fn has_come_back(state: &State, node: &Node, found_after: Duration) -> bool {
+fn was_replaced(state: &State, node: &Node, found_after: Duration) -> bool {
     let addr = |node: &Node| node.status.as_ref().map(|status| status.addr.clone());
     // Several daemons may run on one host with different ports.
     let port = |node: &Node| {
@@ -131,7 +131,7 @@ fn step(remedy: Remedy, nodes: &[&Node]) -> String {
         let it_is = either("it is", "any of them is");
         format!(
             "if {it_is} permanently gone, run {}",
-            removal(nodes, is_one)
+            removal_commands(nodes, is_one)
         )
     };
     match remedy {
@@ -159,11 +159,11 @@ fn step(remedy: Remedy, nodes: &[&Node]) -> String {
              to remove the old {}, run {}",
             either("certificate was", "certificates were"),
             either("record", "records"),
-            removal(nodes, true),
+            removal_commands(nodes, true),
         ),
         Remedy::RemoveRecord => format!(
             "run {} to remove the old {} for {named}, which joined again with {}",
-            removal(nodes, true),
+            removal_commands(nodes, true),
             either("record", "records"),
             either("a new ID", "new IDs"),
         ),
@@ -171,7 +171,7 @@ fn step(remedy: Remedy, nodes: &[&Node]) -> String {
 }
 
 /// Returns the commands that remove one or all of these nodes, demoting any managers first.
-fn removal(nodes: &[&Node], by_id: bool) -> String {
+fn removal_commands(nodes: &[&Node], by_id: bool) -> String {
     let nodes = if by_id {
         &nodes[..nodes.len().min(MAX_NAMED)]
     } else {

@@ -7,7 +7,7 @@ use waxseal_cluster::{
 };
 
 use super::absent;
-use crate::{json::common::timestamp_text, waxseal::root_ca::rotation_waits};
+use crate::{json::common::timestamp_text, waxseal::root_ca::rotation_wait_reason};
 
 /// The cluster's health, derived from its state.
 pub(super) struct Health {
@@ -47,7 +47,7 @@ fn newer_data(state: &State) -> Option<String> {
 }
 
 impl Health {
-    pub(super) fn of(state: &State, now: OffsetDateTime, two_swarms: bool) -> Health {
+    pub(super) fn from_state(state: &State, now: OffsetDateTime, two_swarms: bool) -> Health {
         let managers = || {
             state
                 .nodes()
@@ -66,7 +66,7 @@ impl Health {
             }),
             restored_nodes(state).map(|step| WarningCode::NodesAwaitApproval.warning(step)),
             newer_data(state).map(|step| WarningCode::TaskHasNewerData.warning(step)),
-            rotation_waits(state, now).map(|wait| {
+            rotation_wait_reason(state, now).map(|wait| {
                 let step = format!(
                     "run waxseal ca status, because the root rotation is waiting for {wait}"
                 );

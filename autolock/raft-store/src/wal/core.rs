@@ -14,11 +14,11 @@ use waxseal_autolock::{
 };
 use zeroize::Zeroizing;
 
-use super::index::{Cache, Index, Place, Point};
+use super::index::{Cache, EntryLocation, Index, Point};
 use super::leaders::Leaders;
-use super::retired::Retired;
+use super::retired::RetiredFiles;
 use super::segment_file::{Segment, segment_name};
-use super::spare::Spare;
+use super::spare::SegmentAllocator;
 use super::writer::{Done, Op, Progress, Write};
 use crate::disk::NamedFile;
 use crate::keys::{Keys, random};
@@ -26,7 +26,7 @@ use crate::{Disk, LogFull, LogLimits, LogUsage, SnapshotPolicy, StoreError};
 
 /// Bytes at the end of a segment that are reserved for openraft's internal records when the next
 /// segment isn't ready.
-const ENGINE_RESERVE_BYTES: u32 = 32 * 1024;
+const RAFT_RESERVE_BYTES: u32 = 32 * 1024;
 
 /// A record to be appended.
 pub(crate) trait NewRecord {
@@ -111,8 +111,8 @@ pub(crate) struct Core {
     pub(crate) progress: Arc<Progress>,
     pub(crate) disk: Arc<dyn Disk>,
     pub(crate) vote_file: NamedFile,
-    pub(crate) spare: Arc<Spare>,
-    pub(crate) retired: Arc<Retired>,
+    pub(crate) spare: Arc<SegmentAllocator>,
+    pub(crate) retired: Arc<RetiredFiles>,
     /// `None` once the log is dropped. openraft waits for each flush, which bounds the queue.
     pub(crate) queue: Option<mpsc::Sender<Op>>,
     pub(crate) writer: Option<JoinHandle<()>>,
@@ -121,7 +121,7 @@ pub(crate) struct Core {
 /// An entry to be read: its location and, if cached, its sealed body.
 #[derive(Debug)]
 pub(crate) struct Sealed {
-    place: Place,
+    place: EntryLocation,
     body: Option<Bytes>,
 }
 
@@ -252,7 +252,7 @@ impl Core {
             .filter(|own| own.index > upto)
             .collect();
         let known = leaders.iter().filter(|known| known.index <= upto);
-        state.leaders = Leaders::of(known.copied().chain(later));
+        state.leaders = Leaders::from_entries(known.copied().chain(later));
         self.save_leaders(&state)
     }
 
@@ -280,7 +280,7 @@ impl Core {
         self.check_writable(&state)?;
         // On a full disk, the remaining space is reserved for openraft's internal records.
         let room = state.tail.capacity.saturating_sub(state.tail.offset);
-        if room > ENGINE_RESERVE_BYTES || self.spare.is_ready() {
+        if room > RAFT_RESERVE_BYTES || self.spare.is_ready() {
             self.write_committed(&mut state)?;
         }
         if note {
@@ -317,7 +317,7 @@ impl Core {
             let purged = state.index.purged().filter(|purged| purged.index == index);
             let here = || {
                 let mut places = state.index.range(index..index.saturating_add(1));
-                places.next().map(Place::log_id)
+                places.next().map(EntryLocation::log_id)
             };
             purged.or_else(here).is_some_and(|own| own != entry)
         };
@@ -672,7 +672,7 @@ fn seal_record(
     tail: &mut Tail,
     record: &impl NewRecord,
     out: &mut Vec<u8>,
-) -> Result<Place, StoreError> {
+) -> Result<EntryLocation, StoreError> {
     let segment = tail.segment.clone();
     let len = record.encoded_len();
     let log_id = record.log_id();
@@ -698,7 +698,7 @@ fn seal_record(
     let tag = segment.cipher.seal(&header, &tail.tag, &mut out[body..]);
     out.extend_from_slice(&tag);
     out.resize(out.len().next_multiple_of(RECORD_ALIGN), 0);
-    let place = Place {
+    let place = EntryLocation {
         segment,
         offset: tail.offset,
         header,
@@ -726,7 +726,7 @@ impl Sealed {
 
     /// Decrypts the entry. Blocks if the entry isn't cached.
     pub(crate) fn open(&self) -> Result<Zeroizing<Vec<u8>>, StoreError> {
-        let Place {
+        let EntryLocation {
             segment,
             offset,
             header,

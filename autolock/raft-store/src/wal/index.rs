@@ -13,7 +13,7 @@ use crate::LogUsage;
 
 /// The location of an entry, along with the data needed to decrypt it.
 #[derive(Debug, Clone)]
-pub(crate) struct Place {
+pub(crate) struct EntryLocation {
     pub(crate) segment: Arc<Segment>,
     /// Offset of the record header in the segment.
     pub(crate) offset: u32,
@@ -22,7 +22,7 @@ pub(crate) struct Place {
     pub(crate) previous: Tag,
 }
 
-impl Place {
+impl EntryLocation {
     pub(crate) fn log_id(&self) -> LogId<u64> {
         let leader = CommittedLeaderId::new(self.header.term, self.header.leader);
         LogId::new(leader, self.header.index)
@@ -31,7 +31,7 @@ impl Place {
 
 #[derive(Debug)]
 struct Indexed {
-    place: Place,
+    place: EntryLocation,
     /// Total size of all earlier entries, counted since the log was opened.
     bytes_before: u64,
 }
@@ -81,7 +81,7 @@ impl Index {
             .map_or(0, |entry| entry.place.header.index)
     }
 
-    pub(crate) fn push(&mut self, place: Place) {
+    pub(crate) fn push(&mut self, place: EntryLocation) {
         let bytes_before = self.bytes;
         self.bytes += place.header.disk_len();
         self.entries.push_back(Indexed {
@@ -119,7 +119,7 @@ impl Index {
     }
 
     /// Returns the locations of the readable entries in an index range.
-    pub(crate) fn range(&self, range: Range<u64>) -> impl Iterator<Item = &Place> {
+    pub(crate) fn range(&self, range: Range<u64>) -> impl Iterator<Item = &EntryLocation> {
         let first = self.first_index();
         let slot = |index: u64| {
             usize::try_from(index.saturating_sub(first))
@@ -276,7 +276,7 @@ mod tests {
                 synced_to: 0,
             };
             let (segment, previous) = (segment.clone(), [0; 16]);
-            index.push(Place {
+            index.push(EntryLocation {
                 segment,
                 offset: 0,
                 header,

@@ -14,7 +14,7 @@ pub(crate) struct Leaders(Vec<LogId<u64>>);
 
 impl Leaders {
     /// Collects each leader's first entry from log entries given in order.
-    pub(crate) fn of(entries: impl Iterator<Item = LogId<u64>>) -> Self {
+    pub(crate) fn from_entries(entries: impl Iterator<Item = LogId<u64>>) -> Self {
         let mut leaders = Self::default();
         for entry in entries {
             leaders.note(entry);
@@ -62,7 +62,8 @@ mod tests {
 
     #[test]
     fn the_first_entry_of_each_leader_is_known() {
-        let mut leaders = Leaders::of([log(1, 0), log(1, 1), log(3, 2), log(3, 3)].into_iter());
+        let mut leaders =
+            Leaders::from_entries([log(1, 0), log(1, 1), log(3, 2), log(3, 3)].into_iter());
         assert_eq!(leaders.iter().collect::<Vec<_>>(), [log(1, 0), log(3, 2)]);
         assert!(!leaders.note(log(3, 4)) && leaders.note(log(4, 5)));
         assert!(leaders.truncate(2) && !leaders.truncate(2));

@@ -22,7 +22,7 @@ use super::writer::Done;
 use crate::options::{LogUsage, SnapshotPolicy};
 use crate::payload::{Payload, StoreConfig};
 use crate::records::{DiskMembership, RECORDS_FORMAT};
-use crate::{Durations, LogFull, PayloadError, SnapshotStore, StoreError};
+use crate::{DurationHistogram, LogFull, PayloadError, SnapshotStore, StoreError};
 
 /// How often to check whether the next segment's file has been allocated.
 const SPARE_POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -239,12 +239,12 @@ impl<C: StoreConfig> LogStore<C> {
     }
 
     /// Returns the median duration of recent writes, or `None` until there are enough samples.
-    pub fn sync_pace(&self) -> Option<Duration> {
+    pub fn median_sync_latency(&self) -> Option<Duration> {
         self.core.progress.latency.median()
     }
 
     /// Returns a histogram of write durations, including syncs, since the log was opened.
-    pub fn syncs(&self) -> Arc<Durations> {
+    pub fn syncs(&self) -> Arc<DurationHistogram> {
         Arc::clone(&self.core.progress.syncs)
     }
 

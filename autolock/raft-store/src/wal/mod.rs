@@ -23,7 +23,7 @@ mod vote_file;
 mod write_latency;
 mod writer;
 
-pub(crate) use retired::Retired;
+pub(crate) use retired::RetiredFiles;
 pub(crate) use salvage::set_aside;
 
 pub use log_store::LogStore;

@@ -10,14 +10,14 @@ use openraft::LogId;
 use waxseal_autolock::{SEGMENT_HEADER_LEN, record_disk_len};
 
 use super::core::{Core, State, Tail, new_segment};
-use super::index::{Cache, Index, Place};
+use super::index::{Cache, EntryLocation, Index};
 use super::leaders::Leaders;
 use super::log_store::LogStore;
-use super::recovery::{self, Found, Recovery};
-use super::retired::Retired;
+use super::recovery::{self, RecoveredLog, Recovery};
+use super::retired::RetiredFiles;
 use super::salvage::{UNUSED_SUFFIX, read_intact_part};
 use super::segment_file::{parse_segment_name, segment_name};
-use super::spare::Spare;
+use super::spare::SegmentAllocator;
 use super::vote_file::{FoundVote, VOTE_FILE, VoteFile};
 use super::writer::{Progress, Writer};
 use crate::atomic::TEMPORARY_SUFFIX;
@@ -59,7 +59,7 @@ pub fn open<C: StoreConfig>(options: StoreOptions) -> Result<Opened<C>, StoreErr
 
 fn open_all(options: StoreOptions) -> Result<(Core, SnapshotStore, Recovery), StoreError> {
     let keys = Arc::new(Keys::new(options.deks.clone()));
-    let retired = Retired::new(options.disk.clone(), &options.dir, options.limits.copy_time);
+    let retired = RetiredFiles::new(options.disk.clone(), &options.dir, options.limits.copy_time);
     // 1. Prepare the directory and remove temporary files left by unfinished writes.
     let names = prepare_dir(&options)?;
     // 2. Read the files.
@@ -71,7 +71,7 @@ fn open_all(options: StoreOptions) -> Result<(Core, SnapshotStore, Recovery), St
     };
     // 3. A killed process may leave unsynced directory entries. Sync them before relying on them.
     sync_dir(&*options.disk, &options.dir)?;
-    let Read {
+    let DirContents {
         vote_file,
         mut state,
         snapshots,
@@ -86,19 +86,19 @@ fn open_all(options: StoreOptions) -> Result<(Core, SnapshotStore, Recovery), St
 }
 
 /// The contents of a store directory.
-struct Read {
+struct DirContents {
     vote_file: VoteFile,
     state: DiskState,
     snapshots: SnapshotStore,
-    found: Found,
+    found: RecoveredLog,
 }
 
 fn read_all(
     options: &StoreOptions,
     keys: &Arc<Keys>,
     names: &[String],
-    retired: &Arc<Retired>,
-) -> Result<Read, StoreError> {
+    retired: &Arc<RetiredFiles>,
+) -> Result<DirContents, StoreError> {
     // 1. Read the vote file, which records where the log starts and a position that it reached.
     let FoundVote {
         file: vote_file,
@@ -110,7 +110,7 @@ fn read_all(
     check_purged(options, &state, &snapshots)?;
     // 3. Read the log.
     let found = recovery::read_log(options, keys, names, &state)?;
-    Ok(Read {
+    Ok(DirContents {
         vote_file,
         state,
         snapshots,
@@ -127,9 +127,9 @@ fn open_intact_part(
     options: &StoreOptions,
     keys: &Arc<Keys>,
     names: &[String],
-    retired: &Arc<Retired>,
+    retired: &Arc<RetiredFiles>,
     damage: StoreError,
-) -> Result<Read, StoreError> {
+) -> Result<DirContents, StoreError> {
     let found = match VoteFile::open(&*options.disk, &options.dir, &options.owner, keys) {
         Ok(found) => found,
         Err(StoreError::Corrupt { .. }) => None,
@@ -160,7 +160,7 @@ fn open_intact_part(
             &mut state,
         )?,
     };
-    Ok(Read {
+    Ok(DirContents {
         vote_file,
         state,
         snapshots,
@@ -308,10 +308,10 @@ fn check_purged(
 fn start(
     options: StoreOptions,
     keys: Arc<Keys>,
-    retired: Arc<Retired>,
+    retired: Arc<RetiredFiles>,
     vote_file: VoteFile,
     mut state: DiskState,
-    found: Found,
+    found: RecoveredLog,
 ) -> Result<Core, StoreError> {
     let StoreOptions {
         dir,
@@ -320,7 +320,7 @@ fn start(
         limits,
         ..
     } = options;
-    let Found {
+    let RecoveredLog {
         index,
         committed,
         mut segments,
@@ -337,7 +337,7 @@ fn start(
         // start on a full disk. A failure here is harmless.
         let _ = file.set_len(used);
     }
-    let spare = Spare::start(
+    let spare = SegmentAllocator::start(
         disk.clone(),
         dir.clone(),
         limits.segment_bytes,
@@ -409,8 +409,8 @@ fn known_leaders(state: &DiskState, index: &Index) -> Leaders {
     let purged = index.purged();
     let known = state.leaders.iter().map(|first| LogId::from(*first));
     let known = known.filter(|first| purged.is_some_and(|purged| first.index <= purged.index));
-    let here = index.range(0..u64::MAX).map(Place::log_id);
-    Leaders::of(known.chain(purged).chain(here))
+    let here = index.range(0..u64::MAX).map(EntryLocation::log_id);
+    Leaders::from_entries(known.chain(purged).chain(here))
 }
 
 /// Allocates the file of the new segment and writes its header.

@@ -11,7 +11,7 @@ use waxseal_autolock::{
 };
 use zeroize::Zeroizing;
 
-use super::index::{Index, Place};
+use super::index::{EntryLocation, Index};
 use super::segment_file::{Segment, parse_segment_name, segment_name};
 use crate::keys::Keys;
 use crate::options::StoreOptions;
@@ -49,7 +49,7 @@ pub struct TornTail {
 }
 
 /// The log as found on disk.
-pub(crate) struct Found {
+pub(crate) struct RecoveredLog {
     pub(crate) index: Index,
     pub(crate) committed: Option<LogId<u64>>,
     pub(crate) segments: Vec<Arc<Segment>>,
@@ -75,7 +75,7 @@ pub(crate) fn read_log(
     keys: &Keys,
     names: &[String],
     state: &DiskState,
-) -> Result<Found, StoreError> {
+) -> Result<RecoveredLog, StoreError> {
     let head = state.head.as_ref();
     let head_sequence = head.map_or(0, |head| head.sequence);
     let mut present: BTreeMap<u64, &String> = names
@@ -135,7 +135,7 @@ pub(crate) fn read_log(
     recovery.entries = index.len() as u64;
     let committed = replay.committed.min(index.last());
     let segments = opened.into_iter().map(|opened| opened.segment).collect();
-    Ok(Found {
+    Ok(RecoveredLog {
         index,
         committed,
         segments,
@@ -281,7 +281,7 @@ pub(super) enum Stop<'a> {
 #[derive(Default)]
 pub(super) struct Replay {
     /// All entries, including those that a later record deletes.
-    entries: Vec<Place>,
+    entries: Vec<EntryLocation>,
     /// For each truncation, the number of entries read before it and the first index it deletes.
     truncations: Vec<(usize, u64)>,
     pub(super) committed: Option<LogId<u64>>,
@@ -391,7 +391,7 @@ impl Replay {
             RecordKind::Truncate => self.truncations.push((self.entries.len(), header.index)),
             RecordKind::Blank | RecordKind::Normal | RecordKind::Membership => {
                 let segment = opened.segment.clone();
-                self.entries.push(Place {
+                self.entries.push(EntryLocation {
                     segment,
                     offset,
                     header,

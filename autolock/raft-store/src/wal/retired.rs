@@ -19,7 +19,7 @@ const MAX_SEGMENT_BYTES: u64 = 1 << 30;
 const FREE_SPACE_DIVISOR: u64 = 8;
 
 #[derive(Debug)]
-pub(crate) struct Retired {
+pub(crate) struct RetiredFiles {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
     /// How long files are kept. A copy that finishes within this time finds all of them.
@@ -41,7 +41,7 @@ struct RetiredFile {
     since: Instant,
 }
 
-impl Retired {
+impl RetiredFiles {
     pub(crate) fn new(disk: Arc<dyn Disk>, dir: &Path, copy_time: Duration) -> Arc<Self> {
         Arc::new(Self {
             disk,
@@ -142,7 +142,7 @@ mod tests {
     #[test]
     fn every_copy_finds_a_snapshot_until_its_end() {
         let dir = tempfile::tempdir().unwrap();
-        let retired = Retired::new(Arc::new(OsDisk), dir.path(), COPY_TIME);
+        let retired = RetiredFiles::new(Arc::new(OsDisk), dir.path(), COPY_TIME);
         let begin = Instant::now();
         let mut newest = 0;
         std::fs::write(dir.path().join("0"), "").unwrap();
@@ -168,7 +168,7 @@ mod tests {
     #[test]
     fn segments_are_kept_for_the_time_of_a_copy() {
         let dir = tempfile::tempdir().unwrap();
-        let retired = Retired::new(Arc::new(OsDisk), dir.path(), COPY_TIME);
+        let retired = RetiredFiles::new(Arc::new(OsDisk), dir.path(), COPY_TIME);
         let begin = Instant::now();
         for name in ["a", "b"] {
             std::fs::write(dir.path().join(name), "").unwrap();

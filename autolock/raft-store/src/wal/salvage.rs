@@ -8,7 +8,7 @@
 use openraft::LogId;
 
 use super::index::Index;
-use super::recovery::{Found, Opened, Replay, Stop, link_to, open_segment};
+use super::recovery::{Opened, RecoveredLog, Replay, Stop, link_to, open_segment};
 use super::segment_file::parse_segment_name;
 use crate::keys::Keys;
 use crate::options::StoreOptions;
@@ -37,7 +37,7 @@ pub(crate) fn read_intact_part(
     state: &mut DiskState,
     base: Option<LogId<u64>>,
     at_least: u64,
-) -> Result<Option<Found>, StoreError> {
+) -> Result<Option<RecoveredLog>, StoreError> {
     let mut present: Vec<_> = names
         .iter()
         .filter_map(|name| Some((parse_segment_name(name)?, name)))
@@ -85,7 +85,7 @@ pub(crate) fn read_intact_part(
     state.doubted = true;
     state.settled = 0;
     let Some(run) = best else {
-        return Ok(Some(Found {
+        return Ok(Some(RecoveredLog {
             index: Index::new(base),
             committed: base,
             segments: Vec::new(),
@@ -101,7 +101,7 @@ pub(crate) fn read_intact_part(
     recovery.segments = run.segments.len();
     recovery.entries = run.index.len() as u64;
     recovery.cut_after = last.map(|last| last.index);
-    Ok(Some(Found {
+    Ok(Some(RecoveredLog {
         committed: run.found.committed.min(last).max(base),
         index: run.index,
         segments: run.segments.into_iter().map(|one| one.segment).collect(),

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
 
-use super::retired::Retired;
+use super::retired::RetiredFiles;
 use super::segment_file::segment_name;
 use crate::{Disk, DiskFile, OpenMode, StoreError};
 
@@ -29,11 +29,11 @@ enum Slot {
 
 /// Allocates files for segments.
 #[derive(Debug)]
-pub(crate) struct Spare {
+pub(crate) struct SegmentAllocator {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
     segment_bytes: u32,
-    retired: Arc<Retired>,
+    retired: Arc<RetiredFiles>,
     slot: Mutex<Slot>,
     changed: Condvar,
     /// `None` if files are allocated on the caller's thread.
@@ -41,12 +41,12 @@ pub(crate) struct Spare {
     worker: Mutex<Option<JoinHandle<()>>>,
 }
 
-impl Spare {
+impl SegmentAllocator {
     pub(crate) fn start(
         disk: Arc<dyn Disk>,
         dir: PathBuf,
         segment_bytes: u32,
-        retired: Arc<Retired>,
+        retired: Arc<RetiredFiles>,
         background: bool,
     ) -> Result<Arc<Self>, StoreError> {
         let (requests, receiver) = mpsc::channel();

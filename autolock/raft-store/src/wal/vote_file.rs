@@ -60,7 +60,7 @@ impl VoteFile {
             .open(&path, OpenMode::ReadWrite)
             .map_err(|err| StoreError::io(&path, "open", err))?;
         // The next write saves this value, before anything is acknowledged.
-        state.born = born(disk, &path)?;
+        state.born = creation_time(disk, &path)?;
         Ok(Self {
             path,
             file,
@@ -97,7 +97,7 @@ impl VoteFile {
                 what: "the vote file",
             }))
         };
-        let (stale_slot, mut state) = newer(next(), next())
+        let (stale_slot, mut state) = pick_newer_slot(next(), next())
             .map_err(|(slot, err)| StoreError::format(&path, (slot * SLOT_BYTES) as u64, err))?;
         if state.format > STATE_FORMAT {
             let (version, supported) = (state.format, STATE_FORMAT);
@@ -108,7 +108,7 @@ impl VoteFile {
             });
         }
         let generation = state.generation;
-        let born = born(disk, &path)?;
+        let born = creation_time(disk, &path)?;
         let copied = state.born != 0 && born != 0 && state.born != born;
         state.born = born;
         state.doubted |= copied;
@@ -146,7 +146,7 @@ impl VoteFile {
 }
 
 /// Returns a file's creation time, or 0 if unknown.
-fn born(disk: &dyn Disk, path: &Path) -> Result<u64, StoreError> {
+fn creation_time(disk: &dyn Disk, path: &Path) -> Result<u64, StoreError> {
     let identity = disk
         .identity(path)
         .map_err(|err| StoreError::io(path, "read the metadata of", err))?;
@@ -179,7 +179,7 @@ fn open_state(slot: &[u8], ring: &DekRing, owner: &Owner) -> Result<DiskState, F
 }
 
 /// Returns the index of the stale slot and the state from the newer slot.
-fn newer(
+fn pick_newer_slot(
     first: Result<DiskState, FormatError>,
     second: Result<DiskState, FormatError>,
 ) -> Result<(usize, DiskState), (usize, FormatError)> {
@@ -298,16 +298,16 @@ mod tests {
         };
         let damaged = || Err(FormatError::Damaged { what: "the vote" });
         let foreign = || Err(FormatError::Foreign { what: "the vote" });
-        assert_eq!(newer(old(), new()).unwrap().1.generation, 2);
-        assert_eq!(newer(new(), old()).unwrap().1.generation, 2);
+        assert_eq!(pick_newer_slot(old(), new()).unwrap().1.generation, 2);
+        assert_eq!(pick_newer_slot(new(), old()).unwrap().1.generation, 2);
         assert_eq!(
-            newer(damaged(), old()).unwrap().0,
+            pick_newer_slot(damaged(), old()).unwrap().0,
             0,
             "the slot to write first"
         );
-        assert_eq!(newer(old(), damaged()).unwrap().0, 1);
-        assert_eq!(newer(damaged(), damaged()).unwrap_err().0, 1);
-        assert_eq!(newer(old(), foreign()).unwrap_err().0, 1);
-        assert_eq!(newer(foreign(), old()).unwrap_err().0, 0);
+        assert_eq!(pick_newer_slot(old(), damaged()).unwrap().0, 1);
+        assert_eq!(pick_newer_slot(damaged(), damaged()).unwrap_err().0, 1);
+        assert_eq!(pick_newer_slot(old(), foreign()).unwrap_err().0, 1);
+        assert_eq!(pick_newer_slot(foreign(), old()).unwrap_err().0, 0);
     }
 }

@@ -18,13 +18,13 @@ use openraft::LogId;
 use waxseal_autolock::{ChainLink, RECORD_HEADER_LEN, RecordHeader, SEGMENT_HEADER_LEN};
 
 use super::index::Point;
-use super::retired::Retired;
+use super::retired::RetiredFiles;
 use super::segment_file::Segment;
-use super::spare::Spare;
+use super::spare::SegmentAllocator;
 use super::vote_file::VoteFile;
 use super::write_latency::WriteLatency;
 use crate::records::{DiskHead, DiskLogId, DiskState, DiskVote};
-use crate::{Disk, DiskFile, Durations, StoreError};
+use crate::{Disk, DiskFile, DurationHistogram, StoreError};
 
 /// Callback invoked when an operation is durable or has failed.
 pub(crate) type Done = Box<dyn FnOnce(Result<(), Arc<StoreError>>) + Send>;
@@ -83,7 +83,7 @@ pub(crate) struct Progress {
     pub(crate) failed: tokio::sync::Notify,
     pub(crate) latency: WriteLatency,
     /// Duration of each write, including its sync.
-    pub(crate) syncs: Arc<Durations>,
+    pub(crate) syncs: Arc<DurationHistogram>,
     /// Bytes of records written since the log was opened.
     pub(crate) written_bytes: AtomicU64,
     /// Entries below this index are committed.
@@ -134,9 +134,9 @@ pub(crate) struct Writer {
     pub(crate) disk: Arc<dyn Disk>,
     pub(crate) vote_file: VoteFile,
     pub(crate) state: DiskState,
-    pub(crate) spare: Arc<Spare>,
+    pub(crate) spare: Arc<SegmentAllocator>,
     pub(crate) progress: Arc<Progress>,
-    pub(crate) retired: Arc<Retired>,
+    pub(crate) retired: Arc<RetiredFiles>,
     /// Timestamped commit indexes from the last `copy_time`, oldest first.
     pub(crate) committed: VecDeque<(Instant, u64)>,
     pub(crate) copy_time: Duration,
@@ -174,7 +174,7 @@ impl Writer {
                 Err(_) => break,
             }
         }
-        let result = self.guarded(|writer| writer.write(&mut batch));
+        let result = self.run_unless_failed(|writer| writer.write(&mut batch));
         for done in batch.into_iter().filter_map(|write| write.done) {
             done(result.clone());
         }
@@ -189,14 +189,14 @@ impl Writer {
             }
             Op::Begin { segment, header } => {
                 // Later writes to the segment report the failure.
-                let _ = self.guarded(|writer| writer.begin(&segment, &header));
+                let _ = self.run_unless_failed(|writer| writer.begin(&segment, &header));
             }
-            Op::Vote { vote, done } => done(self.guarded(|writer| {
+            Op::Vote { vote, done } => done(self.run_unless_failed(|writer| {
                 writer.state.vote = Some(vote);
                 writer.save_state()
             })),
             Op::Leaders(leaders) => self.state.leaders = leaders,
-            Op::Trust { done } => done(self.guarded(|writer| {
+            Op::Trust { done } => done(self.run_unless_failed(|writer| {
                 writer.state.doubted = false;
                 writer.save_state()
             })),
@@ -206,9 +206,11 @@ impl Writer {
                 remove,
                 done,
             } => {
-                done(self.guarded(|writer| writer.purge(purged, first_sequence, &remove)));
+                done(
+                    self.run_unless_failed(|writer| writer.purge(purged, first_sequence, &remove)),
+                );
             }
-            Op::Flush { note, done } => done(self.guarded(|writer| {
+            Op::Flush { note, done } => done(self.run_unless_failed(|writer| {
                 if note {
                     // Failing to remove a file is harmless.
                     let _ = writer.retired.prune(Instant::now());
@@ -217,7 +219,7 @@ impl Writer {
                     Ok(())
                 }
             })),
-            Op::Close { done } => done(self.guarded(Self::close)),
+            Op::Close { done } => done(self.run_unless_failed(Self::close)),
         }
     }
 
@@ -242,7 +244,7 @@ impl Writer {
     }
 
     /// Runs `work` unless the log has failed. After a failed sync, the disk contents are unknown.
-    fn guarded(
+    fn run_unless_failed(
         &mut self,
         work: impl FnOnce(&mut Self) -> Result<(), StoreError>,
     ) -> Result<(), Arc<StoreError>> {

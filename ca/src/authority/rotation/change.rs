@@ -18,7 +18,7 @@ use crate::node::key::NodeKey;
 use crate::node::profile::{CertificateExpiry, NodeProfile};
 use crate::node::role::Role;
 use crate::x509::csr::Csr;
-use crate::x509::root::{MIN_ROOT_LIFE, TrustBundle, TrustError};
+use crate::x509::root::{MIN_ROOT_LIFETIME, TrustBundle, TrustError};
 use crate::x509::serial::Serial;
 
 /// The cluster's CA before a change, as stored in the cluster object.
@@ -259,7 +259,7 @@ pub enum ChangeRefusal {
 }
 
 impl ChangeRefusal {
-    fn of_key(error: &ImportError) -> ChangeRefusal {
+    fn from_key_error(error: &ImportError) -> ChangeRefusal {
         match error {
             ImportError::Encrypted => ChangeRefusal::EncryptedKey(ImportError::Encrypted),
             ImportError::KeyMismatch => ChangeRefusal::KeyMismatch,
@@ -291,18 +291,21 @@ pub fn decide_change(
     }
     // 2. Check that the certificate and key are usable.
     let root = TargetRoot::read(wanted, now)?;
-    if root.trust().not_after() < now + MIN_ROOT_LIFE {
+    if root.trust().not_after() < now + MIN_ROOT_LIFETIME {
         return Err(ChangeRefusal::ExpiresTooSoon);
     }
     // 3. Requesting the current root aborts any rotation in progress.
-    if root.is_in(present.cert_pem) {
+    if root.is_first_in(present.cert_pem) {
         return Ok(Change::KeepRoot {
             key_pem: root.key_pem(),
             issuer_chain_pem: String::new(),
         });
     }
     // 4. Requesting the target of the rotation in progress continues that rotation.
-    if present.target_pem.is_some_and(|target| root.is_in(target)) {
+    if present
+        .target_pem
+        .is_some_and(|target| root.is_first_in(target))
+    {
         let key_pem = root.key_pem();
         return Ok(Change::Continue { key_pem });
     }
@@ -335,7 +338,7 @@ fn change_to_intermediate(
     if first_certificate(present.cert_pem).as_deref() != authority.trust().only_root() {
         return Err(ChangeRefusal::OtherRoot);
     }
-    if authority.not_after() < now + MIN_ROOT_LIFE {
+    if authority.not_after() < now + MIN_ROOT_LIFETIME {
         return Err(ChangeRefusal::ExpiresTooSoon);
     }
     Ok(Some(Change::KeepRoot {
@@ -362,7 +365,7 @@ impl TargetRoot {
                 return Ok(TargetRoot::CertificateOnly(Box::new(trust)));
             }
             Ok(key) => key.as_bytes(),
-            Err(error) => return Err(ChangeRefusal::of_key(error)),
+            Err(error) => return Err(ChangeRefusal::from_key_error(error)),
         };
         let authority = RootAuthority::from_pem(cert, key, now);
         let authority = authority.map_err(|error| match error {
@@ -398,7 +401,7 @@ impl TargetRoot {
     }
 
     /// Returns whether this root is the first certificate in `pem`.
-    fn is_in(&self, pem: &[u8]) -> bool {
+    fn is_first_in(&self, pem: &[u8]) -> bool {
         first_certificate(pem).is_some_and(|der| Some(der.as_slice()) == self.trust().only_root())
     }
 }
@@ -413,7 +416,7 @@ fn rotate(
     }
     let present_trust =
         TrustBundle::from_pem(present.cert_pem, now).map_err(ChangeRefusal::NotARoot)?;
-    if !present_trust.may_have_cas_below() {
+    if !present_trust.allows_subordinate_cas() {
         return Err(ChangeRefusal::PathLength);
     }
     if let TargetRoot::WithKey(authority) = root {

@@ -18,7 +18,7 @@ pub fn plan(view: &View<'_>) -> Plan {
     let progress: Vec<Progress> = view
         .members
         .iter()
-        .map(|member| progress_of(view, member))
+        .map(|member| member_progress(view, member))
         .collect();
     let (done, needed) = quorum(view, &progress);
     let mut plan = Plan {
@@ -40,7 +40,7 @@ pub fn plan(view: &View<'_>) -> Plan {
     plan
 }
 
-fn progress_of(view: &View<'_>, member: &Member<'_>) -> Progress {
+fn member_progress(view: &View<'_>, member: &Member<'_>) -> Progress {
     if is_done(view, member) {
         return Progress::Done;
     }

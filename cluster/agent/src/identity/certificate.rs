@@ -208,7 +208,7 @@ impl IssuedChain {
     }
 
     /// Returns true if the chain verifies against these roots.
-    pub(crate) fn leads_to(&self, trust: &TrustBundle, now: OffsetDateTime) -> bool {
+    pub(crate) fn chains_to(&self, trust: &TrustBundle, now: OffsetDateTime) -> bool {
         chain_from_pem(&self.chain_pem)
             .is_ok_and(|chain| verify_chain(&chain, trust, now, Purpose::Client).is_ok())
     }

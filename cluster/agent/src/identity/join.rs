@@ -181,7 +181,7 @@ struct Joiner {
 }
 
 /// The result of the first connection.
-struct Fetched {
+struct FetchedRoot {
     trust: Arc<TrustBundle>,
     stock_manager: bool,
 }
@@ -189,7 +189,7 @@ struct Fetched {
 /// Results that later attempts reuse.
 #[derive(Default)]
 struct Progress {
-    fetched: Option<Fetched>,
+    fetched: Option<FetchedRoot>,
     /// The request, reused across attempts. Waxseal managers recognize a repeated request, so a
     /// lost response doesn't create a second node record.
     prepared: Option<PreparedRequest>,
@@ -243,7 +243,7 @@ impl Joiner {
             Some(fetched) => fetched,
             None => self.fetch_root(address).await?,
         };
-        let Fetched {
+        let FetchedRoot {
             trust,
             stock_manager,
         } = &*progress.fetched.insert(fetched);
@@ -270,7 +270,7 @@ impl Joiner {
         };
         // 3. Validate the certificate like any other external input.
         let checked = chain.check(prepared, trust, self.clock.now());
-        let credentials = checked.map_err(issued)?;
+        let credentials = checked.map_err(from_certificate_error)?;
         let identity = credentials.identity();
         if identity.role != Role::Worker && *stock_manager {
             return Err(JoinError::ManagerToken {
@@ -286,7 +286,7 @@ impl Joiner {
         })
     }
 
-    async fn fetch_root(&self, address: &str) -> Result<Fetched, JoinError> {
+    async fn fetch_root(&self, address: &str) -> Result<FetchedRoot, JoinError> {
         let channel = ManagerChannel::dial(address, Credentials::FetchRoot).await?;
         let mut ca = channel.ca();
         let request = GetRootCaCertificateRequest {};
@@ -294,9 +294,9 @@ impl Joiner {
         let pem = answer.await.map_err(JoinError::Call)?.certificate;
         self.token.check_bundle(&pem)?;
         let stock_manager = self.compare_clocks(&channel).await?;
-        let trust = TrustBundle::from_pem(&pem, self.clock.now()).map_err(root)?;
+        let trust = TrustBundle::from_pem(&pem, self.clock.now()).map_err(from_root_error)?;
         let trust = Arc::new(trust);
-        Ok(Fetched {
+        Ok(FetchedRoot {
             trust,
             stock_manager,
         })
@@ -340,7 +340,7 @@ impl Joiner {
 }
 
 /// The cluster already uses this root, so "not yet valid" means that this host's clock is behind.
-fn root(error: TrustError) -> JoinError {
+fn from_root_error(error: TrustError) -> JoinError {
     let skew = match &error {
         TrustError::NotValidYet {
             not_before, now, ..
@@ -351,7 +351,7 @@ fn root(error: TrustError) -> JoinError {
 }
 
 /// The certificate was just issued, so a validity error means that the clocks are skewed.
-fn issued(error: CertificateError) -> JoinError {
+fn from_certificate_error(error: CertificateError) -> JoinError {
     if let CertificateError::Unusable(CredentialsError::Chain(chain)) = &error {
         let skew = match chain {
             ChainError::NotValidYet { not_before, now } => {

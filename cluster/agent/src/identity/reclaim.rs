@@ -237,7 +237,7 @@ async fn reclaim_from(
     let chain = prove(context, &channel, request).await?;
     // 4. The manager's own certificate may predate the root that is signing now.
     let now = context.now();
-    let trust = if chain.leads_to(&trust, now) {
+    let trust = if chain.chains_to(&trust, now) {
         trust
     } else {
         fetch_root_path(Verifier::from_context(context), &channel).await?
@@ -254,13 +254,13 @@ async fn dial(
     trust: &Arc<TrustBundle>,
 ) -> Result<ManagerChannel, DialError> {
     let anonymous = LiveTls::new(Arc::clone(trust), None, Arc::clone(verifier.clock));
-    anonymous.set_issuer_rules(rules_under(verifier.tls, trust));
+    anonymous.set_issuer_rules(issuer_rules_for(verifier.tls, trust));
     ManagerChannel::dial(&manager.address, Credentials::Member(&anonymous)).await
 }
 
 /// Returns the issuer rules to use with `trust`. The list of accepted issuers applies only to the
 /// root that it was sent for.
-pub(crate) fn rules_under(tls: &LiveTls, trust: &TrustBundle) -> IssuerRules {
+pub(crate) fn issuer_rules_for(tls: &LiveTls, trust: &TrustBundle) -> IssuerRules {
     let rules = tls.issuer_rules();
     let is_held = trust.digest() == tls.trust().digest();
     IssuerRules {

@@ -16,7 +16,7 @@ use crate::{
     context::AgentContext,
     identity::{
         certificate::{CertificateError, IssuedChain, PreparedRequest, call_with_timeout},
-        reclaim::{ReclaimError, Reclaimed, reclaim_from_any, rules_under},
+        reclaim::{ReclaimError, Reclaimed, issuer_rules_for, reclaim_from_any},
     },
     random::random,
     status::AgentStatus,
@@ -98,7 +98,7 @@ pub(crate) async fn run_renewals(context: Arc<AgentContext>) {
         // Repeat the same request until there is a response, so that a lost response is harmless.
         let mut prepared = None;
         let outcome = loop {
-            let error = match renew_in_time(&context, wanted, &mut prepared).await {
+            let error = match renew_with_timeout(&context, wanted, &mut prepared).await {
                 Ok(outcome) => break outcome,
                 Err(error) => error,
             };
@@ -115,7 +115,7 @@ pub(crate) async fn run_renewals(context: Arc<AgentContext>) {
                 warn!(%error, "this manager could not issue a temporary certificate to itself");
             }
             if pause(&context, &error, failures).await {
-                wanted = Wanted::Reclaim;
+                wanted = RenewalMethod::Reclaim;
             }
         };
         context.status.send_modify(|status| {
@@ -135,7 +135,7 @@ pub(crate) async fn run_renewals(context: Arc<AgentContext>) {
 
 /// How to get a new certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Wanted {
+enum RenewalMethod {
     /// Renew with the current certificate.
     Renewal,
     /// Rejoin, because no manager accepts this node's certificate or the node trusts none of
@@ -180,7 +180,10 @@ async fn pause(context: &AgentContext, error: &RenewError, failures: u32) -> boo
     }
 }
 
-async fn wait_until_due(context: &AgentContext, renewed_at: Option<OffsetDateTime>) -> Wanted {
+async fn wait_until_due(
+    context: &AgentContext,
+    renewed_at: Option<OffsetDateTime>,
+) -> RenewalMethod {
     let Some(identity) = context.tls.identity() else {
         // Unreachable: the agent starts only with an identity.
         return pending().await;
@@ -199,21 +202,21 @@ async fn wait_until_due(context: &AgentContext, renewed_at: Option<OffsetDateTim
     loop {
         let left = Duration::try_from(due - context.now()).unwrap_or(Duration::ZERO);
         if left.is_zero() || context.is_out_of_validity() {
-            return Wanted::Renewal;
+            return RenewalMethod::Renewal;
         }
         tokio::select! {
             () = timer::sleep(left.min(CLOCK_CHECK_INTERVAL)) => {}
             () = context.renew.notified() => {
                 timer::sleep(REQUEST_DELAY).await;
                 if is_confirmed(context) {
-                    return Wanted::Renewal;
+                    return RenewalMethod::Renewal;
                 }
                 debug!("ignoring a renewal request that the session does not confirm");
             }
-            () = context.reclaim_needed.notified() => return Wanted::Reclaim,
+            () = context.reclaim_needed.notified() => return RenewalMethod::Reclaim,
             () = context.renewal_requests.wait() => {
                 timer::sleep(REQUEST_DELAY).await;
-                return Wanted::Renewal;
+                return RenewalMethod::Renewal;
             }
         }
     }
@@ -238,23 +241,23 @@ fn is_confirmed(context: &AgentContext) -> bool {
 fn is_confirmed_by(status: &AgentStatus, role: Role, newest_csr: Option<&str>) -> bool {
     match &status.node {
         Some(node) if status.session.is_registered() => {
-            role_of(node) != role || wants_renewal(node, newest_csr)
+            recorded_role(node) != role || wants_renewal(node, newest_csr)
         }
         _ => true,
     }
 }
 
 /// Returns the role in a node's record.
-pub(crate) fn role_of(node: &Node) -> Role {
+pub(crate) fn recorded_role(node: &Node) -> Role {
     match node.role() {
         NodeRole::Worker => Role::Worker,
         NodeRole::Manager => Role::Manager,
     }
 }
 
-async fn renew_in_time(
+async fn renew_with_timeout(
     context: &AgentContext,
-    wanted: Wanted,
+    wanted: RenewalMethod,
     prepared: &mut Option<PreparedRequest>,
 ) -> Result<Outcome, RenewError> {
     let renewing = async {
@@ -263,7 +266,7 @@ async fn renew_in_time(
         // 1. The leader renews its own certificate, even if it has expired. Keep a valid
         //    certificate if the session is restored soon, since managers briefly reject callers
         //    during a role change.
-        let may_resolve_itself = wanted == Wanted::Reclaim && !context.is_out_of_validity();
+        let may_resolve_itself = wanted == RenewalMethod::Reclaim && !context.is_out_of_validity();
         if may_resolve_itself && context.local_ca.is_some() && session_returns_soon(context).await {
             return Ok(Outcome::StillAccepted);
         }
@@ -271,7 +274,7 @@ async fn renew_in_time(
             return Ok(Outcome::Changed);
         }
         // 2. Renew using the current certificate or its temporary replacement.
-        if context.tls.has_valid_certificate() && wanted == Wanted::Renewal {
+        if context.tls.has_valid_certificate() && wanted == RenewalMethod::Renewal {
             match renew(context).await {
                 Ok(()) => return Ok(Outcome::Changed),
                 // An active session shows that its manager accepts the certificate, even if another
@@ -342,7 +345,7 @@ async fn renew_by_local_ca(context: &AgentContext) -> Result<bool, RenewError> {
     let chain = IssuedChain::new(chain_pem);
     let now = context.now();
     let mut trust = context.tls.trust();
-    if !chain.leads_to(&trust, now) {
+    if !chain.chains_to(&trust, now) {
         // The root in this node's own log is trusted.
         trust = Arc::new(TrustBundle::from_pem(&root_pem, now)?);
     }
@@ -367,7 +370,7 @@ async fn reclaim(
         .send_modify(|status| status.renewal.reclaim_reason = Some(reason));
     let returned = reclaim_from_any(context, prepared).await?;
     let (Reclaimed::Trust(trust) | Reclaimed::Identity { trust, .. }) = &returned;
-    let rules = rules_under(&context.tls, trust);
+    let rules = issuer_rules_for(&context.tls, trust);
     match returned {
         Reclaimed::Identity { credentials, trust } => {
             info!(reason, "the managers accepted this node again");
@@ -462,7 +465,7 @@ async fn check(
 ) -> Result<(Arc<NodeCredentials>, Arc<TrustBundle>), RenewError> {
     let now = context.now();
     let trust = context.tls.trust();
-    if chain.leads_to(&trust, now) {
+    if chain.chains_to(&trust, now) {
         return Ok((chain.check(prepared, &trust, now)?, trust));
     }
     let mut ca = channel.ca();

@@ -33,7 +33,7 @@ struct IssuedIdentity {
 
 impl Withdrawal {
     /// Creates a guard for this join.
-    pub fn of(joined: &Joined, clock: &Arc<dyn Clock>) -> Withdrawal {
+    pub fn for_join(joined: &Joined, clock: &Arc<dyn Clock>) -> Withdrawal {
         let remotes = joined.managers.iter();
         // Stock managers do not support withdrawals.
         Withdrawal((!joined.stock_manager).then(|| IssuedIdentity {

@@ -65,7 +65,7 @@ pub(crate) async fn serve(
         .await;
     let mut messages = match listening {
         Ok(answer) => answer.into_inner(),
-        Err(status) => return tolerate(status).await,
+        Err(status) => return ignore_unimplemented(status).await,
     };
     // Dropping the set aborts the calls, so they end with the session.
     let mut calls = JoinSet::new();
@@ -75,7 +75,7 @@ pub(crate) async fn serve(
             message = messages.message() => match message {
                 Ok(Some(message)) => message,
                 Ok(None) => return Err(Status::unavailable("the manager closed the stream")),
-                Err(status) => return tolerate(status).await,
+                Err(status) => return ignore_unimplemented(status).await,
             },
             Some(_) = calls.join_next() => {
                 open.retain(|_, call| !call.is_finished());
@@ -123,7 +123,7 @@ async fn reject(channel: ManagerChannel, subscription_id: String) {
     }
 }
 
-async fn tolerate(status: Status) -> Result<Infallible, Status> {
+async fn ignore_unimplemented(status: Status) -> Result<Infallible, Status> {
     if status.code() == Code::Unimplemented {
         warn!("the manager does not support log subscriptions");
         return std::future::pending().await;

@@ -42,7 +42,7 @@ impl ManagerAddress {
 }
 
 /// Returns the valid entries in a list of peers sent by a manager.
-pub(crate) fn managers_of(peers: &[WeightedPeer]) -> Vec<ManagerAddress> {
+pub(crate) fn managers_from_peers(peers: &[WeightedPeer]) -> Vec<ManagerAddress> {
     peers
         .iter()
         .filter_map(|entry| {
@@ -78,7 +78,7 @@ impl RecentFailures {
         *failures = failures.saturating_add(1).min(FAILURE_LIMIT);
     }
 
-    pub(crate) fn served(&mut self, address: &str) {
+    pub(crate) fn record_success(&mut self, address: &str) {
         self.failures.remove(address);
     }
 
@@ -161,7 +161,7 @@ mod tests {
             entry("", 1),
             entry("a:1", i64::MAX),
         ];
-        let managers = managers_of(&list);
+        let managers = managers_from_peers(&list);
         assert_eq!(managers.len(), 1);
         assert_eq!(
             (managers[0].address.as_str(), managers[0].weight),
@@ -174,7 +174,7 @@ mod tests {
         let list: Vec<_> = (0..1000)
             .map(|port| entry(&format!("a:{port}"), 1))
             .collect();
-        assert_eq!(managers_of(&list).len(), MANAGER_LIMIT);
+        assert_eq!(managers_from_peers(&list).len(), MANAGER_LIMIT);
     }
 
     fn choose<'m>(
@@ -228,7 +228,7 @@ mod tests {
             panic!()
         };
         assert_eq!(seldom, 10, "but it is found again");
-        recent_failures.served("a:1");
+        recent_failures.record_success("a:1");
         assert_eq!(
             shares(&recent_failures, &managers, 20 * WEIGHT_SCALE),
             [10 * WEIGHT_SCALE, 10 * WEIGHT_SCALE]

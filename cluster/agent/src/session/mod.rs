@@ -31,10 +31,10 @@ use crate::{
     context::AgentContext,
     identity::{
         certificate::{call_with_timeout, is_role_change},
-        renew::{role_of, wants_renewal},
+        renew::{recorded_role, wants_renewal},
     },
     random::random,
-    session::{adopt::adopt_engines, managers::managers_of},
+    session::{adopt::adopt_engines, managers::managers_from_peers},
     status::SessionStatus,
 };
 
@@ -131,7 +131,7 @@ impl SessionEnd {
     }
 
     /// Returns true if another host has a session with this node's identity.
-    fn is_held_elsewhere(&self) -> bool {
+    fn is_duplicate_session(&self) -> bool {
         matches!(self, SessionEnd::Call { status, .. } if status.code() == Code::AlreadyExists)
     }
 
@@ -164,7 +164,7 @@ pub(crate) async fn hold_sessions(
             Ok(never) => match never {},
             Err(end) => end,
         };
-        session_loop.note_end(&end);
+        session_loop.handle_session_end(&end);
         if !matches!(end, SessionEnd::Renewed(_)) {
             tokio::select! {
                 () = time::sleep(session_loop.pause()) => {}
@@ -209,7 +209,7 @@ impl SessionLoop {
         self.failures = 0;
         self.logged_refusal = false;
         self.tried.clear();
-        context.recent_failures().served(&manager.address);
+        context.recent_failures().record_success(&manager.address);
         let since = context.now();
         let registered = SessionStatus::Registered {
             manager: manager.address,
@@ -280,7 +280,7 @@ impl SessionLoop {
         Ok((messages, first.ok_or(SessionEnd::Ended("the session"))?))
     }
 
-    fn note_end(&mut self, end: &SessionEnd) {
+    fn handle_session_end(&mut self, end: &SessionEnd) {
         if matches!(end, SessionEnd::Renewed(_)) {
             debug!(%end, "starting a new session");
             return;
@@ -312,7 +312,7 @@ impl SessionLoop {
             }
         };
         // A closed connection doesn't carry a reason, but the next attempt reveals it.
-        let is_refused = end.is_refusal() || end.is_held_elsewhere();
+        let is_refused = end.is_refusal() || end.is_duplicate_session();
         if failures == 1 || (is_refused && !self.logged_refusal) {
             self.logged_refusal = is_refused;
             warn!(%end, "session ended, retrying");
@@ -370,13 +370,13 @@ async fn follow_message(
     mut message: SessionMessage,
 ) -> Result<(), SessionEnd> {
     let is_used = context.containers.follow(&mut message);
-    note_ignored(context, IGNORED_KEYS, !is_used);
+    set_ignored(context, IGNORED_KEYS, !is_used);
     follow_issuers(context, &message).await;
     if let Some(node) = message.node {
         follow_role(context, channel, &node).await;
         follow_node(context, node);
     }
-    let managers = managers_of(&message.managers);
+    let managers = managers_from_peers(&message.managers);
     // Ignore an empty list, which would leave this node unable to reconnect.
     if !managers.is_empty() && context.status.borrow().managers != managers {
         context.recent_failures().retain(&managers);
@@ -389,7 +389,7 @@ async fn follow_message(
             .send_modify(|status| status.managers = managers);
     }
     if message.root_ca.is_empty() || message.root_ca == context.tls.trust().pem() {
-        note_ignored(context, IGNORED_ROOT, false);
+        set_ignored(context, IGNORED_ROOT, false);
         return Ok(());
     }
     follow_root(context, &message.root_ca).await
@@ -399,13 +399,13 @@ async fn follow_message(
 /// A message with invalid rules or no rules, such as from a stock manager, changes nothing. A
 /// manager uses the rules from its own state, but saves these in case it is demoted.
 async fn follow_issuers(context: &AgentContext, message: &SessionMessage) {
-    let rules = rules_of(message);
+    let rules = parse_issuer_rules(message);
     if let Err(InvalidRules) = rules
         && !context.status.borrow().ignored.contains(&IGNORED_ISSUERS)
     {
         warn!("the manager sent invalid certificate issuer rules");
     }
-    note_ignored(context, IGNORED_ISSUERS, rules.is_err());
+    set_ignored(context, IGNORED_ISSUERS, rules.is_err());
     let Ok(Some(rules)) = rules else {
         return;
     };
@@ -425,18 +425,18 @@ async fn follow_issuers(context: &AgentContext, message: &SessionMessage) {
 struct InvalidRules;
 
 /// Returns the issuer rules in a message, or `None` if it has none.
-fn rules_of(message: &SessionMessage) -> Result<Option<IssuerRules>, InvalidRules> {
+fn parse_issuer_rules(message: &SessionMessage) -> Result<Option<IssuerRules>, InvalidRules> {
     if !message.issuer_rules {
         return Ok(None);
     }
-    let only = keys_of(&message.issuers)?;
+    let only = parse_issuer_keys(&message.issuers)?;
     Ok(Some(IssuerRules {
         only: (!only.is_empty()).then_some(only),
-        refused: keys_of(&message.refused_issuers)?,
+        refused: parse_issuer_keys(&message.refused_issuers)?,
     }))
 }
 
-fn keys_of(keys: &[Vec<u8>]) -> Result<Vec<PublicKeyDigest>, InvalidRules> {
+fn parse_issuer_keys(keys: &[Vec<u8>]) -> Result<Vec<PublicKeyDigest>, InvalidRules> {
     if keys.len() > MAX_ISSUERS {
         return Err(InvalidRules);
     }
@@ -452,11 +452,11 @@ async fn follow_role(context: &AgentContext, channel: &ManagerChannel, node: &No
     let Some(identity) = context.tls.identity() else {
         return;
     };
-    let recorded = role_of(node);
+    let recorded = recorded_role(node);
     let desired = node.spec.as_ref().map(NodeSpec::desired_role);
     let promoted = recorded == Role::Manager || desired == Some(NodeRole::Manager);
     let refused = promoted && identity.role == Role::Worker && is_stock(channel).await;
-    note_ignored(context, IGNORED_ROLE, refused);
+    set_ignored(context, IGNORED_ROLE, refused);
     if recorded != identity.role && !refused {
         info!(role = recorded.ou(), "this node's role has changed");
         context.renew.notify_one();
@@ -485,16 +485,16 @@ async fn follow_root(context: &AgentContext, pem: &[u8]) -> Result<(), SessionEn
         Ok(trust) => trust,
         Err(error) => {
             warn!(%error, "the manager sent a root certificate that cannot be used");
-            note_ignored(context, IGNORED_ROOT, true);
+            set_ignored(context, IGNORED_ROOT, true);
             return Ok(());
         }
     };
     if let Err(error) = context.check_own_certificate(&trust) {
         warn!(%error, "the manager sent a root certificate that this node's certificate does not chain to");
-        note_ignored(context, IGNORED_ROOT, true);
+        set_ignored(context, IGNORED_ROOT, true);
         return Ok(());
     }
-    note_ignored(context, IGNORED_ROOT, false);
+    set_ignored(context, IGNORED_ROOT, false);
     if let Err(error) = context.store.save_trust(&trust).await {
         warn!(%error, "failed to save the cluster's new root certificate, keeping the old root");
         return Ok(());
@@ -506,7 +506,7 @@ async fn follow_root(context: &AgentContext, pem: &[u8]) -> Result<(), SessionEn
     ))
 }
 
-fn note_ignored(context: &AgentContext, what: &'static str, ignored: bool) {
+fn set_ignored(context: &AgentContext, what: &'static str, ignored: bool) {
     context.status.send_if_modified(|status| {
         let noted = status.ignored.contains(&what);
         if ignored && !noted {
@@ -621,7 +621,7 @@ mod tests {
             message(&[], &[vec![2; 33]]),
             message(&vec![key(1); MAX_ISSUERS + 1], &[]),
         ] {
-            assert_eq!(rules_of(&lists), Err(InvalidRules));
+            assert_eq!(parse_issuer_rules(&lists), Err(InvalidRules));
         }
         // Without the `issuer_rules` flag, the lists are ignored. That isn't the same as accepting
         // all issuers.
@@ -629,13 +629,16 @@ mod tests {
             issuer_rules: false,
             ..message(&[key(1)], &[])
         };
-        assert_eq!(rules_of(&silent), Ok(None));
-        let open = rules_of(&message(&[], &[]));
+        assert_eq!(parse_issuer_rules(&silent), Ok(None));
+        let open = parse_issuer_rules(&message(&[], &[]));
         assert_eq!(open, Ok(Some(IssuerRules::default())));
         let rules = IssuerRules {
             only: Some(vec![digest(1)]),
             refused: vec![digest(2)],
         };
-        assert_eq!(rules_of(&message(&[key(1)], &[key(2)])), Ok(Some(rules)));
+        assert_eq!(
+            parse_issuer_rules(&message(&[key(1)], &[key(2)])),
+            Ok(Some(rules))
+        );
     }
 }

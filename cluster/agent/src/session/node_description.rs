@@ -114,7 +114,7 @@ impl HostFacts {
             resources: Some(Resources {
                 nano_cpus: self.nano_cpus,
                 memory_bytes: self.memory_bytes,
-                generic: with_those_of(engine, declared.generic_resources),
+                generic: merge_generic_resources(engine, declared.generic_resources),
             }),
             engine: Some(EngineDescription {
                 engine_version: dockerd
@@ -160,7 +160,7 @@ impl HostFacts {
 
 /// Merges the daemon's generic resources with the engine's. If both declare the same kind, the
 /// engine's are ignored so that they aren't counted twice.
-fn with_those_of(
+fn merge_generic_resources(
     engine: Option<&NodeDescription>,
     declared: Vec<GenericResource>,
 ) -> Vec<GenericResource> {

@@ -25,12 +25,12 @@ const COALESCE_DELAY: Duration = Duration::from_millis(20);
 /// The latest status of each running or finished task on this node, and which are still unsent.
 #[derive(Default)]
 pub(crate) struct Reports {
-    kept: Mutex<Kept>,
+    kept: Mutex<ReportState>,
     changed: Notify,
 }
 
 #[derive(Default)]
-struct Kept {
+struct ReportState {
     last: BTreeMap<String, TaskStatus>,
     unsent: BTreeSet<String>,
     /// The latest report on each task's file updates.

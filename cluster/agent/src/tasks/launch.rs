@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, sync::Arc};
 use waxseal_cluster::objects::{
     ContainerSpec, FileTarget, NetworkAttachment, Task, config_reference,
 };
-use waxseal_mount::{FilesOf, NewContent};
+use waxseal_mount::{FileOrigin, NewContent};
 use waxseal_native::{Network, TaskFile, TaskLaunch};
 use waxseal_secrets::{Kind, check_task_files, target_path};
 use waxseal_wire::assignments::{AssignedSet, Payload};
@@ -38,7 +38,7 @@ pub(crate) struct NodeNames<'a> {
 ///
 /// # Errors
 /// Returns a [`SpecError`] with a message for the user who created the service.
-pub(crate) fn launch_of(
+pub(crate) fn build_task_launch(
     task: &Task,
     set: &AssignedSet,
     node: &NodeNames<'_>,
@@ -74,10 +74,10 @@ pub(crate) fn launch_of(
                 .to_owned(),
         );
     }
-    let network = network_of(&task.networks)?;
+    let network = task_network(&task.networks)?;
     let expander = Expander::new(task, set, node);
     let mut spec = expander.container(spec)?;
-    let files = files_of_spec(task, &spec, set, &expander)?;
+    let files = build_task_files(task, &spec, set, &expander)?;
     // Add these after expanding the payloads so that templates can't read them, as in Docker
     // Engine.
     spec.env.extend(generic_resources::environment(task));
@@ -100,7 +100,7 @@ pub(crate) fn updated_files(
     task: &Task,
     set: &AssignedSet,
     node: &NodeNames<'_>,
-    files_of: FilesOf,
+    files_of: FileOrigin,
 ) -> Result<Vec<NewContent>, SpecError> {
     let spec = task.spec.as_ref().and_then(|spec| spec.container.as_ref());
     let Some(spec) = spec else {
@@ -108,7 +108,7 @@ pub(crate) fn updated_files(
     };
     let expander = Expander::new(task, set, node);
     let spec = expander.container(spec)?;
-    let files = files_of_spec(task, &spec, set, &expander)?;
+    let files = build_task_files(task, &spec, set, &expander)?;
     let secrets = spec.secrets.iter().map(|reference| &reference.secret_id);
     let configs = spec.configs.iter().map(|reference| &reference.config_id);
     let named = files.into_iter().zip(secrets.chain(configs));
@@ -118,14 +118,14 @@ pub(crate) fn updated_files(
         data: file.data,
     });
     match files_of {
-        FilesOf::NativeTask => {
+        FileOrigin::NativeTask => {
             let updated: Vec<NewContent> = updated.collect();
             check_task_files(updated.iter().map(|file| file.data.len()))
                 .map_err(|error| SpecError::Rejected(error.to_string()))?;
             Ok(updated)
         }
         // Docker Engine uses a single file for all references to the same object.
-        FilesOf::Container => {
+        FileOrigin::Container => {
             let mut seen = BTreeSet::new();
             Ok(updated
                 .by_ref()
@@ -136,7 +136,7 @@ pub(crate) fn updated_files(
 }
 
 /// Returns the task's network, defaulting to the host network.
-fn network_of(attachments: &[NetworkAttachment]) -> Result<Network, SpecError> {
+fn task_network(attachments: &[NetworkAttachment]) -> Result<Network, SpecError> {
     let mut network = None;
     for attachment in attachments {
         let wanted = attachment.network.as_ref();
@@ -169,7 +169,7 @@ fn network_of(attachments: &[NetworkAttachment]) -> Result<Network, SpecError> {
     Ok(network.unwrap_or_default())
 }
 
-fn files_of_spec(
+fn build_task_files(
     task: &Task,
     container: &ContainerSpec,
     set: &AssignedSet,
@@ -293,7 +293,7 @@ mod tests {
     }
 
     fn refusal(task: &Task) -> SpecError {
-        launch_of(task, &set(), &NODE, |image| image == "host").unwrap_err()
+        build_task_launch(task, &set(), &NODE, |image| image == "host").unwrap_err()
     }
 
     fn rejected(task: &Task) -> String {
@@ -359,7 +359,7 @@ mod tests {
     #[test]
     fn a_missing_secret_fails_the_task_with_the_engines_text() {
         let task = task(|container| container.secrets = vec![secret(target("pw", "0"))]);
-        let error = launch_of(&task, &AssignedSet::default(), &NODE, |_| true).unwrap_err();
+        let error = build_task_launch(&task, &AssignedSet::default(), &NODE, |_| true).unwrap_err();
         let SpecError::Failed(text) = error else {
             panic!("{error}")
         };
@@ -372,7 +372,7 @@ mod tests {
     #[test]
     fn networks_and_files_are_translated() {
         let mut task = task(|container| container.secrets = vec![secret(target("pw", "7"))]);
-        let launch = launch_of(&task, &set(), &NODE, |_| true).unwrap();
+        let launch = build_task_launch(&task, &set(), &NODE, |_| true).unwrap();
         assert_eq!(launch.network, Network::Host);
         let file = &launch.files[0];
         assert_eq!(
@@ -382,7 +382,9 @@ mod tests {
         assert_eq!(file.data.as_slice(), b"hunter2");
         task.networks = vec![attachment("null")];
         assert_eq!(
-            launch_of(&task, &set(), &NODE, |_| true).unwrap().network,
+            build_task_launch(&task, &set(), &NODE, |_| true)
+                .unwrap()
+                .network,
             Network::None
         );
     }
@@ -391,14 +393,14 @@ mod tests {
     fn assigned_resources_are_last_in_the_environment() {
         let mut task = task(|container| container.env = vec!["A=b".to_owned()]);
         task.assigned_generic_resources = vec![discrete("gpu", 2)];
-        let launch = launch_of(&task, &set(), &NODE, |_| true).unwrap();
+        let launch = build_task_launch(&task, &set(), &NODE, |_| true).unwrap();
         assert_eq!(launch.spec.env, ["A=b", "DOCKER_RESOURCE_GPU=2"]);
     }
 
     #[test]
     fn debug_output_shows_no_payload() {
         let task = task(|container| container.secrets = vec![secret(target("pw", "7"))]);
-        let launch = launch_of(&task, &set(), &NODE, |_| true).unwrap();
+        let launch = build_task_launch(&task, &set(), &NODE, |_| true).unwrap();
         assert!(!format!("{launch:?}").contains("hunter2"));
         let bytes = format!("{:?}", b"hunter2".to_vec());
         assert!(!format!("{launch:?}").contains(&bytes));

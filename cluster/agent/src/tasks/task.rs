@@ -21,7 +21,7 @@ use crate::{
     context::AgentContext,
     tasks::{
         executor::{Execution, Found},
-        launch::{NodeNames, SpecError, launch_of},
+        launch::{NodeNames, SpecError, build_task_launch},
     },
 };
 
@@ -40,18 +40,18 @@ const UNKNOWN_GRACE: Duration = Duration::from_secs(120);
 
 /// The manager's intent for a task.
 #[derive(Clone)]
-pub(crate) enum Wanted {
+pub(crate) enum TaskIntent {
     /// The task is assigned, with a desired state.
     Assigned(Arc<Task>),
     /// The task is no longer assigned, so it must be stopped and its records deleted.
     Removed,
 }
 
-impl Wanted {
+impl TaskIntent {
     fn desired(&self) -> TaskState {
         match self {
-            Wanted::Assigned(task) => task.desired_state(),
-            Wanted::Removed => TaskState::Remove,
+            TaskIntent::Assigned(task) => task.desired_state(),
+            TaskIntent::Removed => TaskState::Remove,
         }
     }
 
@@ -64,7 +64,7 @@ impl Wanted {
 pub(crate) struct TaskDriver {
     pub(crate) context: Arc<AgentContext>,
     pub(crate) task: Arc<Task>,
-    pub(crate) wanted: watch::Receiver<Wanted>,
+    pub(crate) wanted: watch::Receiver<TaskIntent>,
     pub(crate) assigned: watch::Receiver<Option<AssignedSet>>,
     /// The existing task, if an earlier daemon process started it.
     pub(crate) found: Option<Found>,
@@ -90,7 +90,7 @@ impl TaskDriver {
         // The sender is dropped only when the worker stops, in which case the task keeps running.
         if self
             .wanted
-            .wait_for(|wanted| matches!(wanted, Wanted::Removed))
+            .wait_for(|wanted| matches!(wanted, TaskIntent::Removed))
             .await
             .is_err()
         {
@@ -184,7 +184,7 @@ impl TaskDriver {
         self.report(TaskState::Ready, "prepared", "", None);
         // 3. The manager may ask for the task to be ready now and to run later.
         let decided =
-            |wanted: &Wanted| wanted.desired() >= TaskState::Running || wanted.ends_task();
+            |wanted: &TaskIntent| wanted.desired() >= TaskState::Running || wanted.ends_task();
         if self.wanted.wait_for(decided).await.is_err() || self.stopped_before_start() {
             return Ok(None);
         }
@@ -221,7 +221,7 @@ impl TaskDriver {
             architecture: &self.context.facts.architecture,
         };
         let executor = &self.context.executor;
-        let launch = launch_of(&self.task, set, &node, |image| executor.runs_image(image));
+        let launch = build_task_launch(&self.task, set, &node, |image| executor.runs_image(image));
         let launch = launch.map_err(|error| NotStarted {
             state: match error {
                 SpecError::Rejected(_) => TaskState::Rejected,
@@ -249,7 +249,7 @@ impl TaskDriver {
         self.report_since(since, TaskState::Running, "started", "", Some(container));
         let ended_by_itself = tokio::select! {
             exit = execution.wait() => Some(exit),
-            wanted = ends(&mut self.wanted) => match wanted {
+            wanted = wait_for_stop_request(&mut self.wanted) => match wanted {
                 Ok(()) => None,
                 Err(_) => return,
             },
@@ -318,7 +318,7 @@ impl TaskDriver {
         error: &str,
         container: Option<ContainerStatus>,
     ) {
-        if matches!(*self.wanted.borrow(), Wanted::Removed) {
+        if matches!(*self.wanted.borrow(), TaskIntent::Removed) {
             return;
         }
         let status = TaskStatus {
@@ -337,8 +337,10 @@ impl TaskDriver {
 }
 
 /// Waits until the task must stop. Fails if the worker has stopped.
-async fn ends(wanted: &mut watch::Receiver<Wanted>) -> Result<(), watch::error::RecvError> {
-    wanted.wait_for(Wanted::ends_task).await.map(drop)
+async fn wait_for_stop_request(
+    wanted: &mut watch::Receiver<TaskIntent>,
+) -> Result<(), watch::error::RecvError> {
+    wanted.wait_for(TaskIntent::ends_task).await.map(drop)
 }
 
 /// Formats an exit code with Docker Engine's wording, plus any known details.

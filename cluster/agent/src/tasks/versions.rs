@@ -19,7 +19,7 @@ use waxseal_cluster::{
 };
 use waxseal_engine::ContainerState;
 use waxseal_mount::{
-    ChangeError, FilesOf, NewContent, RunningProcess, change_files, differing_files,
+    ChangeError, FileOrigin, NewContent, RunningProcess, change_files, differing_files,
 };
 use waxseal_native::signal_number;
 use waxseal_wire::assignments::AssignedSet;
@@ -204,14 +204,14 @@ impl TaskUpdater {
             self.begin(task);
             return Err(Obstacle::NotStarted);
         }
-        let (process, files_of) = process_of(&self.context, task, status).await?;
+        let (process, files_of) = task_main_process(&self.context, task, status).await?;
         let mut data = ordered_data(task, assigned)?;
-        let files = files_from(&self.context, task, &data, files_of)?;
+        let files = render_task_files(&self.context, task, &data, files_of)?;
         if work == FileWork::Check {
             // A rollout may have continued after the backup, so also check the current versions.
             let mut candidates = vec![(files, versions_in(task, &data))];
             data.payloads.retain(|(_, id), _| !id.contains('.'));
-            if let Ok(files) = files_from(&self.context, task, &data, files_of) {
+            if let Ok(files) = render_task_files(&self.context, task, &data, files_of) {
                 candidates.insert(0, (files, versions_in(task, &data)));
             }
             let found = self.on_thread(move || {
@@ -307,11 +307,11 @@ fn versions_in(task: &Task, set: &AssignedSet) -> HashMap<String, u64> {
 }
 
 /// Returns the contents of a task's files, with templates expanded.
-fn files_from(
+fn render_task_files(
     context: &AgentContext,
     task: &Task,
     set: &AssignedSet,
-    files_of: FilesOf,
+    files_of: FileOrigin,
 ) -> Result<Vec<NewContent>, Obstacle> {
     let names = NodeNames {
         node_id: &context.node_id,
@@ -337,15 +337,15 @@ fn send_signal(process: &RunningProcess, name: &str) -> String {
 }
 
 /// Returns a task's main process.
-async fn process_of(
+async fn task_main_process(
     context: &AgentContext,
     task: &Task,
     status: TaskStatus,
-) -> Result<(RunningProcess, FilesOf), Obstacle> {
+) -> Result<(RunningProcess, FileOrigin), Obstacle> {
     if !context.containers.is_container(task) {
         let process = context.executor.process(&task.id);
         let process = process.filter(|_| status.state() == TaskState::Running);
-        return Ok((process.ok_or(Obstacle::NotStarted)?, FilesOf::NativeTask));
+        return Ok((process.ok_or(Obstacle::NotStarted)?, FileOrigin::NativeTask));
     }
     // The engine doesn't report the container's ID until the first successful health check.
     let id = status.container.map(|container| container.container_id);
@@ -367,7 +367,7 @@ async fn process_of(
     };
     // The PID can't have been reused if the engine reports the same state again.
     match process {
-        Some(process) if state().await? == before => Ok((process, FilesOf::Container)),
+        Some(process) if state().await? == before => Ok((process, FileOrigin::Container)),
         _ => Err(Obstacle::NotStarted),
     }
 }

@@ -16,7 +16,7 @@ use crate::{
     context::AgentContext,
     tasks::{
         executor::Found,
-        task::{TaskDriver, Wanted},
+        task::{TaskDriver, TaskIntent},
     },
 };
 
@@ -30,7 +30,7 @@ const ADOPT_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 pub(crate) struct Worker {
     context: Arc<AgentContext>,
     assigned: watch::Receiver<Option<AssignedSet>>,
-    wanted: HashMap<String, watch::Sender<Wanted>>,
+    wanted: HashMap<String, watch::Sender<TaskIntent>>,
     drivers: JoinSet<(String, Result<(), String>)>,
     found: HashMap<String, Found>,
     leaving: CancellationToken,
@@ -105,7 +105,7 @@ impl Worker {
                         break;
                     }
                 }
-                Some(ended) = self.drivers.join_next() => self.note_end(ended),
+                Some(ended) = self.drivers.join_next() => self.handle_driver_exit(ended),
             }
         }
         if leaving.is_cancelled() {
@@ -138,11 +138,11 @@ impl Worker {
         for (task_id, task) in &set.tasks {
             match self.wanted.get(task_id) {
                 Some(wanted) => {
-                    wanted.send_if_modified(|wanted| raise(wanted, task));
+                    wanted.send_if_modified(|wanted| advance_desired_state(wanted, task));
                 }
                 None => self.drive(
                     task_id,
-                    Wanted::Assigned(Arc::clone(task)),
+                    TaskIntent::Assigned(Arc::clone(task)),
                     Arc::clone(task),
                 ),
             }
@@ -169,10 +169,15 @@ impl Worker {
             id: task_id.to_owned(),
             ..Default::default()
         });
-        self.drive(task_id, Wanted::Removed, task);
+        self.drive(task_id, TaskIntent::Removed, task);
     }
 
-    fn drive(&mut self, task_id: &str, wanted: Wanted, task: Arc<waxseal_cluster::objects::Task>) {
+    fn drive(
+        &mut self,
+        task_id: &str,
+        wanted: TaskIntent,
+        task: Arc<waxseal_cluster::objects::Task>,
+    ) {
         let (sender, receiver) = watch::channel(wanted);
         self.wanted.insert(task_id.to_owned(), sender);
         let driver = TaskDriver {
@@ -190,7 +195,10 @@ impl Worker {
         });
     }
 
-    fn note_end(&mut self, ended: Result<(String, Result<(), String>), tokio::task::JoinError>) {
+    fn handle_driver_exit(
+        &mut self,
+        ended: Result<(String, Result<(), String>), tokio::task::JoinError>,
+    ) {
         match ended {
             Ok((task_id, removed)) => {
                 self.wanted.remove(&task_id);
@@ -212,24 +220,27 @@ impl Worker {
             wanted.send_if_modified(remove);
         }
         while let Some(ended) = self.drivers.join_next().await {
-            self.note_end(ended);
+            self.handle_driver_exit(ended);
         }
     }
 }
 
 /// Advances the desired state. It never moves backward, and a removal is never undone.
-fn raise(wanted: &mut Wanted, task: &Arc<waxseal_cluster::objects::Task>) -> bool {
+fn advance_desired_state(
+    wanted: &mut TaskIntent,
+    task: &Arc<waxseal_cluster::objects::Task>,
+) -> bool {
     match wanted {
-        Wanted::Assigned(known) if task.desired_state > known.desired_state => {
-            *wanted = Wanted::Assigned(Arc::clone(task));
+        TaskIntent::Assigned(known) if task.desired_state > known.desired_state => {
+            *wanted = TaskIntent::Assigned(Arc::clone(task));
             true
         }
-        Wanted::Assigned(_) | Wanted::Removed => false,
+        TaskIntent::Assigned(_) | TaskIntent::Removed => false,
     }
 }
 
-fn remove(wanted: &mut Wanted) -> bool {
-    let changes = matches!(wanted, Wanted::Assigned(_));
-    *wanted = Wanted::Removed;
+fn remove(wanted: &mut TaskIntent) -> bool {
+    let changes = matches!(wanted, TaskIntent::Assigned(_));
+    *wanted = TaskIntent::Removed;
     changes
 }

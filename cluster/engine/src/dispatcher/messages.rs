@@ -12,8 +12,8 @@ use waxseal_cluster::{
 use waxseal_wire::swarmkit::{SessionMessage, WeightedPeer};
 
 use crate::{
-    context::{FromCluster, GateContext},
-    dispatcher::session::Certified,
+    context::{ClusterUpdates, GateContext},
+    dispatcher::session::CertificateOrigin,
 };
 
 /// Delay before the routing mesh message is repeated. The engine sometimes misses its own address
@@ -25,8 +25,8 @@ const REPEAT_LABEL: &str = "waxseal.gate";
 const ADDRESS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Generates the messages for one session.
-pub(crate) struct SessionNews {
-    certified: Certified,
+pub(crate) struct SessionMessages {
+    certified: CertificateOrigin,
     session_id: String,
     managers: Vec<WeightedPeer>,
     root_ca: Vec<u8>,
@@ -44,20 +44,20 @@ pub(crate) struct Next {
     pub(crate) keys: Option<u64>,
 }
 
-impl SessionNews {
+impl SessionMessages {
     pub(crate) fn new(
         session_id: String,
-        certified: Certified,
+        certified: CertificateOrigin,
         context: &GateContext,
-    ) -> SessionNews {
+    ) -> SessionMessages {
         // Put the previous roots first, exactly as the engine has them. Other text would end its
         // session.
         let mut root_ca = match certified {
-            Certified::Here => Vec::new(),
-            Certified::Before => context.former_roots(),
+            CertificateOrigin::Here => Vec::new(),
+            CertificateOrigin::Before => context.former_roots(),
         };
         root_ca.extend_from_slice(context.certificates.root_pem().as_bytes());
-        SessionNews {
+        SessionMessages {
             certified,
             session_id,
             managers: context.managers(),
@@ -73,7 +73,7 @@ impl SessionNews {
     /// the engine's current key set, and `listen` is its gossip address.
     pub(crate) fn next(
         &mut self,
-        cluster: &FromCluster,
+        cluster: &ClusterUpdates,
         given: Option<u64>,
         listen: Option<IpAddr>,
     ) -> Option<Next> {
@@ -86,7 +86,7 @@ impl SessionNews {
         let mut keys = None;
         if let Some(node) = &cluster.node {
             let mut node = for_engine(node, self.certified);
-            self.note_mesh(&node);
+            self.track_ingress(&node);
             if self.repeats > 0 {
                 let spec = node.spec.get_or_insert_default();
                 let labels = &mut spec.annotations.get_or_insert_default().labels;
@@ -112,7 +112,7 @@ impl SessionNews {
     }
 
     /// Schedules a repeat of the message when there is a new ingress network.
-    fn note_mesh(&mut self, node: &Node) {
+    fn track_ingress(&mut self, node: &Node) {
         let mesh = node.attachments.iter().find_map(|attachment| {
             let network = attachment.network.as_ref()?;
             let is_ingress = network.spec.as_ref().is_some_and(|spec| spec.ingress);
@@ -128,7 +128,7 @@ impl SessionNews {
         self.wake_at
     }
 
-    /// Records that the time from [`SessionNews::wake_at`] has arrived.
+    /// Records that the time from [`SessionMessages::wake_at`] has arrived.
     pub(crate) fn wake(&mut self) {
         self.wake_at = None;
         if self.mesh.is_some() {
@@ -144,11 +144,11 @@ fn has_address(listen: Option<IpAddr>) -> bool {
 
 /// Returns the engine's view of the node, which is always a worker with an issued certificate. If
 /// it saw the manager role, the engine would request a manager certificate forever.
-fn for_engine(node: &Node, certified: Certified) -> Node {
+fn for_engine(node: &Node, certified: CertificateOrigin) -> Node {
     let issuance = match certified {
-        Certified::Here => IssuanceState::Issued,
+        CertificateOrigin::Here => IssuanceState::Issued,
         // This makes the engine request a certificate from the gate.
-        Certified::Before => IssuanceState::Rotate,
+        CertificateOrigin::Before => IssuanceState::Rotate,
     };
     let spec = node.spec.clone().unwrap_or_default();
     let sent = Node {

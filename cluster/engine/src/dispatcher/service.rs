@@ -24,11 +24,11 @@ use waxseal_wire::{
 };
 
 use crate::{
-    context::{FromCluster, GateContext},
+    context::{ClusterUpdates, GateContext},
     dispatcher::{
         assignments::EngineAssignments,
-        messages::SessionNews,
-        session::{Certified, Session},
+        messages::SessionMessages,
+        session::{CertificateOrigin, Session},
     },
 };
 
@@ -58,7 +58,7 @@ type Messages<T> = ReceiverStream<Result<T, Status>>;
 
 impl Dispatcher {
     /// Returns the session with this ID after checking that the caller is the engine.
-    fn session_of<T>(&self, request: &Request<T>, id: &str) -> Result<Arc<Session>, Status> {
+    fn checked_session<T>(&self, request: &Request<T>, id: &str) -> Result<Arc<Session>, Status> {
         self.0.check_engine(request)?;
         let session = self.0.session.lock().clone();
         session
@@ -66,7 +66,11 @@ impl Dispatcher {
             .ok_or_else(|| Status::invalid_argument("session invalid"))
     }
 
-    fn open(&self, request: SessionRequest, certified: Certified) -> Result<Arc<Session>, Status> {
+    fn open(
+        &self,
+        request: SessionRequest,
+        certified: CertificateOrigin,
+    ) -> Result<Arc<Session>, Status> {
         let session = Arc::new(Session::new(certified, request)?);
         // A new engine process has no keys, so it starts with the newest set.
         if session.is_first {
@@ -75,7 +79,7 @@ impl Dispatcher {
         }
         self.0.heard_now();
         self.0.restart_due.notify_one();
-        if certified == Certified::Here {
+        if certified == CertificateOrigin::Here {
             self.0.finish_adoption();
         }
         let former = self.0.session.lock().replace(Arc::clone(&session));
@@ -115,7 +119,7 @@ impl dispatcher_server::Dispatcher for Dispatcher {
         let context = Arc::clone(&self.0);
         tokio::spawn(async move {
             let ended = session.ended.clone();
-            let sending = send_news(&context, &session, &sender);
+            let sending = send_session_messages(&context, &session, &sender);
             if ended.run_until_cancelled(sending).await.is_none() {
                 let _ = sender.try_send(Err(Status::aborted("node must disconnect")));
             }
@@ -127,7 +131,7 @@ impl dispatcher_server::Dispatcher for Dispatcher {
         &self,
         request: Request<HeartbeatRequest>,
     ) -> Result<Response<HeartbeatResponse>, Status> {
-        self.session_of(&request, &request.get_ref().session_id)?;
+        self.checked_session(&request, &request.get_ref().session_id)?;
         self.0.heard_now();
         Ok(Response::new(HeartbeatResponse {
             period: Some(prost_types::Duration::try_from(HEARTBEAT_INTERVAL).unwrap_or_default()),
@@ -138,7 +142,7 @@ impl dispatcher_server::Dispatcher for Dispatcher {
         &self,
         request: Request<UpdateTaskStatusRequest>,
     ) -> Result<Response<UpdateTaskStatusResponse>, Status> {
-        let session = self.session_of(&request, &request.get_ref().session_id)?;
+        let session = self.checked_session(&request, &request.get_ref().session_id)?;
         for update in request.into_inner().updates {
             if let Some(status) = update.status {
                 self.0.statuses.note(&update.task_id, status);
@@ -152,7 +156,7 @@ impl dispatcher_server::Dispatcher for Dispatcher {
         &self,
         request: Request<AssignmentsRequest>,
     ) -> Result<Response<Self::AssignmentsStream>, Status> {
-        let session = self.session_of(&request, &request.get_ref().session_id)?;
+        let session = self.checked_session(&request, &request.get_ref().session_id)?;
         let (sender, receiver) = mpsc::channel(BACKLOG);
         let context = Arc::clone(&self.0);
         tokio::spawn(async move {
@@ -168,13 +172,13 @@ impl dispatcher_server::Dispatcher for Dispatcher {
 
 /// Sends the node, its networks, and their keys on the session stream. Returns when the engine
 /// disconnects.
-async fn send_news(
+async fn send_session_messages(
     context: &GateContext,
     session: &Session,
     sender: &mpsc::Sender<Result<SessionMessage, Status>>,
 ) {
     let mut cluster = context.cluster.subscribe();
-    let mut news = SessionNews::new(session.id.clone(), session.certified, context);
+    let mut news = SessionMessages::new(session.id.clone(), session.certified, context);
     loop {
         if context.keys_given.lock().is_none() && cluster.borrow().node.is_some() {
             sleep(KEYS_DELAY).await;
@@ -182,14 +186,14 @@ async fn send_news(
         let mut from_cluster = cluster.borrow_and_update().clone();
         if session.is_arriving(from_cluster.node.as_deref()) {
             context.arrived.send_replace(true);
-            from_cluster = FromCluster::default();
+            from_cluster = ClusterUpdates::default();
         } else if let Some(description) = session.description.lock().take() {
             context.describe(description);
         }
         if from_cluster.node.is_some() && context.must_join_again() {
             // Trigger an immediate membership check.
             context.wanted.send_modify(|_| {});
-            from_cluster = FromCluster::default();
+            from_cluster = ClusterUpdates::default();
         }
         let given = *context.keys_given.lock();
         let listen = context.wanted.borrow().address();
@@ -205,7 +209,7 @@ async fn send_news(
                 context.engine_is_new.store(false, Ordering::Relaxed);
             }
             session.networks.send_modify(|(sent, added_at)| {
-                let networks = networks_of(&from_cluster);
+                let networks = attached_network_ids(&from_cluster);
                 if !networks.is_subset(sent) {
                     *added_at = Instant::now();
                 }
@@ -229,7 +233,7 @@ async fn send_news(
 }
 
 /// Returns the IDs of the networks in which this node has an address.
-fn networks_of(cluster: &FromCluster) -> BTreeSet<String> {
+fn attached_network_ids(cluster: &ClusterUpdates) -> BTreeSet<String> {
     let attachments = cluster.node.iter().flat_map(|node| &node.attachments);
     attachments
         .filter_map(|attachment| Some(attachment.network.as_ref()?.id.clone()))
@@ -256,7 +260,7 @@ async fn send_assignments(
     let _ = timeout(STATUS_TIMEOUT, has_reported.wait_for(|has| *has)).await;
     let mut knows_node = session.knows_node.subscribe();
     let mut cluster = context.cluster.subscribe();
-    if session.certified == Certified::Before {
+    if session.certified == CertificateOrigin::Before {
         tokio::select! {
             known = knows_node.wait_for(|knows| *knows) => if known.is_err() { return },
             () = sender.closed() => return,
@@ -274,7 +278,7 @@ async fn send_assignments(
     loop {
         let (assigned, networks) = {
             let cluster = cluster.borrow_and_update();
-            (cluster.assigned.clone(), networks_of(&cluster))
+            (cluster.assigned.clone(), attached_network_ids(&cluster))
         };
         // A task's networks must be sent before the task.
         let knows_node_now = *knows_node.borrow_and_update();

@@ -15,7 +15,7 @@ use waxseal_wire::swarmkit::SessionRequest;
 /// A session with the engine.
 pub(crate) struct Session {
     pub(super) id: String,
-    pub(super) certified: Certified,
+    pub(super) certified: CertificateOrigin,
     /// Whether this is the engine process's first session.
     pub(super) is_first: bool,
     /// The engine's description of itself, until it is forwarded.
@@ -31,7 +31,7 @@ pub(crate) struct Session {
 
 /// The origin of the certificate that the engine presents.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Certified {
+pub(crate) enum CertificateOrigin {
     /// The gate issued the certificate.
     Here,
     /// The certificate dates from when the engine was a separate node.
@@ -39,7 +39,10 @@ pub(crate) enum Certified {
 }
 
 impl Session {
-    pub(super) fn new(certified: Certified, request: SessionRequest) -> Result<Session, Status> {
+    pub(super) fn new(
+        certified: CertificateOrigin,
+        request: SessionRequest,
+    ) -> Result<Session, Status> {
         Ok(Session {
             id: random_id(getrandom::fill)
                 .map_err(|_| Status::internal("the system's random number generator failed"))?,
@@ -55,7 +58,8 @@ impl Session {
 
     /// Returns true during a takeover, until the engine's tasks are reassigned to this node.
     pub(super) fn is_arriving(&self, node: Option<&Node>) -> bool {
-        self.certified == Certified::Before && node.is_none_or(|node| !node.takes_engine.is_empty())
+        self.certified == CertificateOrigin::Before
+            && node.is_none_or(|node| !node.takes_engine.is_empty())
     }
 
     /// Ends the session so that the engine opens a new one.

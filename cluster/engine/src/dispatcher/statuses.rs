@@ -23,10 +23,10 @@ pub trait StatusReceiver: Send + Sync {
 /// Each task is sent to the engine with its latest status, because a restarted engine starts every
 /// task that arrives as ASSIGNED, even if the task has already finished.
 #[derive(Default)]
-pub(crate) struct Statuses(Mutex<Known>);
+pub(crate) struct Statuses(Mutex<StatusTable>);
 
 #[derive(Default)]
-struct Known {
+struct StatusTable {
     last: BTreeMap<String, TaskStatus>,
     /// The engine's tasks. `None` until the cluster has sent its assignments.
     assigned: Option<Arc<AssignedSet>>,
@@ -67,7 +67,7 @@ impl Statuses {
     /// `keeps_others` is true during a takeover, while the engine's tasks belong to another node.
     pub(crate) fn assign(&self, assigned: Arc<AssignedSet>, keeps_others: bool) {
         let mut known = self.0.lock();
-        let Known {
+        let StatusTable {
             last,
             assigned: before,
             receiver,
@@ -79,7 +79,10 @@ impl Statuses {
                 !before.is_some_and(|before| before.tasks.contains_key(id))
             };
             let is_ours = |id: &str| assigned.tasks.contains_key(id);
-            for (id, status) in last.iter().filter(|(id, _)| is_ours(id) && is_new(id)) {
+            for (id, status) in last
+                .iter()
+                .filter(|(id, _)| is_waxseal_node(id) && is_new(id))
+            {
                 receiver.report(id, status.clone());
             }
             let former = before.iter().flat_map(|before| before.tasks.keys());

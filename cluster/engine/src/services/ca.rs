@@ -31,7 +31,7 @@ impl ca_server::Ca for Root {
 /// holder of the join token.
 pub(crate) struct NodeCertificates(pub(crate) Arc<GateContext>);
 
-fn refused() -> Status {
+fn invalid_token_status() -> Status {
     Status::permission_denied("A valid join token is necessary to join this cluster")
 }
 
@@ -56,12 +56,12 @@ impl node_ca_server::NodeCa for NodeCertificates {
         let node_id = if renewing {
             self.0.node_id()
         } else {
-            let token = std::str::from_utf8(&request.token).map_err(|_| refused())?;
+            let token = std::str::from_utf8(&request.token).map_err(|_| invalid_token_status())?;
             let mut joining = self.0.joining.lock();
-            let join = joining.as_mut().ok_or_else(refused)?;
+            let join = joining.as_mut().ok_or_else(invalid_token_status)?;
             // The token can be used only once.
             let is_it = |open: &mut waxseal_ca::JoinToken| open.is(token);
-            join.token.take_if(is_it).ok_or_else(refused)?;
+            join.token.take_if(is_it).ok_or_else(invalid_token_status)?;
             join.node_id.clone()
         };
         let certificate = self.issue(&node_id, &request.csr)?;

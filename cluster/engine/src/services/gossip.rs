@@ -20,7 +20,7 @@ const BUSY_INTERVAL: Duration = Duration::from_secs(2);
 /// Interval between attempts to find another engine.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// The engine's timeout for an exchange, minus some time for the exchange itself.
-const ENGINE_PATIENCE: Duration = Duration::from_secs(7);
+const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(7);
 /// Maximum number of concurrent connections. The engine needs only one.
 const MAX_CONNECTIONS: usize = 16;
 /// The UID that Docker Engine runs as in swarm mode.
@@ -76,13 +76,13 @@ async fn exchange(
 ) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
     // Keep trying, since the other engine may still be starting and ours retries only after a
     // minute.
-    let end = Instant::now() + ENGINE_PATIENCE;
+    let end = Instant::now() + EXCHANGE_TIMEOUT;
     // The engine sends the first message.
     if timeout_at(end, engine.peek(&mut [0])).await?? == 0 {
         return Err("the client sent nothing".into());
     }
     loop {
-        if let Some(other) = connect_engine(others(context).await?).await {
+        if let Some(other) = connect_engine(other_engine_addresses(context).await?).await {
             return Ok(introduce(engine, other).await?);
         }
         if Instant::now() + RETRY_INTERVAL > end {
@@ -93,7 +93,7 @@ async fn exchange(
 }
 
 /// Fetches the addresses of other engines from a manager.
-async fn others(context: &GateContext) -> Result<Vec<IpAddr>, Status> {
+async fn other_engine_addresses(context: &GateContext) -> Result<Vec<IpAddr>, Status> {
     let manager = context.manager.borrow().clone();
     let Some(manager) = manager else {
         return Ok(Vec::new());

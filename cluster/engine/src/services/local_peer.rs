@@ -37,7 +37,11 @@ pub(crate) async fn uid(connection: &TcpStream) -> io::Result<Option<u32>> {
 }
 
 fn find_uid(table: impl BufRead, client: SocketAddrV4, server: SocketAddrV4) -> Option<u32> {
-    let wanted = format!(" {} {} {ESTABLISHED} ", notation(client), notation(server));
+    let wanted = format!(
+        " {} {} {ESTABLISHED} ",
+        format_table_address(client),
+        format_table_address(server)
+    );
     table.lines().map_while(Result::ok).find_map(|line| {
         // The queues, the timer, and the retransmission count come before the UID.
         let (_, rest) = line.split_once(&wanted)?;
@@ -46,7 +50,7 @@ fn find_uid(table: impl BufRead, client: SocketAddrV4, server: SocketAddrV4) -> 
 }
 
 /// Formats an address as it appears in the table.
-fn notation(address: SocketAddrV4) -> String {
+fn format_table_address(address: SocketAddrV4) -> String {
     let ip = u32::from_ne_bytes(address.ip().octets());
     format!("{ip:08X}:{:04X}", address.port())
 }
@@ -64,7 +68,7 @@ mod tests {
         let client: SocketAddrV4 = "127.0.0.1:40000".parse().unwrap();
         let server: SocketAddrV4 = "127.0.0.2:7946".parse().unwrap();
         let row = |local, remote, state: &str, uid: u32| {
-            let (local, remote) = (notation(local), notation(remote));
+            let (local, remote) = (format_table_address(local), format_table_address(remote));
             format!(
                 "   0: {local} {remote} {state} 00000000:00000000 00:00000000 00000000 {uid:5} 0 1\n"
             )

@@ -122,7 +122,7 @@ pub(super) async fn reach(tls: &Arc<ClientConfig>, url: &str) -> Result<(), Stri
     let reached = tokio::time::timeout(REQUEST_TIMEOUT, async {
         Endpoint::parse(url)?.connect(tls).await.map(drop)
     });
-    reached.await.unwrap_or_else(|_| Err(silence()))
+    reached.await.unwrap_or_else(|_| Err(timeout_message()))
 }
 
 /// Sends one `POST` request and returns the response's status and body.
@@ -164,10 +164,10 @@ pub(super) async fn post(
             _ = connection => exchange.await,
         }
     });
-    answered.await.map_err(|_| failed(silence()))?
+    answered.await.map_err(|_| failed(timeout_message()))?
 }
 
-fn silence() -> String {
+fn timeout_message() -> String {
     format!("no response within {} s", REQUEST_TIMEOUT.as_secs())
 }
 

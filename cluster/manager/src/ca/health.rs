@@ -35,7 +35,7 @@ pub(crate) enum NotSigned {
 /// This leader's view of the external CA's health.
 pub(crate) struct Health {
     places: Semaphore,
-    known: Mutex<Known>,
+    known: Mutex<HealthState>,
     /// The node whose request was tried most recently.
     last: Mutex<String>,
     /// Signals that the CA failed or its addresses changed.
@@ -43,15 +43,15 @@ pub(crate) struct Health {
 }
 
 #[derive(Debug, Default)]
-struct Known {
+struct HealthState {
     /// The CA's addresses in the cluster settings. Results from other addresses are ignored.
     urls: Vec<String>,
-    trouble: Option<Trouble>,
+    trouble: Option<CaFailure>,
 }
 
 /// The CA's most recent failure.
 #[derive(Debug)]
-struct Trouble {
+struct CaFailure {
     error: String,
     failures: u32,
     retry_at: Instant,
@@ -73,7 +73,7 @@ impl Default for Health {
 
 impl Health {
     /// Updates the CA's addresses. New addresses are tried without any backoff.
-    pub(super) fn take_urls(&self, urls: &[String]) {
+    pub(super) fn set_urls(&self, urls: &[String]) {
         let mut known = self.known.lock();
         if known.urls != urls {
             known.urls = urls.to_vec();
@@ -108,20 +108,20 @@ impl Health {
                 let Some((text, is_new)) = self.fail(node_id, signer.urls(), &error) else {
                     return Err(NotSigned::Later);
                 };
-                if is_new || !recorded(core) {
+                if is_new || !has_recorded_failure(core) {
                     tracing::error!(
                         error = %text,
                         "the external CA is not signing certificates; nodes will keep their \
                          current certificates"
                     );
-                    note(core, Some(text)).await;
+                    record_ca_health(core, Some(text)).await;
                 }
                 Err(NotSigned::Later)
             }
             // A rejection still shows that the CA is working.
             answered => {
-                if self.answered(node_id, signer.urls()) && recorded(core) {
-                    note(core, None).await;
+                if self.answered(node_id, signer.urls()) && has_recorded_failure(core) {
+                    record_ca_health(core, None).await;
                 }
                 answered.map_err(|error| NotSigned::Failed(error.to_string()))
             }
@@ -130,7 +130,7 @@ impl Health {
 
     /// Orders requests round-robin, starting after the last one tried, so that the same request
     /// isn't always first after a backoff.
-    pub(super) fn in_turn(&self, mut node_ids: Vec<String>) -> Vec<String> {
+    pub(super) fn round_robin(&self, mut node_ids: Vec<String>) -> Vec<String> {
         node_ids.sort_unstable();
         let last = self.last.lock();
         let next = node_ids.partition_point(|node_id| *node_id <= *last);
@@ -144,8 +144,8 @@ impl Health {
             let only = trouble.only.as_deref();
             only.is_some_and(|node_id| !pending(node_id))
         });
-        if is_over.is_some() && recorded(core) {
-            note(core, None).await;
+        if is_over.is_some() && has_recorded_failure(core) {
+            record_ca_health(core, None).await;
         }
     }
 
@@ -205,7 +205,7 @@ impl Health {
         let pause = FIRST_PAUSE
             .saturating_mul(1 << failures.min(8))
             .min(LONGEST_PAUSE);
-        *known = Some(Trouble {
+        *known = Some(CaFailure {
             error: text.clone(),
             failures,
             retry_at: Instant::now() + pause,
@@ -228,7 +228,7 @@ impl Health {
 }
 
 /// Returns true if the cluster state records a CA failure, possibly from an earlier leader.
-fn recorded(core: &Core) -> bool {
+fn has_recorded_failure(core: &Core) -> bool {
     core.read(|state| {
         let cluster = state.cluster();
         cluster.is_some_and(|cluster| cluster.signer_trouble.is_some())
@@ -236,7 +236,7 @@ fn recorded(core: &Core) -> bool {
 }
 
 /// Records the CA's health in the cluster state so that every manager can show it.
-async fn note(core: &Core, error: Option<String>) {
+async fn record_ca_health(core: &Core, error: Option<String>) {
     let knows = core.read(|state| {
         let cluster = state.cluster();
         cluster.is_some_and(|cluster| cluster.feature_level >= ROTATION_LEVEL)
@@ -298,16 +298,16 @@ mod tests {
         let urls = |url: &str| vec![url.to_owned()];
         let (wrong, right) = (urls("https://wrong"), urls("https://right"));
         let health = Health::default();
-        health.take_urls(&wrong);
+        health.set_urls(&wrong);
         for _ in 0..40 {
             health.fail("a", &wrong, &silent());
         }
-        health.take_urls(&wrong);
+        health.set_urls(&wrong);
         assert_eq!(health.pause("b"), Some(LONGEST_PAUSE), "the same ones");
         let begin = Instant::now();
         let correct = async {
             tokio::time::sleep(FIRST_PAUSE).await;
-            health.take_urls(&right);
+            health.set_urls(&right);
         };
         tokio::join!(health.due(), correct);
         assert_eq!(begin.elapsed(), FIRST_PAUSE, "what waits is tried at once");
@@ -338,11 +338,11 @@ mod tests {
         let ids = || ["c", "a", "b"].map(str::to_owned).to_vec();
         let mut firsts = Vec::new();
         for _ in 0..4 {
-            let first = health.in_turn(ids()).remove(0);
+            let first = health.round_robin(ids()).remove(0);
             health.last.lock().clone_from(&first);
             firsts.push(first);
         }
         assert_eq!(firsts, ["a", "b", "c", "a"]);
-        assert!(health.in_turn(Vec::new()).is_empty());
+        assert!(health.round_robin(Vec::new()).is_empty());
     }
 }

@@ -106,7 +106,7 @@ pub enum IssuerError {
 impl Issuer {
     /// Parses the cluster object. `expiry` overrides the configured lifetime for tests that need
     /// certificates lasting only a few minutes.
-    pub(crate) fn of(
+    pub(crate) fn from_cluster(
         cluster: &Cluster,
         tls: &Arc<LiveTls>,
         expiry: Option<CertificateExpiry>,
@@ -123,7 +123,7 @@ impl Issuer {
             .filter(|expiry| !expiry.is_zero());
         let expiry = match (expiry, configured) {
             (Some(expiry), _) => expiry,
-            (None, Some(configured)) => nearest(configured),
+            (None, Some(configured)) => clamp_lifetime(configured),
             (None, None) => CertificateExpiry::DEFAULT,
         };
         let signer = signer(cluster, root, tls, now)?;
@@ -235,7 +235,7 @@ fn intermediates(root: &RootCa, past: &[PastRoot]) -> Vec<Intermediate> {
 
 /// Clamps the configured lifetime to the allowed range. A cluster state that predates the range
 /// check may hold other values, and that cluster must keep running.
-fn nearest(configured: Duration) -> CertificateExpiry {
+fn clamp_lifetime(configured: Duration) -> CertificateExpiry {
     CertificateExpiry::new(configured.clamp(MIN_LIFETIME, MAX_LIFETIME)).unwrap_or_default()
 }
 
@@ -290,10 +290,13 @@ mod tests {
     #[test]
     fn any_configured_lifetime_becomes_an_allowed_one() {
         let hours = |count: u64| Duration::from_secs(count * 60 * 60);
-        assert_eq!(nearest(hours(48)).duration(), hours(48));
-        assert_eq!(nearest(Duration::from_nanos(1)).duration(), MIN_LIFETIME);
-        assert_eq!(nearest(hours(900_000)).duration(), MAX_LIFETIME);
-        assert_eq!(nearest(Duration::MAX).duration(), MAX_LIFETIME);
+        assert_eq!(clamp_lifetime(hours(48)).duration(), hours(48));
+        assert_eq!(
+            clamp_lifetime(Duration::from_nanos(1)).duration(),
+            MIN_LIFETIME
+        );
+        assert_eq!(clamp_lifetime(hours(900_000)).duration(), MAX_LIFETIME);
+        assert_eq!(clamp_lifetime(Duration::MAX).duration(), MAX_LIFETIME);
         assert_eq!(hours(876_000), MAX_LIFETIME);
     }
 }

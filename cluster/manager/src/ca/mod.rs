@@ -16,7 +16,7 @@ mod withdraw;
 pub use external::{ExternalConfigError, ExternalError, ExternalSigner};
 pub use issuer::IssuerError;
 pub(crate) use reclaim::{ReclaimService, RootPathService};
-pub(crate) use refusals::Refusals;
+pub(crate) use refusals::RejectionLimiter;
 pub(crate) use rotation::Rotation;
 pub use self_issue::OwnCertificate;
 pub(crate) use self_issue::{OwnNode, certify_for_now};

@@ -20,7 +20,7 @@ use waxseal_ca::{
     root_path::{FormerRoot, root_path},
 };
 use waxseal_cluster::{
-    Refusal, State, date_time, leads_on,
+    Refusal, State, date_time, keeps_cross_signed,
     objects::{
         Cluster, GrantReturn, IssuanceState, Membership, Node, NoteReturn, PendingReturn,
         RequestSource, command::Op,
@@ -73,7 +73,7 @@ impl root_path_server::RootPath for RootPathService {
                 .iter()
                 .map(|past| FormerRoot {
                     root_pem: &past.ca_cert,
-                    next_cross_signed_pem: if leads_on(past, cluster, now) {
+                    next_cross_signed_pem: if keeps_cross_signed(past, cluster, now) {
                         &past.cross_signed
                     } else {
                         &[]
@@ -137,7 +137,7 @@ impl Ca {
             )));
         }
         let _place = self.issuing_permit().await?;
-        if !self.core.read(reclaim::are_on_record) {
+        if !self.core.read(reclaim::supports_rejoin_records) {
             return Err(Status::failed_precondition(
                 "some managers in this cluster do not support rejoining; upgrade Waxseal on all \
                  managers",
@@ -172,7 +172,7 @@ impl Ca {
             let view = ReclaimView {
                 cluster_id: &self.core.cluster_id,
                 issuers: &known_issuers(cluster),
-                nodes: &Returning { state, now },
+                nodes: &RejoinNodeTable { state, now },
                 window: reclaim::return_window(cluster),
                 binding: peer.binding.as_ref(),
             };
@@ -367,14 +367,19 @@ fn known_issuers(cluster: &Cluster) -> Vec<KnownIssuer> {
     };
     // Under an operator's root, only this cluster's signing intermediate can admit members.
     let now = match (&cluster.signing_way, root) {
-        (chain, _) if !chain.is_empty() => known(chain, present).into_iter().take(1).collect(),
-        (_, Some(root)) => known(&root.ca_cert, present),
+        (chain, _) if !chain.is_empty() => parse_known_issuers(chain, present)
+            .into_iter()
+            .take(1)
+            .collect(),
+        (_, Some(root)) => parse_known_issuers(&root.ca_cert, present),
         (_, None) => Vec::new(),
     };
-    let next = rotation.map_or_else(Vec::new, |rotation| known(&rotation.ca_cert, present));
+    let next = rotation.map_or_else(Vec::new, |rotation| {
+        parse_known_issuers(&rotation.ca_cert, present)
+    });
     let past = cluster.past_roots.iter().flat_map(|past| {
         let retired_at = past.retired_at.as_ref().and_then(date_time);
-        known(&past.ca_cert, move |issuer| KnownIssuer {
+        parse_known_issuers(&past.ca_cert, move |issuer| KnownIssuer {
             issuer,
             retired_at,
             compromised: past.compromised,
@@ -382,7 +387,7 @@ fn known_issuers(cluster: &Cluster) -> Vec<KnownIssuer> {
     });
     let below = cluster.past_issuers.iter().flat_map(|past| {
         let retired_at = past.retired_at.as_ref().and_then(date_time);
-        let issuers = known(&past.cert, move |issuer| KnownIssuer {
+        let issuers = parse_known_issuers(&past.cert, move |issuer| KnownIssuer {
             issuer,
             retired_at,
             compromised: past.compromised,
@@ -394,22 +399,25 @@ fn known_issuers(cluster: &Cluster) -> Vec<KnownIssuer> {
 }
 
 /// Returns one issuer per certificate, or none if the PEM can't be parsed.
-fn known(pem: &[u8], as_known: impl Fn(IssuerInfo) -> KnownIssuer) -> Vec<KnownIssuer> {
+fn parse_known_issuers(
+    pem: &[u8],
+    as_known: impl Fn(IssuerInfo) -> KnownIssuer,
+) -> Vec<KnownIssuer> {
     let issuers = IssuerInfo::all_from_pem(pem).unwrap_or_default();
     issuers.into_iter().map(as_known).collect()
 }
 
 /// The view of the node table used for rejoin decisions.
-struct Returning<'a> {
+struct RejoinNodeTable<'a> {
     state: &'a State,
     now: OffsetDateTime,
 }
 
-impl ReclaimTable for Returning<'_> {
+impl ReclaimTable for RejoinNodeTable<'_> {
     fn node(&self, node_id: &str) -> Option<ReclaimRecord> {
         self.state
             .node(node_id)
-            .map(|node| record_of(node, self.now))
+            .map(|node| rejoin_record(node, self.now))
     }
 
     fn is_removed(&self, node_id: &str) -> bool {
@@ -432,11 +440,13 @@ impl ReclaimTable for Returning<'_> {
     }
 }
 
-fn record_of(node: &Node, now: OffsetDateTime) -> ReclaimRecord {
+fn rejoin_record(node: &Node, now: OffsetDateTime) -> ReclaimRecord {
     let newest = node.certificate.as_ref();
-    let newest = newest.and_then(|newest| known_by(&newest.serial, &newest.public_key_digest));
+    let newest =
+        newest.and_then(|newest| known_certificate(&newest.serial, &newest.public_key_digest));
     let in_use = node.in_use.as_ref();
-    let in_use = in_use.and_then(|in_use| known_by(&in_use.serial, &in_use.public_key_digest));
+    let in_use =
+        in_use.and_then(|in_use| known_certificate(&in_use.serial, &in_use.public_key_digest));
     let approval = node.return_approval.as_ref().filter(|approval| {
         let now = timestamp(now);
         reclaim::is_approved(node, &approval.public_key_digest, &now)
@@ -461,7 +471,7 @@ fn record_of(node: &Node, now: OffsetDateTime) -> ReclaimRecord {
     }
 }
 
-fn known_by(serial: &[u8], public_key_digest: &[u8]) -> Option<KnownCertificate> {
+fn known_certificate(serial: &[u8], public_key_digest: &[u8]) -> Option<KnownCertificate> {
     Some(KnownCertificate {
         serial: Serial::from_bytes(serial).ok()?,
         public_key: digest(public_key_digest)?,

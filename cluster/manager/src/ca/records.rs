@@ -13,7 +13,7 @@ const MOVE_AFTER_SECS: i64 = 60;
 const MOVE_WITHIN_SECS: i64 = 60 * 60;
 
 /// A node whose connections must be replaced.
-struct Outdated {
+struct OutdatedConnections {
     node_id: String,
     newest: Serial,
     older: Vec<Serial>,
@@ -28,14 +28,14 @@ impl Ca {
     /// and is left alone.
     pub(crate) fn move_to_new_certificates(&self, connections: &Connections) {
         let now = self.core.clock.now().unix_timestamp();
-        let left: Vec<Outdated> = self.core.read(|state| {
+        let left: Vec<OutdatedConnections> = self.core.read(|state| {
             let nodes = state.nodes();
             nodes
                 .filter_map(|node| outdated_connections(state, node, now))
                 .collect()
         });
         let mut moved = self.moved.lock();
-        for Outdated {
+        for OutdatedConnections {
             node_id,
             newest,
             older,
@@ -51,7 +51,7 @@ impl Ca {
     }
 }
 
-fn outdated_connections(state: &State, node: &Node, now: i64) -> Option<Outdated> {
+fn outdated_connections(state: &State, node: &Node, now: i64) -> Option<OutdatedConnections> {
     let mut records = state.certificates_of(&node.id).rev();
     let newest = records.find(|record| record.is_issued())?;
     let age = now.saturating_sub(newest.requested_at);
@@ -65,7 +65,7 @@ fn outdated_connections(state: &State, node: &Node, now: i64) -> Option<Outdated
         .filter_map(|record| serial(record))
         .collect();
     (!older.is_empty()).then_some(())?;
-    Some(Outdated {
+    Some(OutdatedConnections {
         node_id: node.id.clone(),
         newest: serial(newest)?,
         older,

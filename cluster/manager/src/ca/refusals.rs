@@ -17,11 +17,11 @@ const MAX_ADDRESSES: usize = 4096;
 
 /// Tracks rejections by storing, for each address, the time when all of them will have expired.
 #[derive(Debug, Default)]
-pub(crate) struct Refusals {
+pub(crate) struct RejectionLimiter {
     forgiven_at: Mutex<BTreeMap<IpAddr, Instant>>,
 }
 
-impl Refusals {
+impl RejectionLimiter {
     /// Returns how long this address must wait before its next request, if at all.
     pub(crate) fn wait(&self, address: IpAddr, now: Instant) -> Option<Duration> {
         let table = self.forgiven_at.lock();
@@ -71,7 +71,7 @@ mod tests {
 
     #[test]
     fn after_the_burst_an_address_waits_and_is_forgiven_with_time() {
-        let refusals = Refusals::default();
+        let refusals = RejectionLimiter::default();
         let now = Instant::now();
         for _ in 0..BURST {
             assert_eq!(refusals.wait(ADDRESS, now), None);
@@ -85,7 +85,7 @@ mod tests {
 
     #[test]
     fn a_host_cannot_avoid_the_limit_with_another_of_its_addresses() {
-        let refusals = Refusals::default();
+        let refusals = RejectionLimiter::default();
         let now = Instant::now();
         let address = |text: &str| text.parse::<IpAddr>().unwrap();
         for n in 0..BURST {
@@ -101,7 +101,7 @@ mod tests {
 
     #[test]
     fn the_table_does_not_grow_without_bound() {
-        let refusals = Refusals::default();
+        let refusals = RejectionLimiter::default();
         let now = Instant::now();
         for n in 0..u32::try_from(2 * MAX_ADDRESSES).unwrap() {
             refusals.note(IpAddr::V4(n.into()), now);

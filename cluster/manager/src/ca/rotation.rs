@@ -14,13 +14,13 @@ use waxseal_ca::{
     rotation::{self, Action, Pace, Plan, Progress},
 };
 use waxseal_cluster::{
-    ROTATION_LEVEL, Renewed, TokenSecrets, close_issuers, finish_rotation, forget_ways,
+    ROTATION_LEVEL, Renewed, TokenSecrets, close_issuers, finish_rotation,
     objects::{
         Cluster, MarkForRenewal, Node, NodeState, NodeStatus, QuarantineNodes, RemoveNode,
         UpdateCluster, command::Op,
     },
     plan::{is_uncertified, rotation_view},
-    signing_issuer, timestamp, version_of,
+    prune_cross_signed, signing_issuer, timestamp, version_of,
 };
 
 use crate::{context::Core, error::ProposeError};
@@ -106,7 +106,7 @@ impl Rotation {
         // Close a compromised issuer only after a majority of managers have certificates from
         // another issuer, so that the cluster survives it.
         let end = plan.has_quorum.then_some(now);
-        if let Some(new) = forget_ways(&cluster, now) {
+        if let Some(new) = prune_cross_signed(&cluster, now) {
             self.update(&cluster, new).await?;
             tracing::info!(
                 "removed the cross-signed certificates of previous roots whose rejoin window has \

@@ -94,7 +94,7 @@ pub(crate) fn certify_for_now(
 ) -> Option<Result<OwnCertificate, Status>> {
     let now = tls.clock().now();
     let cluster = state.cluster()?;
-    let issuer = Issuer::of(cluster, tls, None, now).ok()?;
+    let issuer = Issuer::from_cluster(cluster, tls, None, now).ok()?;
     let Signer::Local(authority) = &issuer.signer else {
         return None;
     };

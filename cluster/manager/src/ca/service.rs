@@ -46,13 +46,13 @@ use super::{
     external::ExternalError,
     health::{Health, NotSigned},
     issuer::{IssuedChain, Issuer, IssuerError, Signer},
-    refusals::Refusals,
+    refusals::RejectionLimiter,
     withdraw,
 };
 use crate::{
     authorize::{self, role_of},
     context::Core,
-    dispatcher::{RATE_LIMIT, note_call},
+    dispatcher::{RATE_LIMIT, try_record_call},
     error::{ProposeError, propose_status},
 };
 
@@ -83,7 +83,7 @@ pub(crate) struct Ca {
     held: Semaphore,
     held_members: Semaphore,
     issuing: Semaphore,
-    pub(super) refusals: Refusals,
+    pub(super) refusals: RejectionLimiter,
     /// Health of the external CA, if one is configured.
     pub(super) health: Health,
     signing_nodes: SigningNodes,
@@ -110,7 +110,7 @@ impl Ca {
     ) -> Result<Ca, IssuerError> {
         let issuer = Ca::read_issuer(&core, &tls, expiry)?;
         let health = Health::default();
-        health.take_urls(issuer.signer.urls());
+        health.set_urls(issuer.signer.urls());
         Ok(Ca {
             core,
             tls,
@@ -120,7 +120,7 @@ impl Ca {
             held: Semaphore::new(HELD_CALLS),
             held_members: Semaphore::new(HELD_MEMBER_CALLS),
             issuing: Semaphore::new(MAX_ISSUING),
-            refusals: Refusals::default(),
+            refusals: RejectionLimiter::default(),
             health,
             signing_nodes: SigningNodes::default(),
             renewals: Mutex::default(),
@@ -138,7 +138,7 @@ impl Ca {
         let now = core.clock.now();
         core.read(|state| {
             let cluster = state.cluster().ok_or(IssuerError::NoRoot)?;
-            Issuer::of(cluster, tls, expiry, now)
+            Issuer::from_cluster(cluster, tls, expiry, now)
         })
     }
 
@@ -148,7 +148,7 @@ impl Ca {
             Ok(issuer) => {
                 let issuer = Arc::new(issuer);
                 self.issuer.store(Arc::clone(&issuer));
-                self.health.take_urls(issuer.signer.urls());
+                self.health.set_urls(issuer.signer.urls());
             }
             Err(error) => {
                 tracing::error!(%error, "cannot use the new CA settings; certificates are still issued with the \
@@ -188,7 +188,7 @@ impl Ca {
             self.core.read(|state| {
                 authorize::check_identity(state, cluster_id, now, identity).map(drop)
             })?;
-            self.note_renewal(&identity.node_id)?;
+            self.check_renewal_rate(&identity.node_id)?;
         }
         // 2. Check that the clock is reliable enough to date a certificate.
         if let Some(trouble) = self.core.leader_client.time().signing_blocked() {
@@ -266,9 +266,9 @@ impl Ca {
     }
 
     /// Rate-limits renewals, which cost two log entries and a signature each.
-    fn note_renewal(&self, node_id: &str) -> Result<(), Status> {
+    fn check_renewal_rate(&self, node_id: &str) -> Result<(), Status> {
         let mut renewals = self.renewals.lock();
-        if !note_call(
+        if !try_record_call(
             renewals.entry(node_id.to_owned()).or_default(),
             Instant::now(),
             RATE_LIMIT,
@@ -634,7 +634,7 @@ impl node_ca_server::NodeCa for NodeCaService {
         let answer = self.0.wait_final(&node_id, hold).await?;
         let state = answer.status.as_ref().map(IssuanceStatus::state);
         if state == Some(IssuanceState::Failed) {
-            withdraw::remove_refused(core, &node_id).await;
+            withdraw::remove_rejected_join(core, &node_id).await;
         }
         Ok(Response::new(answer))
     }

@@ -7,7 +7,7 @@ use tonic::Status;
 use waxseal_ca::NodeIdentity;
 use waxseal_cluster::{
     objects::{Node, NodeRole, NodeSpec, RemoveNode, UpdateNode, command::Op},
-    plan::is_refused_join,
+    plan::is_rejected_join,
     timestamp,
 };
 
@@ -40,9 +40,9 @@ pub(super) async fn withdraw(core: Arc<Core>, identity: NodeIdentity) -> Result<
 }
 
 /// Removes the record, if any, of a joining node whose certificate request was rejected.
-pub(super) async fn remove_refused(core: &Core, node_id: &str) {
+pub(super) async fn remove_rejected_join(core: &Core, node_id: &str) {
     let node = core.read(|state| state.node(node_id).cloned());
-    let Some(node) = node.filter(|node| is_refused_join(node)) else {
+    let Some(node) = node.filter(|node| is_rejected_join(node)) else {
         return;
     };
     let removed = tokio::time::timeout(REMOVAL_TIMEOUT, remove(core, &node)).await;
@@ -52,7 +52,7 @@ pub(super) async fn remove_refused(core: &Core, node_id: &str) {
 }
 
 async fn remove(core: &Core, node: &Node) -> Result<(), ProposeError> {
-    for op in steps(node, timestamp(core.clock.now())) {
+    for op in removal_commands(node, timestamp(core.clock.now())) {
         core.propose_as("ca", op).await?;
     }
     tracing::info!(node = %node.id, "removed a node whose join failed");
@@ -61,7 +61,7 @@ async fn remove(core: &Core, node: &Node) -> Result<(), ProposeError> {
 
 /// Returns the commands that remove a node. A manager is demoted first, in its spec and then in its
 /// record.
-fn steps(node: &Node, now: Timestamp) -> Vec<Op> {
+fn removal_commands(node: &Node, now: Timestamp) -> Vec<Op> {
     let update = |update: UpdateNode| {
         Op::UpdateNode(UpdateNode {
             node_id: node.id.clone(),

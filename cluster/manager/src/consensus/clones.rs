@@ -33,7 +33,7 @@ pub(crate) const REFUSED_RETRY_INTERVAL: Duration = Duration::from_secs(3);
 
 /// A manager's report of its address.
 #[derive(Clone, Debug)]
-pub(crate) struct Arrival {
+pub(crate) struct AddressReport {
     pub(crate) raft_id: RaftId,
     pub(crate) process: u64,
     pub(crate) identity: NodeIdentity,
@@ -51,9 +51,9 @@ impl RaftNode {
     pub(crate) async fn check_holder(
         &self,
         core: &Arc<Core>,
-        arrival: &Arrival,
+        arrival: &AddressReport,
     ) -> Result<(), Status> {
-        let Arrival {
+        let AddressReport {
             raft_id, process, ..
         } = *arrival;
         let members = self.peers.members();
@@ -73,10 +73,10 @@ impl RaftNode {
     async fn check_moved(
         &self,
         core: &Arc<Core>,
-        arrival: &Arrival,
+        arrival: &AddressReport,
         known: &Member,
     ) -> Result<(), Status> {
-        let Arrival {
+        let AddressReport {
             raft_id, process, ..
         } = *arrival;
         let refuse = |holder: &str| Err(held_elsewhere(&known.node_id, Some(holder)));

@@ -200,7 +200,7 @@ pub(crate) fn appended_out(answer: AppendEntriesResponse<RaftId>) -> AppendRespo
 /// claims more than was sent would corrupt openraft's bookkeeping.
 pub(crate) fn appended_in(
     answer: AppendResponse,
-    sent: &Sent,
+    sent: &SentAppend,
 ) -> Result<AppendEntriesResponse<RaftId>, Status> {
     let wrong = || Status::internal("the response does not match the request");
     match answer.outcome() {
@@ -225,15 +225,15 @@ pub(crate) fn appended_in(
 }
 
 /// Summary of an append request.
-pub(crate) struct Sent {
+pub(crate) struct SentAppend {
     pub(crate) vote: Vote<RaftId>,
     pub(crate) prev: Option<LogId<RaftId>>,
     pub(crate) last: Option<LogId<RaftId>>,
 }
 
-impl Sent {
-    pub(crate) fn of(rpc: &AppendEntriesRequest<TypeConfig>) -> Sent {
-        Sent {
+impl SentAppend {
+    pub(crate) fn from_request(rpc: &AppendEntriesRequest<TypeConfig>) -> SentAppend {
+        SentAppend {
             vote: rpc.vote,
             prev: rpc.prev_log_id,
             last: rpc
@@ -350,7 +350,7 @@ mod tests {
 
     #[test]
     fn answers_that_claim_too_much_are_refused() {
-        let sent = Sent {
+        let sent = SentAppend {
             vote: Vote::new_committed(3, 9),
             prev: Some(id(1, 4)),
             last: Some(id(2, 6)),

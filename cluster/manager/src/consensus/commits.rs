@@ -43,7 +43,7 @@ impl Commits {
     }
 
     /// Records that a reader is waiting for a follower to apply committed entries.
-    pub(crate) fn awaited(&self) {
+    pub(crate) fn record_waiting_reader(&self) {
         let millis = self.0.start.elapsed().as_millis();
         let millis = u64::try_from(millis).unwrap_or(u64::MAX);
         self.0
@@ -53,7 +53,7 @@ impl Commits {
     }
 
     /// Returns true if a reader is waiting for a follower, or was recently.
-    pub(crate) fn are_awaited(&self) -> bool {
+    pub(crate) fn has_waiting_reader(&self) -> bool {
         match self.0.awaited.load(Ordering::Relaxed) {
             0 => false,
             millis => self.0.start.elapsed() < Duration::from_millis(millis) + AWAITED_WINDOW,
@@ -63,7 +63,7 @@ impl Commits {
     /// Completes when a delayed notification should be sent.
     pub(crate) async fn due(&self) {
         let now = self.0.now.notified();
-        if self.are_awaited() {
+        if self.has_waiting_reader() {
             return;
         }
         // A reader that starts waiting later cuts the delay short.
@@ -78,7 +78,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_notification_is_not_delayed_for_long() {
         let commits = Commits::new();
-        assert!(!commits.are_awaited());
+        assert!(!commits.has_waiting_reader());
         let begin = time::Instant::now();
         commits.due().await;
         assert!(begin.elapsed() >= MAX_DELAY && begin.elapsed() < 2 * MAX_DELAY);
@@ -93,9 +93,9 @@ mod tests {
         });
         tokio::task::yield_now().await;
         let begin = time::Instant::now();
-        commits.awaited();
+        commits.record_waiting_reader();
         waiting.await.unwrap();
-        assert!(commits.are_awaited());
+        assert!(commits.has_waiting_reader());
         commits.due().await;
         assert_eq!(begin.elapsed(), Duration::ZERO);
     }

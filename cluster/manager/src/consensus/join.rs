@@ -80,7 +80,7 @@ impl RaftNode {
                 Ok(Answer::Joined(joined)) => return Ok(joined),
                 Ok(Answer::Ask(leader)) => queue.push(leader.addr),
                 Err(status) if is_final(&status) => return Err(problems.refused(&status)),
-                Err(status) => problems.not_answered(&remote, &status),
+                Err(status) => problems.record_failure(&remote, &status),
             }
             time::sleep(RETRY_INTERVAL).await;
         }
@@ -205,7 +205,7 @@ impl RaftNode {
                         for other in answer.members {
                             let is_other = other.raft_id != member.raft_id;
                             if is_other && !is_on_record(&other) {
-                                self.peers.moved(other.raft_id, &other.addr);
+                                self.peers.override_address(other.raft_id, &other.addr);
                             }
                         }
                     }
@@ -244,7 +244,7 @@ impl RaftNode {
             };
             let answer = channel.raft().probe(request).await;
             answer.map_err(|status| unreachable(status.message().to_owned()))?;
-            self.peers.moved(member.raft_id, addr);
+            self.peers.override_address(member.raft_id, addr);
             Ok(())
         })
     }
@@ -267,7 +267,7 @@ impl Default for JoinProblems {
 }
 
 impl JoinProblems {
-    fn not_answered(&mut self, remote: &str, status: &Status) {
+    fn record_failure(&mut self, remote: &str, status: &Status) {
         self.reason = format!("{remote}: {}", status.message());
         self.may_count |= !is_refusal(status);
     }
@@ -321,14 +321,14 @@ mod tests {
         assert!(!may_count(JoinProblems::default().into_error()));
         assert!(!may_count(JoinProblems::default().refused(&refused)));
         let mut problems = JoinProblems::default();
-        problems.not_answered("m1", &early);
+        problems.record_failure("m1", &early);
         assert!(!is_final(&early) && is_final(&refused) && !is_final(&lost));
         assert!(!may_count(problems.refused(&refused)));
         // A response was lost, so the leader may have gone ahead with the join.
         let lost_and = |then: fn(JoinProblems, &Status) -> StartError| {
             let mut problems = JoinProblems::default();
-            problems.not_answered("m1", &lost);
-            problems.not_answered("m1", &early);
+            problems.record_failure("m1", &lost);
+            problems.record_failure("m1", &early);
             may_count(then(problems, &refused))
         };
         assert!(lost_and(|problems, _| problems.into_error()));

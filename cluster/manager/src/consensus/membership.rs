@@ -27,7 +27,7 @@ use waxseal_wire::{
 };
 
 use crate::{
-    consensus::{RaftId, clones::Arrival, codec, node::RaftNode},
+    consensus::{RaftId, clones::AddressReport, codec, node::RaftNode},
     context::Core,
     election::Leader,
     error::MembershipError,
@@ -108,7 +108,7 @@ impl RaftNode {
     pub(crate) async fn update_address(
         &self,
         core: &Arc<Core>,
-        arrival: Arrival,
+        arrival: AddressReport,
     ) -> Result<JoinResponse, Status> {
         if let Some(other) = self.redirect_to_leader()? {
             return Ok(other);

@@ -90,7 +90,9 @@ impl RaftNetwork<TypeConfig> for Client {
         _option: RPCOption,
     ) -> Result<AppendEntriesResponse<RaftId>, RpcError> {
         let entries = rpc.entries.len() as u64;
-        if entries == 0 && self.is_streaming(rpc.prev_log_id) && !self.network.commits.are_awaited()
+        if entries == 0
+            && self.is_streaming(rpc.prev_log_id)
+            && !self.network.commits.has_waiting_reader()
         {
             self.note = Some(self.notify_later(rpc));
             // It's safe for openraft to treat this as sent. The logs are known to match, and
@@ -114,7 +116,7 @@ impl RaftNetwork<TypeConfig> for Client {
         match (&answer, last) {
             (Ok(AppendEntriesResponse::Success), Some(last)) => {
                 self.taken = Some((last, Instant::now()));
-                self.network.conditions.confirmed(self.target, last);
+                self.network.conditions.record_confirmed(self.target, last);
             }
             (Ok(AppendEntriesResponse::Conflict), _) => {
                 self.taken = None;
@@ -229,7 +231,7 @@ impl Client {
         rpc: AppendEntriesRequest<TypeConfig>,
     ) -> Result<AppendEntriesResponse<RaftId>, RpcError> {
         let channel = self.channel(Lane::Log).await?;
-        let sent = codec::Sent::of(&rpc);
+        let sent = codec::SentAppend::from_request(&rpc);
         let request =
             codec::append_out(self.network.me.header(self.target), rpc, channel.sealing());
         let at = Instant::now();
@@ -262,7 +264,7 @@ impl Client {
             ..codec::begin_out(header, &vote, &snapshot.meta)
         };
         let (pieces, stream) = mpsc::channel(PIECES_AHEAD);
-        let feeding = feed(pieces, Part::Begin(begin), stored, channel.sealing());
+        let feeding = stream_snapshot(pieces, Part::Begin(begin), stored, channel.sealing());
         let mut client = channel.raft();
         let calling = client.snapshot(ReceiverStream::new(stream));
         tokio::pin!(calling);
@@ -283,7 +285,7 @@ impl Client {
 }
 
 /// Reads a snapshot and sends it in pieces.
-async fn feed(
+async fn stream_snapshot(
     pieces: mpsc::Sender<SnapshotRequest>,
     begin: Part,
     stored: StoredSnapshot,

@@ -27,7 +27,7 @@ use crate::{
     election::{
         Leader,
         disk_space::DiskSpace,
-        lease::{FormerLog, LeaderLease},
+        lease::{LeaderLease, PreviousLog},
         quorum::Quorum,
     },
     error::{RotateError, StartError},
@@ -101,7 +101,7 @@ impl RaftNode {
         let (lease, commits) = (LeaderLease::new(), Commits::new());
         let conditions = Conditions::new(me.raft_id);
         if forced {
-            let forced = force_alone(&me, &mut log, &mut machine).await;
+            let forced = force_single_member(&me, &mut log, &mut machine).await;
             if !forced.map_err(|error| monitor.start_error(error))? {
                 return Err(StartError::NothingToForce);
             }
@@ -110,7 +110,7 @@ impl RaftNode {
             .await
             .map_err(|error| monitor.start_error(error))?;
         if !others {
-            lease.set_former_log(FormerLog::default());
+            lease.set_former_log(PreviousLog::default());
         }
         let network = Network {
             me: Arc::clone(&me),
@@ -227,7 +227,7 @@ impl RaftNode {
             }
             self.reserve(0).await?;
             let applied = self.raft.metrics().borrow().last_applied;
-            self.raft.trigger().snapshot().await.map_err(ended)?;
+            self.raft.trigger().snapshot().await.map_err(rotate_error)?;
             self.raft
                 .wait(Some(SNAPSHOT_TIMEOUT))
                 .metrics(
@@ -235,11 +235,15 @@ impl RaftNode {
                     "a snapshot under the new key",
                 )
                 .await
-                .map_err(ended)?;
+                .map_err(rotate_error)?;
             let snapshots = self.snapshots.clone();
             self.monitor.blocking(move || snapshots.reseal()).await?;
             if let Some(index) = applied.map(|id| id.index) {
-                self.raft.trigger().purge_log(index).await.map_err(ended)?;
+                self.raft
+                    .trigger()
+                    .purge_log(index)
+                    .await
+                    .map_err(rotate_error)?;
             }
             tokio::time::sleep(RETIRE_RETRY_INTERVAL).await;
         }
@@ -326,7 +330,7 @@ async fn resume_as_follower(
 /// Makes this manager the only member by appending a membership entry as the leader of a new term.
 /// All earlier entries are kept and committed with it. If this is interrupted between the vote and
 /// the entry, only the term changes. Returns false without changing anything if the log is empty.
-async fn force_alone(
+async fn force_single_member(
     me: &Identity,
     log: &mut LogStore<TypeConfig>,
     machine: &mut StateMachine,
@@ -372,7 +376,7 @@ pub(crate) fn refused(error: impl std::fmt::Display) -> StartError {
     }
 }
 
-fn ended(error: impl std::fmt::Display) -> RotateError {
+fn rotate_error(error: impl std::fmt::Display) -> RotateError {
     RotateError::Raft {
         reason: error.to_string(),
     }

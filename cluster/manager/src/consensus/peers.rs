@@ -163,7 +163,7 @@ impl Peers {
     }
 
     /// Uses a new address for a member until its address in the membership changes.
-    pub(crate) fn moved(&self, raft_id: RaftId, addr: &str) {
+    pub(crate) fn override_address(&self, raft_id: RaftId, addr: &str) {
         if let Some(peer) = self.peer(raft_id) {
             let mut known = peer.addr();
             let is_new = known.current() != addr;
@@ -290,7 +290,7 @@ impl Peers {
 
     /// Closes the connections to an unresponsive member, because the network can take a long time
     /// to report that they are dead.
-    pub(crate) fn suspect(&self, raft_id: RaftId) {
+    pub(crate) fn drop_connections(&self, raft_id: RaftId) {
         if let Some(peer) = self.peer(raft_id) {
             for lane in &peer.lanes {
                 if let Ok(mut slot) = lane.try_lock() {

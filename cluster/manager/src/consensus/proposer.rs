@@ -15,7 +15,7 @@ use tokio::{
     time,
 };
 use tokio_util::task::TaskTracker;
-use waxseal_cluster::{Applied, CodecError, Refusal, Wiped, batch_takes, encode_batch};
+use waxseal_cluster::{Applied, CodecError, Refusal, Wiped, encode_batch, fits_in_batch};
 use waxseal_raft_store::{LogFull, LogStore};
 
 use crate::{
@@ -35,7 +35,7 @@ const OUTCOME_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for a quorum to store an entry. Shorter than the timeout for forwarded commands.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Error for commands queued behind an entry that exceeded the commit timeout.
-const NO_QUORUM_STORES: &str = "a majority of managers cannot store changes, possibly because their disks are full; run \
+const QUORUM_CANNOT_STORE: &str = "a majority of managers cannot store changes, possibly because their disks are full; run \
      `waxseal status` to see which ones, then free up space to resume changes";
 
 /// An encoded command and the channel for its outcome.
@@ -172,7 +172,7 @@ impl Writer {
     /// waits for the outcome while later batches proceed.
     async fn write(&mut self, batch: Batch, leadership: &Leader) {
         if self.is_stalled.load(Ordering::Relaxed) {
-            let reason = NO_QUORUM_STORES.to_owned();
+            let reason = QUORUM_CANNOT_STORE.to_owned();
             let error = ProposeError::NoSpace { reason };
             return batch.answer_all(|_| Rejected::Failed(error.clone()));
         }
@@ -219,7 +219,7 @@ impl Writer {
                 });
             }
             () = time::sleep(COMMIT_TIMEOUT) => {
-                tracing::warn!("{NO_QUORUM_STORES}");
+                tracing::warn!("{QUORUM_CANNOT_STORE}");
                 batch.answer_all(Rejected::Unknown);
                 self.is_stalled.store(true, Ordering::Relaxed);
                 let (is_stalled, leadership) = (Arc::clone(&self.is_stalled), leadership.clone());
@@ -253,7 +253,7 @@ impl Writer {
 
 type Reply = oneshot::Sender<Result<Applied, Rejected>>;
 /// The outcomes, or a Raft error along with whether the entry was passed to the log.
-type Written = Result<Outcomes, (Option<ProposeError>, bool)>;
+type WriteResult = Result<Outcomes, (Option<ProposeError>, bool)>;
 
 /// The commands of one entry, with the channels for their outcomes.
 struct Batch {
@@ -262,7 +262,7 @@ struct Batch {
 }
 
 impl Batch {
-    fn answer(self, written: Written) {
+    fn answer(self, written: WriteResult) {
         match written {
             Ok(outcomes) => {
                 for (reply, outcome) in self.replies.into_iter().zip(outcomes) {
@@ -289,7 +289,7 @@ fn take_batch(queue: &mut VecDeque<Proposal>) -> Batch {
     let mut bytes = 0;
     let mut count = 0;
     for proposal in queue.iter().take(MAX_BATCH_COMMANDS) {
-        if !batch_takes(bytes, proposal.command.len()) {
+        if !fits_in_batch(bytes, proposal.command.len()) {
             break;
         }
         bytes += proposal.command.len();

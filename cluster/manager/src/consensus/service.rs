@@ -29,14 +29,14 @@ use waxseal_wire::{
     },
 };
 
-use admission::{Call, check_speaker};
-pub(crate) use admission::{is_former_refusal, is_refusal};
+use admission::{Call, check_vote_sender};
+pub(crate) use admission::{is_old_incarnation_error, is_refusal};
 
 use super::{RaftId, TypeConfig, codec};
 use crate::{
-    consensus::{clones::Arrival, node::RaftNode},
+    consensus::{clones::AddressReport, node::RaftNode},
     context::Core,
-    election::{lease::NoVote, quorum::Quorum},
+    election::{lease::VoteRejection, quorum::Quorum},
     health::conditions::Condition,
 };
 
@@ -73,7 +73,7 @@ impl RaftService {
     fn check_candidate(&self, request: &Request<VoteMessage>) -> Result<(), Status> {
         let VoteMessage { header, vote, .. } = request.get_ref();
         self.admit(request, header.as_ref(), Call::Candidate)?;
-        check_speaker(header.as_ref(), vote.as_ref())?;
+        check_vote_sender(header.as_ref(), vote.as_ref())?;
         header.as_ref().map_or(Ok(()), |header| {
             self.raft_node.check_candidate(header.from, header.process)
         })
@@ -95,7 +95,7 @@ impl RaftService {
         Err(Status::unavailable("the caller is no longer the leader"))
     }
 
-    fn refusal(&self, why: NoVote) -> VoteResponse {
+    fn refusal(&self, why: VoteRejection) -> VoteResponse {
         tracing::debug!(?why, "vote rejected");
         let last = self.raft_node.last_log();
         // The candidate's next term must be one in which this manager can vote.
@@ -146,7 +146,7 @@ impl RaftService {
         let raft_node = &self.raft_node;
         let can_do_without = |quorum: &Quorum<'_>| quorum.is_reached(|id| *id != quorum.me);
         if raft_node.with_quorum(can_do_without) {
-            raft_node.log.check_place().map_err(not_kept)?;
+            raft_node.log.check_place().map_err(log_error_status)?;
         }
         Ok(codec::appended_out(answer))
     }
@@ -201,7 +201,7 @@ impl RaftService {
         let vote = codec::vote_in(request.vote)?;
         let last = request.last.map(codec::log_id_in);
         if raft_node.has_diverged() || raft_node.is_left_behind() {
-            return Ok(self.refusal(NoVote::Unverified));
+            return Ok(self.refusal(VoteRejection::Unverified));
         }
         let considered = raft_node.with_quorum(|quorum| {
             raft_node
@@ -239,7 +239,7 @@ impl RaftService {
         let own_last = raft_node.last_log();
         let candidate = vote.leader_id.node_id;
         if raft_node.has_diverged() || raft_node.is_left_behind() {
-            return Ok(self.refusal(NoVote::Unverified));
+            return Ok(self.refusal(VoteRejection::Unverified));
         }
         let would = raft_node.with_quorum(|quorum| {
             raft_node
@@ -330,7 +330,7 @@ impl raft_server::Raft for RaftService {
     ) -> Result<Response<AppendResponse>, Status> {
         let call = request.get_ref();
         self.admit(&request, call.header.as_ref(), Call::Leader)?;
-        check_speaker(call.header.as_ref(), call.vote.as_ref())?;
+        check_vote_sender(call.header.as_ref(), call.vote.as_ref())?;
         let (_, extensions, call) = request.into_parts();
         let caller = Request::from_parts(Default::default(), extensions, ());
         let appended = self.append(call, Peer::of(&caller)?.sealing()?).await;
@@ -350,7 +350,7 @@ impl raft_server::Raft for RaftService {
     async fn beat(&self, request: Request<BeatRequest>) -> Result<Response<BeatResponse>, Status> {
         self.admit(&request, request.get_ref().header.as_ref(), Call::Leader)?;
         let beat = request.into_inner();
-        check_speaker(beat.header.as_ref(), beat.vote.as_ref())?;
+        check_vote_sender(beat.header.as_ref(), beat.vote.as_ref())?;
         let vote = codec::vote_in(beat.vote)?;
         let lease = &self.raft_node.lease;
         let own = self.own_vote();
@@ -391,7 +391,7 @@ impl raft_server::Raft for RaftService {
         };
         let request = Request::from_parts(metadata, extensions, ());
         self.admit(&request, begin.header.as_ref(), Call::Leader)?;
-        check_speaker(begin.header.as_ref(), begin.vote.as_ref())?;
+        check_vote_sender(begin.header.as_ref(), begin.vote.as_ref())?;
         let sealing = Peer::of(&request)?.sealing()?;
         let installed = self.install(begin, parts, sealing).await;
         installed.map(Response::new)
@@ -403,7 +403,7 @@ impl raft_server::Raft for RaftService {
     ) -> Result<Response<CampaignResponse>, Status> {
         self.admit(&request, request.get_ref().header.as_ref(), Call::Leader)?;
         let campaign = request.into_inner();
-        check_speaker(campaign.header.as_ref(), campaign.vote.as_ref())?;
+        check_vote_sender(campaign.header.as_ref(), campaign.vote.as_ref())?;
         let vote = codec::vote_in(campaign.vote)?;
         let raft_node = &self.raft_node;
         // Only the current leader may transfer leadership.
@@ -445,7 +445,9 @@ impl raft_server::Raft for RaftService {
             // Finish even if the caller is gone, because it will retry.
             let placing = self.tasks.spawn(async move {
                 raft_node.check_holder(&core, &arrival).await?;
-                raft_node.peers.moved(arrival.raft_id, &arrival.addr);
+                raft_node
+                    .peers
+                    .override_address(arrival.raft_id, &arrival.addr);
                 Ok::<_, Status>(())
             });
             placing.await.map_err(|_| stopped())??;
@@ -481,7 +483,7 @@ impl raft_server::Raft for RaftService {
         let raft_id = join.header.map_or(0, |header| header.from);
         let member = Member {
             node_id: identity.node_id,
-            addr: addr_of(&join.addr)?,
+            addr: validate_addr(&join.addr)?,
         };
         let raft_node = &self.raft_node;
         let answer = raft_node.add_member(&self.core, raft_id, member, join.feature_level);
@@ -495,7 +497,7 @@ impl raft_server::Raft for RaftService {
         let identity = self.admit(&request, request.get_ref().header.as_ref(), Call::Newcomer)?;
         let host = Peer::of(&request)?.address.ip().to_canonical();
         let moved = request.into_inner();
-        let addr = addr_of(&moved.addr)?;
+        let addr = validate_addr(&moved.addr)?;
         let arrival = arrival(moved.header, identity, addr, host);
         let answer = self.raft_node.update_address(&self.core, arrival);
         answer.await.map(Response::new)
@@ -507,9 +509,9 @@ fn arrival(
     identity: NodeIdentity,
     addr: String,
     host: IpAddr,
-) -> Arrival {
+) -> AddressReport {
     let header = header.unwrap_or_default();
-    Arrival {
+    AddressReport {
         raft_id: header.from,
         process: header.process,
         identity,
@@ -531,7 +533,7 @@ async fn write(draft: SnapshotDraft, chunk: Wiped) -> Result<(), Status> {
     written.map_err(|error| Status::resource_exhausted(error.to_string()))
 }
 
-fn addr_of(text: &str) -> Result<String, Status> {
+fn validate_addr(text: &str) -> Result<String, Status> {
     let is_address = text.len() <= MAX_ADDR
         && text
             .rsplit_once(':')
@@ -546,7 +548,7 @@ fn addr_of(text: &str) -> Result<String, Status> {
     }
 }
 
-fn not_kept(error: waxseal_raft_store::LogFull) -> Status {
+fn log_error_status(error: waxseal_raft_store::LogFull) -> Status {
     Status::failed_precondition(error.to_string())
 }
 

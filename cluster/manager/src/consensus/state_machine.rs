@@ -124,7 +124,7 @@ impl StateMachine {
     }
 
     fn not_applied(&self, log_id: LogId<RaftId>, error: ApplyError) -> StorageError<RaftId> {
-        let cause = anyerror_of(&error);
+        let cause = to_any_error(&error);
         self.monitor.fail(Failure::Entry {
             index: log_id.index,
             source: error,
@@ -215,7 +215,7 @@ fn restore(
     let mut rest = Zeroizing::new(Vec::new());
     while let Some(chunk) = reader.next_chunk()? {
         rest.extend_from_slice(&chunk);
-        let whole = whole_fields(&rest);
+        let whole = complete_fields_len(&rest);
         restorer.add(&rest[..whole])?;
         rest.drain(..whole);
     }
@@ -233,7 +233,7 @@ fn restore(
 
 /// Returns the length of the prefix of `bytes` that consists of complete fields. A snapshot is a
 /// single message that can be split between any two fields.
-fn whole_fields(bytes: &[u8]) -> usize {
+fn complete_fields_len(bytes: &[u8]) -> usize {
     let mut left = bytes;
     while let Some(after) = after_field(left) {
         left = after;
@@ -321,7 +321,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         let restored = restore(&installed, &self.vault, self.feature_level);
         let (state, position) = restored.map_err(|error| {
             let signature = Some(installed.meta().signature());
-            StorageIOError::read_snapshot(signature, anyerror_of(&error))
+            StorageIOError::read_snapshot(signature, to_any_error(&error))
         })?;
         let (old, new) = {
             let mut current = self.state.write();
@@ -403,12 +403,12 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
 }
 
 fn write_error(monitor: &Monitor, error: StoreError) -> StorageError<RaftId> {
-    let cause = anyerror_of(&error);
+    let cause = to_any_error(&error);
     monitor.fail(Failure::Store(Arc::new(error)));
     StorageIOError::write_snapshot(None, cause).into()
 }
 
-fn anyerror_of(error: &(dyn std::error::Error + 'static)) -> openraft::AnyError {
+fn to_any_error(error: &(dyn std::error::Error + 'static)) -> openraft::AnyError {
     openraft::AnyError::from_dyn(error, None)
 }
 
@@ -437,7 +437,7 @@ mod tests {
             let mut rest = Vec::new();
             for chunk in whole.chunks(chunk_bytes) {
                 rest.extend_from_slice(chunk);
-                let fields = whole_fields(&rest);
+                let fields = complete_fields_len(&rest);
                 restorer.add(&rest[..fields]).unwrap();
                 rest.drain(..fields);
             }
@@ -531,11 +531,15 @@ mod tests {
 
     #[test]
     fn invalid_fields_are_left_over() {
-        assert_eq!(whole_fields(&[]), 0);
-        assert_eq!(whole_fields(&[0x08]), 0, "a key without its value");
-        assert_eq!(whole_fields(&[0x08, 0x01, 0x0a, 0x05, 1]), 2, "cut short");
-        assert_eq!(whole_fields(&[0x0b]), 0, "a group");
+        assert_eq!(complete_fields_len(&[]), 0);
+        assert_eq!(complete_fields_len(&[0x08]), 0, "a key without its value");
+        assert_eq!(
+            complete_fields_len(&[0x08, 0x01, 0x0a, 0x05, 1]),
+            2,
+            "cut short"
+        );
+        assert_eq!(complete_fields_len(&[0x0b]), 0, "a group");
         let length = [&[0x0a][..], &[0xff; 9], &[0x01]].concat();
-        assert_eq!(whole_fields(&length), 0, "longer than memory");
+        assert_eq!(complete_fields_len(&length), 0, "longer than memory");
     }
 }

@@ -16,7 +16,7 @@ use waxseal_cluster::{
 use waxseal_wire::announced_time;
 
 /// Minimum change in a clock offset that is worth recording, in milliseconds.
-const NEWS: i64 = 5_000;
+const MIN_CHANGE_MILLIS: i64 = 5_000;
 
 /// A node's clock as observed during one session.
 #[derive(Debug, Default)]
@@ -40,7 +40,7 @@ impl SessionClock {
     ) -> Option<NodeClock> {
         let theirs = announced_time(request)?;
         self.0.lock().is_told = true;
-        news(node, millis(theirs - now), now)
+        clock_if_changed(node, millis(theirs - now), now)
     }
 
     /// Estimates a Docker Engine's clock offset from its reports. Returns it only if it changed.
@@ -57,20 +57,20 @@ impl SessionClock {
         }
         let ahead = reports
             .iter()
-            .filter_map(|report| fresh_step(state, report))
+            .filter_map(|report| new_status_time(state, report))
             .map(|at| millis(at - now))
             .max()?;
         if shown.guessed.is_some_and(|best| ahead <= best) {
             return None;
         }
         shown.guessed = Some(ahead);
-        news(state.node(node_id).map(|node| &**node), ahead, now)
+        clock_if_changed(state.node(node_id).map(|node| &**node), ahead, now)
     }
 }
 
 /// Returns the timestamp of a task's status if its state is new. A node repeats known statuses when
 /// a session starts.
-fn fresh_step(state: &State, report: &TaskReport) -> Option<OffsetDateTime> {
+fn new_status_time(state: &State, report: &TaskReport) -> Option<OffsetDateTime> {
     let status = report.status.as_ref()?;
     let known = state.task(&report.task_id)?;
     let before = known.status.as_ref().map(TaskStatus::state);
@@ -82,10 +82,15 @@ fn fresh_step(state: &State, report: &TaskReport) -> Option<OffsetDateTime> {
         .and_then(date_time)
 }
 
-fn news(node: Option<&Node>, ahead_millis: i64, now: OffsetDateTime) -> Option<NodeClock> {
+fn clock_if_changed(
+    node: Option<&Node>,
+    ahead_millis: i64,
+    now: OffsetDateTime,
+) -> Option<NodeClock> {
     let known = node.and_then(|node| node.clock.as_ref());
-    let is_news =
-        known.is_none_or(|known| known.ahead_millis.abs_diff(ahead_millis) > NEWS.unsigned_abs());
+    let is_news = known.is_none_or(|known| {
+        known.ahead_millis.abs_diff(ahead_millis) > MIN_CHANGE_MILLIS.unsigned_abs()
+    });
     is_news.then(|| NodeClock {
         ahead_millis,
         measured_at: Some(timestamp(now)),

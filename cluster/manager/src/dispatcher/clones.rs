@@ -15,7 +15,7 @@ use waxseal_wire::Peer;
 
 use super::{
     service::Dispatcher,
-    session::{Asker, Holder},
+    session::{Holder, SessionRequester},
 };
 use crate::ca::clones::{self, Sighting, held_elsewhere};
 
@@ -31,7 +31,7 @@ impl Dispatcher {
     pub(super) async fn check_only_holder(
         &self,
         identity: &NodeIdentity,
-        asker: Asker<'_>,
+        asker: SessionRequester<'_>,
     ) -> Result<(), Status> {
         let Some(holder) = self.sessions.held_by_other(asker) else {
             return if self.is_known_clone(asker) {
@@ -66,7 +66,7 @@ impl Dispatcher {
         ))
     }
 
-    fn is_known_clone(&self, asker: Asker<'_>) -> bool {
+    fn is_known_clone(&self, asker: SessionRequester<'_>) -> bool {
         clones::is_known(&self.core, asker.node_id, &asker.address.to_string())
     }
 
@@ -83,7 +83,7 @@ impl Dispatcher {
 
     /// Records a host that requests a session with a superseded certificate. Waxseal nodes and
     /// Docker Engines use their latest certificate, but a disk copied before the renewal lacks it.
-    pub(super) fn note_replaced<T>(&self, request: &Request<T>) {
+    pub(super) fn record_superseded_use<T>(&self, request: &Request<T>) {
         let Ok(peer) = Peer::of(request) else {
             return;
         };

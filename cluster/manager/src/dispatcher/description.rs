@@ -17,7 +17,7 @@ const MAX_DESCRIPTION_BYTES: usize = 64 * 1024;
 ///
 /// # Errors
 /// Returns `InvalidArgument` if the description is too large.
-pub(super) fn kept(
+pub(super) fn sanitize(
     description: Option<NodeDescription>,
 ) -> Result<Option<NodeDescription>, Status> {
     let Some(mut description) = description else {
@@ -97,10 +97,10 @@ mod tests {
     #[test]
     fn large_descriptions_are_refused_before_and_after_escaping() {
         for hostname in ["h".repeat(MAX_DESCRIPTION_BYTES), "\x1b".repeat(20_000)] {
-            let refused = kept(of_host(&hostname)).unwrap_err();
+            let refused = sanitize(of_host(&hostname)).unwrap_err();
             assert_eq!(refused.code(), Code::InvalidArgument);
         }
-        assert!(kept(of_host(&"h".repeat(20_000))).is_ok());
+        assert!(sanitize(of_host(&"h".repeat(20_000))).is_ok());
     }
 
     #[test]
@@ -127,7 +127,7 @@ mod tests {
             }),
             ..NodeDescription::default()
         };
-        let kept = kept(Some(description)).unwrap().unwrap();
+        let kept = sanitize(Some(description)).unwrap().unwrap();
         let engine = kept.engine.unwrap();
         let platform = kept.platform.unwrap();
         let shown = r"x\u{1b}]0;y\u{7}\nz\u{202e}";

@@ -36,7 +36,7 @@ fn ready(node: &Node) -> Option<&EngineMove> {
 }
 
 /// Returns the pending move of a session's node, if it is ready.
-pub(super) fn of(core: &Core, session: &Session) -> Option<EngineMove> {
+pub(super) fn for_session(core: &Core, session: &Session) -> Option<EngineMove> {
     core.read(|state| ready(state.node(&session.node_id)?).cloned())
 }
 

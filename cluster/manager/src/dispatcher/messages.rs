@@ -25,7 +25,7 @@ use waxseal_wire::swarmkit::{Peer, SessionMessage, WeightedPeer};
 
 use super::{
     engine_move,
-    networks::NetworkNews,
+    networks::NetworkUpdates,
     session::{Session, Sessions, ToNode},
 };
 use crate::context::Core;
@@ -50,7 +50,7 @@ struct Turn {
 struct LastMessage {
     hasher: RandomState,
     last: Option<Hashes>,
-    networks: NetworkNews,
+    networks: NetworkUpdates,
 }
 
 #[derive(PartialEq)]
@@ -77,7 +77,7 @@ impl LastMessage {
         LastMessage {
             hasher: RandomState::new(),
             last: None,
-            networks: NetworkNews::new(is_new_process),
+            networks: NetworkUpdates::new(is_new_process),
         }
     }
 
@@ -154,7 +154,7 @@ async fn send_session(
     sender: &ToNode<SessionMessage>,
     turn: &mut Option<Turn>,
 ) -> ControlFlow<()> {
-    if is_beside_a_manager(core, session) {
+    if is_engine_on_manager_host(core, session) {
         tokio::time::sleep(PORT_PAUSE).await;
     }
     let mut last_message = LastMessage::nothing(session.is_new_process);
@@ -173,11 +173,11 @@ async fn send_session(
             if sender.send(Ok(message)).await.is_err() {
                 return ControlFlow::Break(());
             }
-            if last_message.networks.note_sent(&session.keys) {
+            if last_message.networks.mark_sent(&session.keys) {
                 continue;
             }
         }
-        if let Some(move_to_gate) = engine_move::of(core, session).filter(|_| has_root) {
+        if let Some(move_to_gate) = engine_move::for_session(core, session).filter(|_| has_root) {
             return engine_move::send(move_to_gate, core, session, sender).await;
         }
         let until = turn.as_ref().map(|turn| turn.until);
@@ -198,7 +198,7 @@ async fn send_session(
 }
 
 /// Returns true if the node is a Docker Engine on the same host as a manager.
-fn is_beside_a_manager(core: &Core, session: &Session) -> bool {
+fn is_engine_on_manager_host(core: &Core, session: &Session) -> bool {
     let is_engine = core.read(|state| {
         let node = state.node(&session.node_id);
         node.is_some_and(|node| node.description.is_some() && runs_containers(node))
@@ -227,7 +227,7 @@ async fn next_turn(turns: Arc<Semaphore>) -> Option<Turn> {
 fn session_message(
     core: &Core,
     session: &Session,
-    networks: &mut NetworkNews,
+    networks: &mut NetworkUpdates,
 ) -> Option<SessionMessage> {
     let managers = weighted_managers(core);
     core.read(|state| {

@@ -12,7 +12,7 @@ use std::{
 
 use tokio::time::Instant;
 use waxseal_cluster::{
-    State, is_ours,
+    State, is_waxseal_node,
     networks::KeySet,
     objects::{NetworkAttachment, NetworkKey, NetworkKeys, Node},
     plan::check_outgoing_networks,
@@ -30,7 +30,7 @@ const REPEAT_LABEL: &str = "waxseal.message";
 
 /// Tracks the network state sent on one session stream.
 #[derive(Debug, Default)]
-pub(super) struct NetworkNews {
+pub(super) struct NetworkUpdates {
     /// True if the node's process restarted since its last session. A new engine accepts any keys.
     is_new_process: bool,
     /// Time of the newest gossip key in the last message built (`offered`) and sent (`sent`).
@@ -62,11 +62,11 @@ impl UnconfirmedKeys {
     }
 }
 
-impl NetworkNews {
-    pub(super) fn new(is_new_process: bool) -> NetworkNews {
-        NetworkNews {
+impl NetworkUpdates {
+    pub(super) fn new(is_new_process: bool) -> NetworkUpdates {
+        NetworkUpdates {
             is_new_process,
-            ..NetworkNews::default()
+            ..NetworkUpdates::default()
         }
     }
 
@@ -103,7 +103,7 @@ impl NetworkNews {
     fn next_keys<'a>(&self, keys: &'a NetworkKeys, node: &Node) -> Option<KeySet<'a>> {
         let last = match self.sent {
             // The engine behind a restarted daemon may still be running with the recorded keys.
-            0 if self.is_new_process && !is_ours(node) => 0,
+            0 if self.is_new_process && !is_waxseal_node(node) => 0,
             0 => node.network_keys_seen,
             sent => sent,
         };
@@ -136,7 +136,7 @@ impl NetworkNews {
     }
 
     /// Records that the message was sent. Returns true if the next keys can follow immediately.
-    pub(super) fn note_sent(&mut self, unconfirmed: &UnconfirmedKeys) -> bool {
+    pub(super) fn mark_sent(&mut self, unconfirmed: &UnconfirmedKeys) -> bool {
         let is_step = self.sent != self.offered;
         self.sent = self.offered;
         if is_step {
@@ -153,7 +153,7 @@ impl NetworkNews {
             .min()
     }
 
-    /// Handles the deadline returned by [`NetworkNews::wake_at`].
+    /// Handles the deadline returned by [`NetworkUpdates::wake_at`].
     pub(super) fn wake(&mut self) {
         let is_over = |at: &mut Instant| *at <= Instant::now();
         self.mesh_pause.take_if(is_over);
@@ -204,12 +204,12 @@ mod tests {
     }
 
     /// Returns how many of these attachments are sent.
-    fn sent(news: &mut NetworkNews, mut attachments: Vec<NetworkAttachment>) -> usize {
+    fn sent(news: &mut NetworkUpdates, mut attachments: Vec<NetworkAttachment>) -> usize {
         news.pause_mesh(&mut attachments);
         attachments.len()
     }
 
-    async fn pass(news: &mut NetworkNews, time: Duration) {
+    async fn pass(news: &mut NetworkUpdates, time: Duration) {
         tokio::time::advance(time).await;
         news.wake();
     }
@@ -225,10 +225,10 @@ mod tests {
             ipsec: (11..=15).map(key).collect(),
             ..NetworkKeys::default()
         };
-        let mut news = NetworkNews::new(true);
+        let mut news = NetworkUpdates::new(true);
         let next = || {
             news.offered = news.next_keys(&keys, node)?.time;
-            let is_step = news.note_sent(&UnconfirmedKeys::default());
+            let is_step = news.mark_sent(&UnconfirmedKeys::default());
             is_step.then_some(news.sent)
         };
         std::iter::from_fn(next).collect()
@@ -261,7 +261,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn another_mesh_waits_until_the_former_one_is_down() {
-        let mut news = NetworkNews::new(true);
+        let mut news = NetworkUpdates::new(true);
         assert_eq!(sent(&mut news, mesh("a")), 1);
         assert_eq!(sent(&mut news, mesh("b")), 0, "replaced within a moment");
         pass(&mut news, MESH_PAUSE).await;
@@ -272,7 +272,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_session_without_a_mesh_sleeps() {
-        let mut news = NetworkNews::new(true);
+        let mut news = NetworkUpdates::new(true);
         sent(&mut news, mesh("a"));
         pass(&mut news, REPEAT_AFTER).await;
         sent(&mut news, Vec::new());

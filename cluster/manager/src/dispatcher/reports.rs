@@ -31,7 +31,7 @@ type Latest = BTreeMap<String, TaskReport>;
 /// Returns the reports that change the status of the node's own tasks, with text truncated and
 /// control characters escaped. Other reports are dropped silently, because an error would end the
 /// session and no-op reports don't belong in the log.
-pub(super) fn news(
+pub(super) fn changed_reports(
     state: &State,
     node_id: &str,
     reports: impl Iterator<Item = TaskReport>,
@@ -44,7 +44,7 @@ pub(super) fn news(
         // Truncate again, because escaping makes the text longer.
         bound_task_status(status);
         let task = state.task(&report.task_id)?;
-        (task.node_id == node_id && !says_so_already(task, status)).then_some(report)
+        (task.node_id == node_id && !has_same_status(task, status)).then_some(report)
     };
     reports.filter_map(is_news).collect()
 }
@@ -71,7 +71,7 @@ fn drop_repeated_ports(status: &mut TaskStatus) {
     status.ports.retain(|port| seen.insert(port.clone()));
 }
 
-fn says_so_already(task: &Task, status: &TaskStatus) -> bool {
+fn has_same_status(task: &Task, status: &TaskStatus) -> bool {
     task.status.as_ref().is_some_and(|known| {
         // Ignore when and by whom the status was applied, since the node doesn't set that.
         let known = TaskStatus {
@@ -348,20 +348,21 @@ mod tests {
         let mut world = World::new();
         world.create_task("svc1", "t1", "w1", TaskState::Running);
         world.create_task("svc1", "t2", "w2", TaskState::Running);
-        let news_of =
-            |id: &str, state| news(&world.state, "w1", [with_state(id, state)].into_iter()).len();
+        let news_of = |id: &str, state| {
+            changed_reports(&world.state, "w1", [with_state(id, state)].into_iter()).len()
+        };
         assert_eq!(news_of("t1", TaskState::Complete), 1);
         assert_eq!(news_of("t1", TaskState::Running), 0, "known");
         assert_eq!(news_of("t2", TaskState::Complete), 0, "another's");
         assert_eq!(news_of("t3", TaskState::Complete), 0, "nobody's");
-        assert!(news(&world.state, "w1", [report("t1")].into_iter()).is_empty());
+        assert!(changed_reports(&world.state, "w1", [report("t1")].into_iter()).is_empty());
         let mut long = with_state("t1", TaskState::Failed);
         long.status.as_mut().unwrap().err = "e".repeat(100_000);
-        let cut = news(&world.state, "w1", [long].into_iter());
+        let cut = changed_reports(&world.state, "w1", [long].into_iter());
         assert!(cut[0].encoded_len() < 2_000);
         let mut evil = with_state("t1", TaskState::Failed);
         evil.status.as_mut().unwrap().err = "one\n\x1b[2Jtwo".into();
-        let shown = news(&world.state, "w1", [evil].into_iter());
+        let shown = changed_reports(&world.state, "w1", [evil].into_iter());
         let shown = shown[0].status.as_ref().unwrap();
         assert_eq!(shown.err, "one\n\\u{1b}[2Jtwo");
     }

@@ -38,7 +38,7 @@ use super::{
     description,
     messages::run_session,
     reports,
-    session::{Asker, Session, Sessions, StreamSignals, ToNode},
+    session::{Session, SessionRequester, Sessions, StreamSignals, ToNode},
 };
 use crate::{authorize, context::Core, error::propose_status};
 
@@ -70,7 +70,7 @@ impl Dispatcher {
     fn shown_address(&self, node_id: &str, caller: SocketAddr) -> IpAddr {
         let advertised: Option<SocketAddr> = self.core.advertise_addr.parse().ok();
         match advertised {
-            Some(advertised) if *node_id == self.core.node_id && is_of_this_host(caller.ip()) => {
+            Some(advertised) if *node_id == self.core.node_id && is_local_address(caller.ip()) => {
                 advertised
             }
             _ => caller,
@@ -81,7 +81,7 @@ impl Dispatcher {
 
     /// Returns the certificate serial for the node's record, if all managers support that field.
     fn session_serial(&self, identity: &NodeIdentity) -> Vec<u8> {
-        if self.core.read(reclaim::are_on_record) {
+        if self.core.read(reclaim::supports_rejoin_records) {
             identity.serial.as_bytes().to_vec()
         } else {
             Vec::new()
@@ -89,12 +89,12 @@ impl Dispatcher {
     }
 
     /// Returns the node's reported clock if it changed and all managers support that field.
-    fn clock_told<T>(&self, session: &Session, request: &Request<T>) -> Option<NodeClock> {
+    fn reported_clock<T>(&self, session: &Session, request: &Request<T>) -> Option<NodeClock> {
         let now = self.core.clock.now();
         self.core.read(|state| {
             let node = state.node(&session.node_id).map(|node| &**node);
             let told = session.clock.reported(request, node, now);
-            told.filter(|_| reclaim::are_on_record(state))
+            told.filter(|_| reclaim::supports_rejoin_records(state))
         })
     }
 
@@ -103,7 +103,7 @@ impl Dispatcher {
         let now = self.core.clock.now();
         let clock = self.core.read(|state| {
             let guessed = session.clock.guess(state, &session.node_id, reports, now);
-            guessed.filter(|_| reclaim::are_on_record(state))
+            guessed.filter(|_| reclaim::supports_rejoin_records(state))
         });
         if clock.is_none() {
             return;
@@ -171,12 +171,12 @@ impl dispatcher_server::Dispatcher for Dispatcher {
         // 1. Check that the caller is a member.
         let identity = authorize::member(&self.core, &request)
             .inspect_err(|status| self.log_unknown(&request, status))
-            .inspect_err(|_| self.note_replaced(&request))?;
+            .inspect_err(|_| self.record_superseded_use(&request))?;
         let caller = Caller::of(&request)?.address;
         let address = self.shown_address(&identity.node_id, caller);
-        let description = description::kept(request.get_mut().description.take())?;
+        let description = description::sanitize(request.get_mut().description.take())?;
         // 2. Check that no other host holds the session, and rate-limit new sessions.
-        let asker = Asker {
+        let asker = SessionRequester {
             node_id: &identity.node_id,
             shown_id: &request.get_ref().session_id,
             address,
@@ -190,8 +190,8 @@ impl dispatcher_server::Dispatcher for Dispatcher {
             .sessions
             .open(asker, fresh, self.period())
             .map_err(|error| Status::unavailable(error.to_string()))?;
-        let clock = self.clock_told(&session, &request);
-        let opening = Opening {
+        let clock = self.reported_clock(&session, &request);
+        let opening = PendingSession {
             session: Some(session),
         };
         // 3. Record the session before sending the first message.
@@ -256,7 +256,7 @@ impl dispatcher_server::Dispatcher for Dispatcher {
         let node_id = identity.node_id;
         let reports = self
             .core
-            .read(|state| reports::news(state, &node_id, updates));
+            .read(|state| reports::changed_reports(state, &node_id, updates));
         if reports.is_empty() {
             return Ok(Response::new(UpdateTaskStatusResponse {}));
         }
@@ -305,25 +305,25 @@ fn stream_of<T: Send + 'static>(
 }
 
 /// Returns true if the address is local. Sockets can only be bound to local addresses.
-fn is_of_this_host(address: IpAddr) -> bool {
+fn is_local_address(address: IpAddr) -> bool {
     UdpSocket::bind((address.to_canonical(), 0)).is_ok()
 }
 
 /// A session that has no stream yet. If the caller disconnects or the node can't be recorded,
 /// dropping this ends the session. It stays in the table, because the node did make contact.
-struct Opening {
+struct PendingSession {
     session: Option<Arc<Session>>,
 }
 
-impl Opening {
+impl PendingSession {
     fn done(mut self) -> Arc<Session> {
         let session = self.session.take().expect("the session is only taken here");
-        session.note_recorded();
+        session.mark_recorded();
         session
     }
 }
 
-impl Drop for Opening {
+impl Drop for PendingSession {
     fn drop(&mut self) {
         if let Some(session) = &self.session {
             session.ended.cancel();
@@ -350,14 +350,14 @@ pub(crate) fn notify(sessions: &Sessions, change: &Change) {
             };
             if new.is_none() {
                 sessions.close(&node.id);
-            } else if let Some(session) = sessions.of_node(&node.id) {
+            } else if let Some(session) = sessions.for_node(&node.id) {
                 session.node_changed.notify_one();
             }
         }
         Change::Task { old, new } => {
             let nodes = [old, new].map(|task| task.as_ref().map(|task| task.node_id.as_str()));
             for node_id in nodes.into_iter().flatten().filter(|id| !id.is_empty()) {
-                if let Some(session) = sessions.of_node(node_id) {
+                if let Some(session) = sessions.for_node(node_id) {
                     session.wake_assignments();
                 }
             }

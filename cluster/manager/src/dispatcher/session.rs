@@ -20,7 +20,7 @@ use waxseal_cluster::{
 };
 
 use super::{clock::SessionClock, networks::UnconfirmedKeys, reports::Reports};
-use crate::leader::attendance::{Attendance, signed};
+use crate::leader::attendance::{AwakeClock, signed};
 
 /// Maximum number of calls of one kind per node within [`RATE_WINDOW`] (swarmkit's limit).
 pub(crate) const RATE_LIMIT: usize = 3;
@@ -68,10 +68,10 @@ pub(crate) struct Session {
     /// True once the node has closed the session stream.
     left: AtomicBool,
     beat: Mutex<Beat>,
-    attendance: Arc<Attendance>,
+    attendance: Arc<AwakeClock>,
 }
 
-/// A node's last heartbeat. Times come from [`Attendance::now`].
+/// A node's last heartbeat. Times come from [`AwakeClock::now`].
 #[derive(Clone, Copy, Debug)]
 struct Beat {
     last: Duration,
@@ -118,7 +118,7 @@ impl Session {
     /// Starts an assignment stream and cancels the previous one.
     pub(crate) fn begin_assignments(&self) -> Result<StreamSignals, TooManyStreams> {
         let mut turns = self.assignments.lock();
-        if !note_call(&mut turns.recent, Instant::now(), RATE_LIMIT) {
+        if !try_record_call(&mut turns.recent, Instant::now(), RATE_LIMIT) {
             return Err(TooManyStreams);
         }
         let over = self.ended.child_token();
@@ -142,7 +142,7 @@ impl Session {
     }
 
     /// Marks the session as stored in the node's record.
-    pub(super) fn note_recorded(&self) {
+    pub(super) fn mark_recorded(&self) {
         self.recorded.store(true, Ordering::Release);
     }
 
@@ -156,7 +156,7 @@ impl Session {
     }
 
     /// Handles a session request from another process, or from the same process at a new address.
-    pub(super) fn contest(&self, asker: &Asker<'_>) -> Holder {
+    pub(super) fn contest(&self, asker: &SessionRequester<'_>) -> Holder {
         let now = self.attendance.now();
         let mut beat = self.beat.lock();
         let contested = *beat.contested.get_or_insert(now);
@@ -209,12 +209,12 @@ pub(crate) struct Sessions {
     pub(super) root_turns: Arc<Semaphore>,
     /// Cancels all sessions, including any that are opened later.
     stopped: CancellationToken,
-    attendance: Arc<Attendance>,
+    attendance: Arc<AwakeClock>,
 }
 
 /// A caller that is requesting a session.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Asker<'a> {
+pub(crate) struct SessionRequester<'a> {
     pub(crate) node_id: &'a str,
     /// ID of the caller's last session, which is known only to the process that held it.
     pub(crate) shown_id: &'a str,
@@ -239,7 +239,7 @@ pub(crate) struct TooManyRegistrations {
 
 impl Sessions {
     /// Creates an empty table. Canceling `stopped` ends every session.
-    pub(crate) fn new(stopped: CancellationToken, attendance: Arc<Attendance>) -> Sessions {
+    pub(crate) fn new(stopped: CancellationToken, attendance: Arc<AwakeClock>) -> Sessions {
         Sessions {
             attendance,
             table: Mutex::default(),
@@ -252,11 +252,11 @@ impl Sessions {
     /// ID, the new session reuses it.
     pub(crate) fn open(
         &self,
-        asker: Asker<'_>,
+        asker: SessionRequester<'_>,
         new_id: String,
         period: Duration,
     ) -> Result<Arc<Session>, TooManyRegistrations> {
-        let Asker {
+        let SessionRequester {
             node_id,
             shown_id,
             address,
@@ -266,7 +266,7 @@ impl Sessions {
         let mut table = self.table.lock();
         let now = Instant::now();
         let recent = table.registrations.entry(node_id.to_owned()).or_default();
-        if !note_call(recent, now, REGISTRATIONS) {
+        if !try_record_call(recent, now, REGISTRATIONS) {
             return Err(TooManyRegistrations {
                 node_id: node_id.to_owned(),
             });
@@ -310,20 +310,20 @@ impl Sessions {
 
     /// Returns the node's session if it has this ID and hasn't ended.
     pub(crate) fn current(&self, node_id: &str, session_id: &str) -> Option<Arc<Session>> {
-        let session = self.of_node(node_id)?;
+        let session = self.for_node(node_id)?;
         (session.id == session_id && !session.ended.is_cancelled()).then_some(session)
     }
 
     /// Returns the node's session if it may belong to a process other than the caller. A copy of a
     /// running virtual machine also has the session ID, but its address is different.
-    pub(super) fn held_by_other(&self, asker: Asker<'_>) -> Option<Arc<Session>> {
-        let session = self.of_node(asker.node_id)?;
+    pub(super) fn held_by_other(&self, asker: SessionRequester<'_>) -> Option<Arc<Session>> {
+        let session = self.for_node(asker.node_id)?;
         let is_known = session.id == asker.shown_id && session.address == asker.address;
         let is_its = is_known || session.caller == asker.caller;
         (!is_its && session.is_open()).then_some(session)
     }
 
-    pub(crate) fn of_node(&self, node_id: &str) -> Option<Arc<Session>> {
+    pub(crate) fn for_node(&self, node_id: &str) -> Option<Arc<Session>> {
         self.table.lock().sessions.get(node_id).cloned()
     }
 
@@ -353,7 +353,7 @@ impl Sessions {
     /// Ends the session of a node that was marked down, so that the node has to register again.
     /// Does nothing if the node has since sent a heartbeat or opened a new session.
     pub(crate) fn end_silent(&self, node_id: &str) {
-        let Some(session) = self.of_node(node_id) else {
+        let Some(session) = self.for_node(node_id) else {
             return;
         };
         if session.is_silent() {
@@ -363,7 +363,7 @@ impl Sessions {
 
     /// Ends the node's session if it was opened with this certificate, which is no longer accepted.
     pub(crate) fn refuse(&self, certificate: &Record) {
-        let session = self.of_node(&certificate.node_id);
+        let session = self.for_node(&certificate.node_id);
         let is_its = |session: &Arc<Session>| session.certificate == Some(certificate.serial);
         if let Some(session) = session.filter(is_its) {
             session.ended.cancel();
@@ -372,7 +372,7 @@ impl Sessions {
 
     /// Ends a node's session but keeps the time of its last heartbeat.
     pub(crate) fn interrupt(&self, node_id: &str) {
-        if let Some(session) = self.of_node(node_id) {
+        if let Some(session) = self.for_node(node_id) {
             session.ended.cancel();
         }
     }
@@ -388,7 +388,7 @@ impl Sessions {
 }
 
 /// Records a call and returns true if it is within `limit` calls per [`RATE_WINDOW`].
-pub(crate) fn note_call(recent: &mut VecDeque<Instant>, now: Instant, limit: usize) -> bool {
+pub(crate) fn try_record_call(recent: &mut VecDeque<Instant>, now: Instant, limit: usize) -> bool {
     while recent
         .front()
         .is_some_and(|then| now.duration_since(*then) > RATE_WINDOW)
@@ -411,11 +411,11 @@ mod tests {
     const PERIOD: Duration = Duration::from_secs(5);
 
     fn sessions(stopped: CancellationToken) -> Sessions {
-        Sessions::new(stopped, Arc::new(Attendance::new(Instant::now())))
+        Sessions::new(stopped, Arc::new(AwakeClock::new(Instant::now())))
     }
 
-    fn asker<'a>(node_id: &'a str, shown_id: &'a str) -> Asker<'a> {
-        Asker {
+    fn asker<'a>(node_id: &'a str, shown_id: &'a str) -> SessionRequester<'a> {
+        SessionRequester {
             node_id,
             shown_id,
             address: IpAddr::from([192, 0, 2, 1]),
@@ -523,7 +523,7 @@ mod tests {
             .open(asker("n2", ""), "x".into(), Duration::ZERO)
             .unwrap();
         sessions.end_silent("n2");
-        assert!(sessions.of_node("n2").is_none());
+        assert!(sessions.for_node("n2").is_none());
     }
 
     #[test]
@@ -536,12 +536,12 @@ mod tests {
             "itself"
         );
         assert!(sessions.held_by_other(asker("n1", "")).is_none(), "itself");
-        let other = Asker {
+        let other = SessionRequester {
             caller: SocketAddr::from(([192, 0, 2, 1], 2)),
             ..asker("n1", "")
         };
         assert!(sessions.held_by_other(other).is_some());
-        let copied = Asker {
+        let copied = SessionRequester {
             address: IpAddr::from([192, 0, 2, 2]),
             shown_id: "one",
             ..other
@@ -554,7 +554,7 @@ mod tests {
         assert_eq!(held.contest(&other), Holder::Gone, "it missed a heartbeat");
         held.beat(PERIOD);
         assert!(!held.heartbeat().open);
-        held.note_recorded();
+        held.mark_recorded();
         assert!(held.heartbeat().open);
         held.leave();
         assert_eq!(held.contest(&other), Holder::Gone);

@@ -29,11 +29,11 @@ use crate::{
         codec,
         node::RaftNode,
         peers::{Lane, PeerError},
-        service::{is_former_refusal, is_refusal},
+        service::{is_old_incarnation_error, is_refusal},
     },
     election::{
         Leader,
-        lease::{FormerLog, PROMISE_DURATION},
+        lease::{PROMISE_DURATION, PreviousLog},
     },
     health::conditions::Condition,
 };
@@ -184,7 +184,7 @@ impl RaftNode {
                 answer.granted.then_some(voter)
             }
             Err(_) => {
-                self.peers.suspect(voter);
+                self.peers.drop_connections(voter);
                 None
             }
         }
@@ -235,7 +235,7 @@ impl RaftNode {
                     time::sleep(REFUSED_RETRY_INTERVAL).await;
                 }
             }
-            let mut former_log = FormerLog::default();
+            let mut former_log = PreviousLog::default();
             let mut had = None;
             for answer in answers.into_values() {
                 had = had.max(answer.matched.map(codec::log_id_in));
@@ -316,7 +316,7 @@ impl RaftNode {
         let former = Condition::Recreated(member);
         match answer {
             Ok(_) => self.conditions.end(|condition| *condition == former),
-            Err(status) if is_former_refusal(status) => self.conditions.begin(former),
+            Err(status) if is_old_incarnation_error(status) => self.conditions.begin(former),
             Err(status) if is_refusal(status) => {
                 self.conditions.record_refusal();
                 // A member that has removed this manager responds only to its greeting.

@@ -24,7 +24,7 @@ use crate::{
         node::{HEARTBEAT_INTERVAL, RaftNode},
         peers::Lane,
     },
-    election::{Leader, clock::LeaderClock, lease::NoVote},
+    election::{Leader, clock::LeaderClock, lease::VoteRejection},
 };
 
 /// Interval between checks that the leader still has its role.
@@ -202,7 +202,7 @@ impl RaftNode {
                 let leads = matches!(&*self.leader.borrow(), Leader::Me { .. });
                 let pace = self
                     .log
-                    .sync_pace()
+                    .median_sync_latency()
                     .filter(|pace| leads && *pace > SLOW_DISK_THRESHOLD);
                 if self.has_right_time() == Some(false) {
                     tracing::error!("{CLOCK_WARNING}; transferring leadership");
@@ -339,7 +339,7 @@ impl RaftNode {
                 lost += 1;
                 if lost >= MAX_LOST_HEARTBEATS {
                     tracing::debug!(member, "no response to heartbeats; reconnecting");
-                    self.peers.suspect(member);
+                    self.peers.drop_connections(member);
                     return;
                 }
                 continue;
@@ -372,7 +372,7 @@ impl RaftNode {
     }
 
     /// Runs for election immediately. `is_transfer` means that the leader requested it.
-    pub(crate) async fn stand(&self, is_transfer: bool) -> Result<(), NoVote> {
+    pub(crate) async fn stand(&self, is_transfer: bool) -> Result<(), VoteRejection> {
         let own = self.raft.server_metrics().borrow().vote;
         let vote = Vote::new(own.leader_id.term + 1, self.me.raft_id);
         self.lease

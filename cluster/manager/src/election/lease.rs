@@ -56,7 +56,7 @@ struct State {
     matched: BTreeMap<RaftId, LogId<RaftId>>,
     /// Last committed entry, as reported by leaders.
     committed: Option<LogId<RaftId>>,
-    former_log: Option<FormerLog>,
+    former_log: Option<PreviousLog>,
 }
 
 #[derive(Debug)]
@@ -83,14 +83,14 @@ struct ActiveLeader {
 /// The log position and term that this manager must have had, according to the other members. A
 /// disk restored from an older copy lacks them, but the manager votes as if it still had them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct FormerLog {
+pub(crate) struct PreviousLog {
     pub(crate) log: Option<LogId<RaftId>>,
     pub(crate) term: u64,
 }
 
 /// The reason for rejecting a vote.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum NoVote {
+pub(crate) enum VoteRejection {
     /// There is a leader.
     HasLeader,
     /// The other managers haven't yet reported which entries this manager had.
@@ -102,12 +102,12 @@ pub(crate) enum NoVote {
 }
 
 /// A guard that is held while openraft decides on a vote.
-pub(crate) struct Considering {
+pub(crate) struct PendingVote {
     lease: LeaderLease,
     vote: Vote<RaftId>,
 }
 
-impl Considering {
+impl PendingVote {
     /// Records that openraft granted the vote. Previous leaders are ignored from now on, even
     /// before openraft's metrics show the vote.
     pub(crate) fn granted(self) {
@@ -118,7 +118,7 @@ impl Considering {
     }
 }
 
-impl Drop for Considering {
+impl Drop for PendingVote {
     fn drop(&mut self) {
         let mut state = self.lease.0.lock();
         if state.considering == Some(self.vote) {
@@ -212,7 +212,7 @@ impl LeaderLease {
         last: Option<LogId<RaftId>>,
         quorum: &Quorum<'_>,
         now: Instant,
-    ) -> Result<Considering, NoVote> {
+    ) -> Result<PendingVote, VoteRejection> {
         let mut state = self.0.lock();
         state.may_vote(vote, last, quorum, now)?;
         if let Some(leading) = &mut state.leading {
@@ -221,7 +221,7 @@ impl LeaderLease {
         if state.considering.is_none_or(|other| other < *vote) {
             state.considering = Some(*vote);
         }
-        Ok(Considering {
+        Ok(PendingVote {
             lease: self.clone(),
             vote: *vote,
         })
@@ -234,7 +234,7 @@ impl LeaderLease {
         last: Option<LogId<RaftId>>,
         quorum: &Quorum<'_>,
         now: Instant,
-    ) -> Result<(), NoVote> {
+    ) -> Result<(), VoteRejection> {
         let vote = Vote::new(u64::MAX, candidate);
         self.0.lock().may_vote(&vote, last, quorum, now)
     }
@@ -255,18 +255,18 @@ impl LeaderLease {
         last: Option<LogId<RaftId>>,
         is_transfer: bool,
         now: Instant,
-    ) -> Result<(), NoVote> {
+    ) -> Result<(), VoteRejection> {
         let mut state = self.0.lock();
         let is_led = state.last_heartbeat.vote.is_some()
             && now.saturating_duration_since(state.last_heartbeat.at) < PROMISE_DURATION;
         if is_led && !is_transfer {
-            return Err(NoVote::HasLeader);
+            return Err(VoteRejection::HasLeader);
         }
-        if state.former_log.ok_or(NoVote::Unverified)?.log > last {
-            return Err(NoVote::Behind);
+        if state.former_log.ok_or(VoteRejection::Unverified)?.log > last {
+            return Err(VoteRejection::Behind);
         }
         if state.campaigning == Some(vote) {
-            return Err(NoVote::IsCandidate);
+            return Err(VoteRejection::IsCandidate);
         }
         state.last_heartbeat.vote = None;
         state.campaigning = Some(vote);
@@ -402,7 +402,7 @@ impl LeaderLease {
     }
 
     /// Returns how long this manager has been the leader.
-    pub(crate) fn leads_for(&self) -> Duration {
+    pub(crate) fn time_as_leader(&self) -> Duration {
         let state = self.0.lock();
         let leading = state.leading.as_ref();
         leading.map_or(Duration::ZERO, |leading| leading.since.elapsed())
@@ -449,7 +449,7 @@ impl LeaderLease {
     }
 
     /// Records which entries this manager used to have, according to the other managers.
-    pub(crate) fn set_former_log(&self, former_log: FormerLog) {
+    pub(crate) fn set_former_log(&self, former_log: PreviousLog) {
         self.0.lock().former_log = Some(former_log);
     }
 
@@ -476,7 +476,7 @@ impl State {
         last: Option<LogId<RaftId>>,
         quorum: &Quorum<'_>,
         now: Instant,
-    ) -> Result<(), NoVote> {
+    ) -> Result<(), VoteRejection> {
         let candidate = vote.leader_id.node_id;
         let is_fresh = now.saturating_duration_since(self.last_heartbeat.at) < PROMISE_DURATION;
         let led_by_other = match &self.last_heartbeat.vote {
@@ -489,11 +489,11 @@ impl State {
             .as_ref()
             .is_some_and(|leading| !leading.transferring);
         if led_by_other || (leads && self.has_lease(quorum, now)) {
-            return Err(NoVote::HasLeader);
+            return Err(VoteRejection::HasLeader);
         }
-        let former_log = self.former_log.ok_or(NoVote::Unverified)?;
+        let former_log = self.former_log.ok_or(VoteRejection::Unverified)?;
         if former_log.log > last || former_log.term >= vote.leader_id.term {
-            return Err(NoVote::Behind);
+            return Err(VoteRejection::Behind);
         }
         Ok(())
     }

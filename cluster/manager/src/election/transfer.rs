@@ -62,7 +62,7 @@ impl RaftNode {
         }
         // openraft rejects other candidates during its own lease, which starts at this manager's
         // election. Remain the leader until it expires. The successor must also hear from us first.
-        time::sleep(PROMISE_DURATION.saturating_sub(self.lease.leads_for())).await;
+        time::sleep(PROMISE_DURATION.saturating_sub(self.lease.time_as_leader())).await;
         let successors = self.successors(to)?;
         let begun = Instant::now();
         let transfer = async {
@@ -171,7 +171,7 @@ impl RaftNode {
                 false
             }
             Err(_) => {
-                self.peers.suspect(successor);
+                self.peers.drop_connections(successor);
                 false
             }
         }

@@ -34,7 +34,7 @@ const BUSY_INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum number of concurrent exchanges.
 const MAX_EXCHANGES: usize = 64;
 /// Forwards gossip from new engines to existing engines.
-pub(crate) struct Introduction {
+pub(crate) struct GossipRelay {
     core: Arc<Core>,
     address: IpAddr,
 }
@@ -44,14 +44,14 @@ pub(crate) async fn introduce_engines(core: Arc<Core>, stopped: CancellationToke
     let Ok(advertised) = core.advertise_addr.parse::<SocketAddr>() else {
         return;
     };
-    let introduction = Arc::new(Introduction {
+    let introduction = Arc::new(GossipRelay {
         core,
         address: advertised.ip().to_canonical(),
     });
     stopped.run_until_cancelled(introduction.keep()).await;
 }
 
-impl Introduction {
+impl GossipRelay {
     async fn keep(self: Arc<Self>) {
         let mut was_busy = false;
         loop {
@@ -136,7 +136,7 @@ impl Introduction {
 /// Returns the addresses of all Docker Engines in the cluster.
 fn engines(state: &State) -> impl Iterator<Item = IpAddr> {
     let nodes = state.nodes().filter(|node| is_engine(node));
-    nodes.filter_map(|node| address_of(node))
+    nodes.filter_map(|node| node_address(node))
 }
 
 fn is_engine(node: &Node) -> bool {
@@ -152,7 +152,7 @@ pub(crate) fn others(state: &State, from: IpAddr) -> Option<Vec<IpAddr>> {
         status.is_some_and(|status| status.state() == NodeState::Ready)
     };
     let others = state.nodes().filter(|node| is_engine(node));
-    let others = others.filter_map(|node| Some((address_of(node)?, is_live(node))));
+    let others = others.filter_map(|node| Some((node_address(node)?, is_live(node))));
     let mut others: Vec<_> = others.filter(|(address, _)| *address != from).collect();
     others.sort_unstable();
     // Start at the next higher address, so that callers don't all contact the same engine.
@@ -165,7 +165,7 @@ pub(crate) fn others(state: &State, from: IpAddr) -> Option<Vec<IpAddr>> {
     Some(others)
 }
 
-pub(crate) fn address_of(node: &Node) -> Option<IpAddr> {
+pub(crate) fn node_address(node: &Node) -> Option<IpAddr> {
     let address: IpAddr = node.status.as_ref()?.addr.parse().ok()?;
     Some(address.to_canonical())
 }

@@ -80,6 +80,6 @@ fn engines(state: &State) -> Vec<(String, IpAddr)> {
     };
     let nodes = state.nodes().filter(|node| is_connected(node));
     nodes
-        .filter_map(|node| Some((node_name(node).to_owned(), gossip::address_of(node)?)))
+        .filter_map(|node| Some((node_name(node).to_owned(), gossip::node_address(node)?)))
         .collect()
 }

@@ -38,7 +38,7 @@ impl engines_server::Engines for Engines {
         let identity = authorize::member(&self.0, &request)?;
         let others = self.0.read(|state| {
             let own = state.node(&identity.node_id)?;
-            gossip::others(state, gossip::address_of(own)?)
+            gossip::others(state, gossip::node_address(own)?)
         });
         let addresses = others.unwrap_or_default().into_iter();
         let addresses = addresses.take(MAX_INTRODUCTIONS);

@@ -368,7 +368,7 @@ impl LeaderClient {
                 let route = self.route_until(until).await;
                 match route.ok_or(ReadError::NoLeader)? {
                     LeaderRoute::Remote(_) => {
-                        let asking = self.read_index.ask(self.ask_version());
+                        let asking = self.read_index.ask(self.fetch_leader_version());
                         let version = time::timeout_at(until, asking).await;
                         if let Some(version) = version.map_err(|_| ReadError::NoLeader)? {
                             return if self.wait_applied(version).await {
@@ -400,7 +400,7 @@ impl LeaderClient {
     }
 
     /// Returns the version of the leader's state, or `None` if the leader doesn't respond.
-    async fn ask_version(&self) -> Option<u64> {
+    async fn fetch_leader_version(&self) -> Option<u64> {
         let LeaderRoute::Remote(leader) = self.route.borrow().clone() else {
             return None;
         };

@@ -37,7 +37,7 @@ impl ControlService {
     }
 }
 
-fn not_leading() -> Status {
+fn not_leader_status() -> Status {
     Status::unavailable("this manager is not the swarm leader")
 }
 
@@ -56,9 +56,9 @@ impl control_server::Control for ControlService {
             Status::failed_precondition(format!("the command cannot be proposed: {error}"))
         })?;
         // Notify both before and after, because the caller applies the command before it responds.
-        self.raft_node.commits.awaited();
+        self.raft_node.commits.record_waiting_reader();
         let outcome = self.core.leader_client.propose_locally(encoded).await;
-        self.raft_node.commits.awaited();
+        self.raft_node.commits.record_waiting_reader();
         Ok(Response::new(ProposeResponse {
             version: self.core.read(|state| state.version()),
             outcome: Some(wire_result::to_wire(outcome)),
@@ -72,9 +72,9 @@ impl control_server::Control for ControlService {
         self.check(&request, request.get_ref().incarnation)?;
         // Check the lease first, so that everything it covers is applied when the version is read.
         if !self.core.leader_client.holds_lease() {
-            return Err(not_leading());
+            return Err(not_leader_status());
         }
-        self.raft_node.commits.awaited();
+        self.raft_node.commits.record_waiting_reader();
         let version = self.core.read(|state| state.version());
         Ok(Response::new(ReadIndexResponse { version }))
     }
@@ -85,7 +85,7 @@ impl control_server::Control for ControlService {
     ) -> Result<Response<Self::LogsStream>, Status> {
         self.check(&request, 0)?;
         let LogsRequest { selector, options } = request.into_inner();
-        let leading = self.slot.leading().ok_or_else(not_leading)?;
+        let leading = self.slot.leading().ok_or_else(not_leader_status)?;
         let (selector, options) = (selector.unwrap_or_default(), options.unwrap_or_default());
         let lines = leading.subscriptions.subscribe(selector, options);
         let lines = lines.map_err(|error| Status::resource_exhausted(error.to_string()))?;
@@ -98,7 +98,7 @@ impl control_server::Control for ControlService {
                 messages: Vec::new(),
                 incomplete_nodes,
             }),
-            Err(IncompleteLogs::Interrupted) => Err(not_leading()),
+            Err(IncompleteLogs::Interrupted) => Err(not_leader_status()),
         });
         Ok(Response::new(Box::pin(answers)))
     }
@@ -140,7 +140,7 @@ impl control_server::Control for ControlService {
     ) -> Result<Response<MembersResponse>, Status> {
         self.check(&request, 0)?;
         if !self.core.leader_client.leads() {
-            return Err(not_leading());
+            return Err(not_leader_status());
         }
         let members = self.raft_node.members().into_iter().map(|member| Member {
             raft_id: member.raft_id,

@@ -35,7 +35,7 @@ pub(crate) fn to_wire(outcome: Result<Applied, Rejected>) -> Outcome {
     let text = error.to_string();
     let kind = match error {
         ProposeError::Refused(refusal) => {
-            let why = Some(why(refusal, text));
+            let why = Some(encode_refusal(refusal, text));
             return Outcome::Refusal(wire::Refusal { why });
         }
         ProposeError::Malformed(_) => Kind::Malformed,
@@ -81,7 +81,7 @@ pub(crate) fn from_wire(outcome: Option<Outcome>, command: Wiped) -> Result<Appl
 
 /// Encodes a rejection. Kinds that clients distinguish by more than their text get their own
 /// message.
-fn why(refusal: Refusal, text: String) -> Why {
+fn encode_refusal(refusal: Refusal, text: String) -> Why {
     let object = |kind: &str, name| Object {
         kind: kind.to_owned(),
         name,
@@ -207,7 +207,7 @@ mod tests {
             (Refusal::invalid("no"), b"\x32\x02no"),
         ] {
             assert_eq!(sent(encoded), refusal);
-            let why = Some(why(refusal.clone(), refusal.to_string()));
+            let why = Some(encode_refusal(refusal.clone(), refusal.to_string()));
             assert_eq!(wire::Refusal { why }.encode_to_vec(), encoded);
         }
     }

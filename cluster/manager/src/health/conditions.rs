@@ -46,10 +46,10 @@ pub(crate) enum Condition {
 
 /// The known conditions of all members. Cloning shares the state.
 #[derive(Clone, Debug)]
-pub(crate) struct Conditions(Arc<Mutex<Known>>);
+pub(crate) struct Conditions(Arc<Mutex<KnownConditions>>);
 
 #[derive(Debug)]
-struct Known {
+struct KnownConditions {
     me: RaftId,
     of: BTreeMap<RaftId, BTreeSet<Condition>>,
     /// The last entry that each member acknowledged while this manager was the leader.
@@ -65,7 +65,7 @@ struct Known {
 
 impl Conditions {
     pub(crate) fn new(me: RaftId) -> Conditions {
-        Conditions(Arc::new(Mutex::new(Known {
+        Conditions(Arc::new(Mutex::new(KnownConditions {
             me,
             of: BTreeMap::new(),
             confirmed: BTreeMap::new(),
@@ -216,7 +216,7 @@ impl Conditions {
     }
 
     /// Records that a member accepted entries up to `last` from this leader.
-    pub(crate) fn confirmed(&self, member: RaftId, last: LogId<RaftId>) {
+    pub(crate) fn record_confirmed(&self, member: RaftId, last: LogId<RaftId>) {
         let mut known = self.0.lock();
         let before = known.confirmed.entry(member).or_insert(last);
         *before = (*before).max(last);
@@ -342,14 +342,14 @@ mod tests {
     #[test]
     fn a_restored_disk_is_reported_until_it_has_all_entries_again() {
         let leader = Conditions::new(1);
-        leader.confirmed(3, log(9));
-        leader.confirmed(3, log(5));
+        leader.record_confirmed(3, log(9));
+        leader.record_confirmed(3, log(5));
         assert_eq!(leader.confirmed_by(3), Some(log(9)));
         leader.report_rolled_back(3, log(9));
         leader.record_own(3, &[]);
-        leader.confirmed(3, log(8));
+        leader.record_confirmed(3, log(8));
         assert_eq!(leader.all(), [(3, Condition::RolledBack(9))]);
-        leader.confirmed(3, log(9));
+        leader.record_confirmed(3, log(9));
         assert_eq!(leader.all(), []);
         leader.report_rolled_back(3, log(9));
         leader.retain(&[1, 2]);

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use waxseal_raft_store::Durations;
+use waxseal_raft_store::DurationHistogram;
 
 use crate::{
     consensus::node::RaftNode, context::Core, health::timings::Timings, leader::LeaderSlot,
@@ -31,13 +31,13 @@ pub struct Measured {
     /// Number of nodes with a session. Only set on the leader.
     pub sessions: Option<usize>,
     /// Duration of each disk write, including the sync.
-    pub syncs: Arc<Durations>,
+    pub syncs: Arc<DurationHistogram>,
     /// Other durations.
     pub timings: Arc<Timings>,
 }
 
 impl Measured {
-    pub(crate) fn of(core: &Core, raft_node: &RaftNode, slot: &LeaderSlot) -> Measured {
+    pub(crate) fn collect(core: &Core, raft_node: &RaftNode, slot: &LeaderSlot) -> Measured {
         let metrics = raft_node.raft.metrics();
         let metrics = metrics.borrow();
         let index = |id: Option<openraft::LogId<_>>| id.map_or(0, |id| id.index);

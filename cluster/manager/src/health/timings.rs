@@ -1,32 +1,32 @@
 //! Histograms of how long the operations of a manager take.
 
 use waxseal_cluster::{Change, ChangeRecord, date_time, objects::TaskState};
-use waxseal_raft_store::Durations;
+use waxseal_raft_store::DurationHistogram;
 
 /// Durations measured since the manager started.
 #[derive(Debug, Default)]
 pub struct Timings {
     /// Time from a command's arrival until this manager has its outcome.
-    pub commands: Durations,
+    pub commands: DurationHistogram,
     /// Time from proposing an entry to applying it. Only measured on the leader.
-    pub entries: Durations,
+    pub entries: DurationHistogram,
     /// Time to apply an entry.
-    pub applying: Durations,
+    pub applying: DurationHistogram,
     /// Time that the state is locked to apply a command.
-    pub locked: Durations,
+    pub locked: DurationHistogram,
     /// Time that a reader spends waiting for and holding the state lock.
-    pub reads: Durations,
+    pub reads: DurationHistogram,
     /// Time that a reader holds the state lock, excluding the wait.
-    pub lookups: Durations,
+    pub lookups: DurationHistogram,
     /// Time to write a snapshot.
-    pub snapshots: Durations,
+    pub snapshots: DurationHistogram,
     /// Time from a task's creation until it is running. Only measured on the leader.
-    pub task_starts: Durations,
+    pub task_starts: DurationHistogram,
 }
 
 impl Timings {
     /// Records the startup time of tasks that just started running.
-    pub(crate) fn note_started(&self, record: &ChangeRecord) {
+    pub(crate) fn record_task_starts(&self, record: &ChangeRecord) {
         for change in &record.changes {
             let Change::Task {
                 old: Some(old),
@@ -83,7 +83,7 @@ mod tests {
         let timings = Timings::default();
         let created = OffsetDateTime::UNIX_EPOCH + Duration::from_secs(100);
         let change = |old, new| {
-            timings.note_started(&ChangeRecord {
+            timings.record_task_starts(&ChangeRecord {
                 time: created + Duration::from_secs(2),
                 changes: vec![Change::Task {
                     old: task(old, created),

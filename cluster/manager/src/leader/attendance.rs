@@ -22,7 +22,7 @@ const LOGGED_PAUSE: Duration = Duration::from_secs(5);
 
 /// A clock that only advances while this process is running.
 #[derive(Debug)]
-pub(crate) struct Attendance(Mutex<State>);
+pub(crate) struct AwakeClock(Mutex<State>);
 
 #[derive(Debug)]
 struct State {
@@ -32,9 +32,9 @@ struct State {
     paused_at: Option<Duration>,
 }
 
-impl Attendance {
-    pub(crate) fn new(now: Instant) -> Attendance {
-        Attendance(Mutex::new(State {
+impl AwakeClock {
+    pub(crate) fn new(now: Instant) -> AwakeClock {
+        AwakeClock(Mutex::new(State {
             attended: Duration::ZERO,
             looked: now,
             paused_at: None,
@@ -60,22 +60,22 @@ impl Attendance {
         state.attended += CHECK_INTERVAL;
         let attended = state.attended;
         drop(state);
-        tell(passed);
+        log_pause(passed);
         attended
     }
 
-    /// Returns true if there has been a pause since `then`, a value from [`Attendance::now`].
+    /// Returns true if there has been a pause since `then`, a value from [`AwakeClock::now`].
     pub(crate) fn was_interrupted_since(&self, then: Duration) -> bool {
         let paused_at = self.0.lock().paused_at;
         paused_at.is_some_and(|paused_at| paused_at >= then)
     }
 
     /// Records that the host was suspended. [`Instant`] doesn't advance during suspend.
-    fn slept(&self, slept: Duration) {
+    fn record_suspend(&self, slept: Duration) {
         let mut state = self.0.lock();
         state.paused_at = Some(state.attended);
         drop(state);
-        tell(slept);
+        log_pause(slept);
     }
 
     /// Watches for pauses until `stopped` is canceled.
@@ -90,7 +90,7 @@ impl Attendance {
                     let ran = now.1.saturating_duration_since(before.1);
                     let slept = up.saturating_sub(then).saturating_sub(ran);
                     if slept > PAUSE_THRESHOLD {
-                        self.slept(slept);
+                        self.record_suspend(slept);
                     }
                 }
                 before = now;
@@ -100,7 +100,7 @@ impl Attendance {
     }
 }
 
-fn tell(pause: Duration) {
+fn log_pause(pause: Duration) {
     if pause < LOGGED_PAUSE {
         tracing::debug!(?pause, "this manager was paused briefly");
         return;
@@ -131,7 +131,7 @@ mod tests {
     fn a_pause_does_not_count_as_silence_of_nodes() {
         let begin = Instant::now();
         let after = |millis| begin + Duration::from_millis(millis);
-        let attendance = Attendance::new(begin);
+        let attendance = AwakeClock::new(begin);
         let before = attendance.at(after(1_500));
         assert_eq!(before, Duration::from_millis(1_500));
         assert!(!attendance.was_interrupted_since(before));
@@ -144,9 +144,9 @@ mod tests {
 
     #[test]
     fn sleep_of_the_host_counts_as_a_pause() {
-        let attendance = Attendance::new(Instant::now());
+        let attendance = AwakeClock::new(Instant::now());
         let before = attendance.now();
-        attendance.slept(Duration::from_secs(3_600));
+        attendance.record_suspend(Duration::from_secs(3_600));
         assert!(attendance.was_interrupted_since(before));
         assert!(uptime().is_some_and(|uptime| !uptime.is_zero()));
     }

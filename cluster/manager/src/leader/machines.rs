@@ -19,7 +19,7 @@ use waxseal_wire::{
     waxseal::{UnlockMachineRequest, UnlockMachineResponse, machines_server},
 };
 
-use crate::{ca::Refusals, context::Core, dispatcher::Sessions, error::propose_status};
+use crate::{ca::RejectionLimiter, context::Core, dispatcher::Sessions, error::propose_status};
 
 /// Time for a new leader to establish a session with every running node.
 const SETTLING_TIME: Duration = Duration::from_secs(8);
@@ -28,7 +28,7 @@ const SETTLING_TIME: Duration = Duration::from_secs(8);
 pub(crate) struct Machines {
     core: Arc<Core>,
     sessions: Arc<Sessions>,
-    refusals: Refusals,
+    refusals: RejectionLimiter,
     /// When this manager became the leader.
     since: Instant,
 }
@@ -38,7 +38,7 @@ impl Machines {
         Machines {
             core,
             sessions,
-            refusals: Refusals::default(),
+            refusals: RejectionLimiter::default(),
             since: Instant::now(),
         }
     }
@@ -86,7 +86,7 @@ impl Machines {
 
     /// Fails while another process is running as this node, because the caller must then be a copy.
     fn check_absent(&self, node_id: &str) -> Result<(), Status> {
-        let session = self.sessions.of_node(node_id);
+        let session = self.sessions.for_node(node_id);
         if session.is_some_and(|session| session.is_alive()) {
             return Err(Status::already_exists(
                 "this node is running elsewhere, or its shutdown has not been detected yet; it \

@@ -40,7 +40,7 @@ use crate::{
     dispatcher::{Dispatcher, Sessions},
     election::Leader,
     leader::{
-        attendance::Attendance, machines::Machines, networks::Networks, reconcile::Loops,
+        attendance::AwakeClock, machines::Machines, networks::Networks, reconcile::Loops,
         roles::Roles,
     },
     log_broker::{LogBroker, Subscriptions},
@@ -177,7 +177,7 @@ impl LeaderTasks {
             tasks.clone(),
             stopped.clone(),
         )?);
-        let attendance = Arc::new(Attendance::new(Instant::now()));
+        let attendance = Arc::new(AwakeClock::new(Instant::now()));
         let sessions = Sessions::new(stopped.clone(), Arc::clone(&attendance));
         let loops = Arc::new(Loops {
             core: Arc::clone(core),

@@ -24,7 +24,7 @@ use crate::{
     context::Core,
     dispatcher::{self, Sessions},
     error::ProposeError,
-    leader::attendance::{Attendance, signed},
+    leader::attendance::{AwakeClock, signed},
     log_broker::Subscriptions,
 };
 
@@ -45,7 +45,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// State shared by the control loops.
 pub(crate) struct Loops {
     pub(crate) core: Arc<Core>,
-    pub(crate) attendance: Arc<Attendance>,
+    pub(crate) attendance: Arc<AwakeClock>,
     pub(crate) sessions: Arc<Sessions>,
     pub(crate) subscriptions: Arc<Subscriptions>,
     pub(crate) ca: Arc<Ca>,
@@ -58,7 +58,7 @@ pub(crate) struct Loops {
 }
 
 /// When to run the plans again.
-struct Settled {
+struct NextRun {
     /// Maximum delay before the next run.
     wake: Duration,
     /// Minimum delay before the next run.
@@ -78,7 +78,7 @@ impl Loops {
             };
             match record {
                 Ok(record) => {
-                    self.core.timings.note_started(&record);
+                    self.core.timings.record_task_starts(&record);
                     record
                         .changes
                         .iter()
@@ -148,7 +148,7 @@ impl Loops {
                 old: Some(old),
                 new,
             } => {
-                tell_reachability(old, new.as_deref());
+                log_reachability(old, new.as_deref());
                 let role_changed = new.as_ref().is_some_and(|new| new.role != old.role);
                 if new.is_none() {
                     self.ca.forget(&old.id);
@@ -182,12 +182,12 @@ impl Loops {
         let serving_since = self.attendance.now();
         let mut last_moving = Instant::now();
         loop {
-            let Settled { wake, rest } = match self.plan_until_settled(serving_since).await {
+            let NextRun { wake, rest } = match self.plan_until_settled(serving_since).await {
                 Ok(settled) => settled,
                 Err(ProposeError::Stopped) => return,
                 Err(error) => {
                     tracing::warn!(%error, "failed to apply a plan; retrying");
-                    Settled {
+                    NextRun {
                         wake: RETRY_INTERVAL,
                         rest: Duration::ZERO,
                     }
@@ -210,7 +210,7 @@ impl Loops {
     }
 
     /// Runs the plans until none has work to do. Returns when to run them again.
-    async fn plan_until_settled(&self, serving_since: Duration) -> Result<Settled, ProposeError> {
+    async fn plan_until_settled(&self, serving_since: Duration) -> Result<NextRun, ProposeError> {
         let mut wake = MAX_INTERVAL;
         for _ in 0..MAX_ROUNDS {
             let begin = Instant::now();
@@ -221,20 +221,20 @@ impl Loops {
             wake = node_wake.min(service_wake).min(version_wake);
             if !asked && !ordered && !changed && !scheduled {
                 let rest = begin.elapsed().saturating_mul(PAUSE_FACTOR).min(MAX_PAUSE);
-                return Ok(Settled { wake, rest });
+                return Ok(NextRun { wake, rest });
             }
             if self.stopped.is_cancelled() {
                 return Err(ProposeError::Stopped);
             }
         }
-        Ok(Settled {
+        Ok(NextRun {
             wake: wake.min(RETRY_INTERVAL),
             rest: Duration::ZERO,
         })
     }
 
     async fn plan_nodes(&self, serving_since: Duration) -> Result<(bool, Duration), ProposeError> {
-        let heartbeat = |node_id: &str| Some(self.sessions.of_node(node_id)?.heartbeat());
+        let heartbeat = |node_id: &str| Some(self.sessions.for_node(node_id)?.heartbeat());
         let plan = self.core.read(|state| {
             let serving_for = signed(self.attendance.now().saturating_sub(serving_since));
             plan::check_nodes(state, &heartbeat, serving_for, self.core.clock.now())
@@ -349,7 +349,7 @@ fn time_until(wake_at: Option<OffsetDateTime>, now: OffsetDateTime) -> Duration 
 }
 
 /// Logs once when a manager becomes unreachable and once when it recovers.
-fn tell_reachability(old: &Node, new: Option<&Node>) {
+fn log_reachability(old: &Node, new: Option<&Node>) {
     let reachability = |node: &Node| {
         let status = node.manager_status.as_ref();
         status.map(|status| status.reachability())

@@ -79,7 +79,7 @@ impl Roles {
             let plan = self
                 .core
                 .read(|state| plan_roles(state, &members, self.core.feature_level));
-            tell_waiting(waiting, plan.waiting);
+            log_waiting_demotions(waiting, plan.waiting);
             if plan.steps.is_empty() {
                 return Ok(());
             }
@@ -156,7 +156,7 @@ fn abandoned(
 }
 
 /// Logs once per node that its demotion has to wait.
-fn tell_waiting(known: &mut BTreeSet<String>, waiting: Vec<String>) {
+fn log_waiting_demotions(known: &mut BTreeSet<String>, waiting: Vec<String>) {
     let waiting: BTreeSet<String> = waiting.into_iter().collect();
     for node in waiting.difference(known) {
         tracing::warn!(

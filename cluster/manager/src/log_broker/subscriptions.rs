@@ -109,7 +109,7 @@ impl Subscription {
 
     /// Sends the subscription to a node if it is listening. A node that served it before resumes
     /// where it left off.
-    fn ask(&mut self, nodes: &BTreeMap<String, ListeningNode>, id: &str, node_id: &str) {
+    fn send_to_node(&mut self, nodes: &BTreeMap<String, ListeningNode>, id: &str, node_id: &str) {
         let Some(node) = nodes.get(node_id) else {
             self.missing.insert(node_id.to_owned());
             return;
@@ -167,7 +167,7 @@ impl Table {
     }
 
     /// Marks a node's open parts as missing after its stream closes.
-    fn end_parts_of(&mut self, node_id: &str) {
+    fn end_node_parts(&mut self, node_id: &str) {
         for subscription in self.active.values_mut() {
             subscription.end_part(node_id, false);
         }
@@ -220,13 +220,13 @@ impl Subscriptions {
         {
             let mut table = self.table();
             // Read the state under the lock, so that later changes find the subscription.
-            let nodes = self.core.read(|state| nodes_of(state, &subscription));
+            let nodes = self.core.read(|state| matching_nodes(state, &subscription));
             let is_full = table.active.len() >= MAX_SUBSCRIPTIONS;
             if is_full || nodes.iter().any(|node| table.is_busy(node)) {
                 return Err(TooManyReaders);
             }
             for node in nodes {
-                subscription.ask(&table.nodes, &id, &node);
+                subscription.send_to_node(&table.nodes, &id, &node);
             }
             table.active.insert(id.clone(), subscription);
         }
@@ -260,7 +260,7 @@ impl Subscriptions {
                 && subscription.selects(task)
                 && !subscription.asked.contains(&task.node_id)
             {
-                subscription.ask(nodes, id, &task.node_id);
+                subscription.send_to_node(nodes, id, &task.node_id);
             }
         }
     }
@@ -270,9 +270,9 @@ impl Subscriptions {
         let mut table = self.table();
         let Table { active, nodes, .. } = &mut *table;
         for (id, subscription) in active.iter_mut().filter(|(_, sub)| sub.follow()) {
-            let wanted = self.core.read(|state| nodes_of(state, subscription));
+            let wanted = self.core.read(|state| matching_nodes(state, subscription));
             for node_id in wanted.difference(&subscription.asked.clone()) {
-                subscription.ask(nodes, id, node_id);
+                subscription.send_to_node(nodes, id, node_id);
             }
         }
     }
@@ -287,7 +287,7 @@ impl Subscriptions {
             let number = table.next_listener;
             table.next_listener += 1;
             if table.nodes.remove(node_id).is_some() {
-                table.end_parts_of(node_id);
+                table.end_node_parts(node_id);
             }
             let listens = ListeningNode {
                 number,
@@ -297,9 +297,9 @@ impl Subscriptions {
             table.nodes.insert(node_id.to_owned(), listens);
             let Table { active, nodes, .. } = &mut *table;
             for (id, subscription) in active.iter_mut().filter(|(_, sub)| sub.follow()) {
-                let concerned = this.core.read(|state| nodes_of(state, subscription));
+                let concerned = this.core.read(|state| matching_nodes(state, subscription));
                 if concerned.contains(node_id) {
-                    subscription.ask(nodes, id, node_id);
+                    subscription.send_to_node(nodes, id, node_id);
                 }
             }
             number
@@ -324,7 +324,7 @@ impl Subscriptions {
                 return;
             }
             table.nodes.remove(node_id);
-            table.end_parts_of(node_id);
+            table.end_node_parts(node_id);
         }
         self.end_done();
     }
@@ -443,7 +443,7 @@ impl Part {
             return false;
         };
         lines.retain_mut(|line| self.verify(subscription, line));
-        lines.iter_mut().for_each(bound_line);
+        lines.iter_mut().for_each(truncate_line);
         if let Some(position) = subscription.positions.get_mut(&self.node_id) {
             position.retain_new(&mut lines);
         }
@@ -494,7 +494,7 @@ impl Drop for Part {
 }
 
 /// Truncates fields that a node could make arbitrarily large.
-fn bound_line(line: &mut LogMessage) {
+fn truncate_line(line: &mut LogMessage) {
     line.data.truncate(MAX_LINE_BYTES);
     let mut bytes = 0;
     line.attrs.retain(|attr| {
@@ -506,7 +506,7 @@ fn bound_line(line: &mut LogMessage) {
 
 /// Returns the nodes that have a matching task that has started, or any matching task in follow
 /// mode.
-fn nodes_of(state: &State, subscription: &Subscription) -> BTreeSet<String> {
+fn matching_nodes(state: &State, subscription: &Subscription) -> BTreeSet<String> {
     let LogSelector {
         service_ids,
         task_ids,

@@ -36,7 +36,7 @@ use crate::{
     leader::{LeaderSlot, LeaderTasks},
     manager::Manager,
     memory_vault::PageVault,
-    server::{members_connections, serve},
+    server::{member_connections, serve},
 };
 
 /// Interval at which a starting leader polls for its services to come up. There is no notification
@@ -135,7 +135,7 @@ impl Manager {
         let leader_tasks = LeaderTasks {
             core: Arc::clone(&core),
             raft_node: raft_node.clone(),
-            connections: members_connections(&core),
+            connections: member_connections(&core),
             changes: config.changes.clone(),
             tls: Arc::clone(&config.tls),
             certificate_expiry: config.danger_certificate_expiry,

@@ -157,7 +157,7 @@ async fn secret_events(changes: &mut broadcast::Receiver<ChangeRecord>, last: &s
     let mut events = Vec::<Event>::new();
     while events.last().is_none_or(|event| event.id != last) {
         let record = tokio::time::timeout(DEADLINE, changes.recv()).await;
-        let of_record: Vec<_> = Event::of_record(&record.unwrap().unwrap()).collect();
+        let of_record: Vec<_> = Event::from_record(&record.unwrap().unwrap()).collect();
         events.extend(of_record.into_iter().filter(|event| event.kind == "secret"));
     }
     events

@@ -43,7 +43,7 @@ impl Limits {
     }
 
     /// Reads the limits from a task's spec, where 0 means unlimited.
-    pub(crate) fn of(resources: Option<&ResourceRequirements>, pids: i64) -> Self {
+    pub(crate) fn from_resources(resources: Option<&ResourceRequirements>, pids: i64) -> Self {
         let asked = resources.and_then(|resources| resources.limits.as_ref());
         let positive = |value: i64| u64::try_from(value).ok().filter(|value| *value > 0);
         Self {
@@ -105,7 +105,10 @@ impl Delegation {
         let shown = root.display();
         check_controllers(root)?;
         let on = fs::read_to_string(root.join("cgroup.subtree_control")).unwrap_or_default();
-        if !CONTROLLERS.into_iter().all(|name| has(&on, name)) {
+        if !CONTROLLERS
+            .into_iter()
+            .all(|name| has_controller(&on, name))
+        {
             if own {
                 move_to_leaf(root).map_err(|error| {
                     format!("failed to move the daemon to a leaf of the cgroup {shown}: {error}")
@@ -180,7 +183,7 @@ pub(crate) fn check_controllers(cgroup: &Path) -> Result<(), String> {
         .map_err(|error| format!("{shown} is not a cgroup v2 directory: {error}"))?;
     let missing: Vec<_> = CONTROLLERS
         .into_iter()
-        .filter(|name| !has(&offered, name))
+        .filter(|name| !has_controller(&offered, name))
         .collect();
     if missing.is_empty() {
         Ok(())
@@ -192,7 +195,7 @@ pub(crate) fn check_controllers(cgroup: &Path) -> Result<(), String> {
     }
 }
 
-fn has(controllers: &str, name: &str) -> bool {
+fn has_controller(controllers: &str, name: &str) -> bool {
     controllers
         .split_ascii_whitespace()
         .any(|found| found == name)

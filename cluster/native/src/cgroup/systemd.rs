@@ -106,10 +106,10 @@ impl Systemd {
         (&stream).write_all(b"BEGIN\r\n")?;
         (&stream).write_all(&message(method, signature, body))?;
         loop {
-            match Answer::read(&mut answers)? {
-                Answer::Done => return Ok(()),
-                Answer::Refused(text) => return Err(io::Error::other(text)),
-                Answer::Signal => {}
+            match SystemdReply::read(&mut answers)? {
+                SystemdReply::Done => return Ok(()),
+                SystemdReply::Refused(text) => return Err(io::Error::other(text)),
+                SystemdReply::Signal => {}
             }
         }
     }
@@ -206,13 +206,13 @@ impl Encoder {
 }
 
 /// A message from systemd.
-enum Answer {
+enum SystemdReply {
     Done,
     Refused(String),
     Signal,
 }
 
-impl Answer {
+impl SystemdReply {
     fn read(from: &mut impl Read) -> io::Result<Self> {
         let mut head = [0; 16];
         from.read_exact(&mut head)?;
@@ -230,14 +230,14 @@ impl Answer {
         from.read_exact(&mut rest)?;
         Ok(match kind {
             METHOD_RETURN => Self::Done,
-            ERROR => Self::Refused(first_text(&rest[fields..])),
+            ERROR => Self::Refused(error_message(&rest[fields..])),
             _ => Self::Signal,
         })
     }
 }
 
 /// Returns the first string in the body of an error.
-fn first_text(body: &[u8]) -> String {
+fn error_message(body: &[u8]) -> String {
     let text = body.split_first_chunk().and_then(|(length, rest)| {
         let length = usize::try_from(u32::from_le_bytes(*length)).ok()?;
         rest.get(..length)
@@ -323,9 +323,9 @@ pub(crate) mod tests {
             &[b'B'; 64],
             &[b"l\x02\0\x01".as_slice(), &[0xff; 60]].concat(),
         ] {
-            assert!(Answer::read(&mut &*bytes).is_err());
+            assert!(SystemdReply::read(&mut &*bytes).is_err());
         }
-        assert!(first_text(&[9, 0, 0, 0, b'x']).contains("without a reason"));
+        assert!(error_message(&[9, 0, 0, 0, b'x']).contains("without a reason"));
     }
 
     /// The expected bytes match what `busctl` and systemd's own library write.

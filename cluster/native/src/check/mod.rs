@@ -32,7 +32,7 @@ const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/s
 const MAX_HOSTNAME_BYTES: usize = 64;
 
 /// Signals that would stop the init (PID 1) instead of the task, or that the init needs for itself.
-const NO_STOP_SIGNALS: [i32; 2] = [libc::SIGSTOP, libc::SIGCHLD];
+const INVALID_STOP_SIGNALS: [i32; 2] = [libc::SIGSTOP, libc::SIGCHLD];
 
 /// Properties of this node that determine whether it can run a task.
 pub(crate) struct Host<'a> {
@@ -225,7 +225,7 @@ fn unsupported_privileges(privileges: &objects::Privileges) -> [(&'static str, b
 }
 
 fn limits(task: &TaskLaunch, host: &Host<'_>) -> Result<Limits, LaunchError> {
-    let limits = Limits::of(task.resources.as_ref(), task.spec.pids_limit);
+    let limits = Limits::from_resources(task.resources.as_ref(), task.spec.pids_limit);
     match host.limits {
         Err(reason) if !limits.is_none() => Err(LaunchError::rejected(format!(
             "CPU, memory, and PID limits cannot be enforced on this node: {reason}; remove the \
@@ -385,7 +385,7 @@ fn hostname(task: &TaskLaunch) -> Result<Option<String>, LaunchError> {
 
 /// Capabilities that would let a task in a user namespace remove the mounts that hide the daemon's
 /// files. Those files are owned by the same user as the task.
-const UNMOUNTING: [&str; 2] = ["SYS_ADMIN", "SYS_PTRACE"];
+const UNMOUNT_CAPABILITIES: [&str; 2] = ["SYS_ADMIN", "SYS_PTRACE"];
 
 fn capabilities(
     spec: &ContainerSpec,
@@ -396,7 +396,7 @@ fn capabilities(
         check_added_capabilities(spec)?;
     }
     let set = named_capabilities(spec)?;
-    match UNMOUNTING.iter().find(|name| set.has(name)) {
+    match UNMOUNT_CAPABILITIES.iter().find(|name| set.has(name)) {
         Some(name) if !host.root => Err(LaunchError::rejected(format!(
             "this node's daemon is not running as root and shares its user with its tasks, so \
              they cannot have the capability {name}; omit it (use --cap-drop {name} with \
@@ -432,7 +432,7 @@ fn stop_signal(spec: &ContainerSpec) -> Result<i32, LaunchError> {
 /// Parses a signal that can stop a task.
 pub(crate) fn parse_stop_signal(text: &str) -> Result<i32, String> {
     match signal::signal_number(text) {
-        Some(number) if !NO_STOP_SIGNALS.contains(&number) => Ok(number),
+        Some(number) if !INVALID_STOP_SIGNALS.contains(&number) => Ok(number),
         _ => Err("the stop signal (--stop-signal) is not a signal that can stop a task".to_owned()),
     }
 }
@@ -462,7 +462,7 @@ fn ulimits(spec: &ContainerSpec) -> Result<Vec<Ulimit>, LaunchError> {
     });
     let requested: Vec<Ulimit> = requested.collect::<Result<_, _>>()?;
     let own = requested.iter().any(|limit| limit.name == "nofile");
-    let inherited = Ulimit::open_files_before().filter(|_| !own);
+    let inherited = Ulimit::original_open_files().filter(|_| !own);
     Ok(requested.into_iter().chain(inherited).collect())
 }
 

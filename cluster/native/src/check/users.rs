@@ -58,7 +58,7 @@ impl Database {
         };
         let gid = group.map_or(Ok(own_gid), |group| self.gid(group))?;
         let mut all = match (group, name) {
-            (None, Some(name)) => self.groups_of(&name),
+            (None, Some(name)) => self.supplementary_groups(&name),
             _ => Vec::new(),
         };
         for group in groups {
@@ -105,7 +105,7 @@ impl Database {
         }
     }
 
-    fn groups_of(&self, name: &str) -> Vec<u32> {
+    fn supplementary_groups(&self, name: &str) -> Vec<u32> {
         let lists = |members: &str| members.split(',').any(|member| member == name);
         self.group_lines()
             .filter(|(_, _, members)| lists(members))

@@ -49,7 +49,7 @@ async fn send_records(
     ended: impl Fn() -> bool,
     sender: &mpsc::Sender<io::Result<LogRecord>>,
 ) -> io::Result<()> {
-    let mut tail = options.tail.map(Tail::of);
+    let mut tail = options.tail.map(Tail::with_count);
     let mut lost = LossCount::default();
     loop {
         // Check before reading, so that the last round sees everything written before the exit.
@@ -105,7 +105,7 @@ struct Tail {
 }
 
 impl Tail {
-    fn of(count: usize) -> Self {
+    fn with_count(count: usize) -> Self {
         Self {
             count,
             lines: 0,

@@ -96,7 +96,7 @@ impl LogWriter {
             let _ = create_private(&self.dir).and_then(|()| self.open());
         }
         let result = match &mut self.file {
-            Some(file) => write_whole(file, self.written, &self.pending),
+            Some(file) => write_or_truncate(file, self.written, &self.pending),
             None => Err(io::ErrorKind::NotFound.into()),
         };
         match result {
@@ -138,7 +138,7 @@ fn is_deleted(file: &File) -> bool {
 }
 
 /// Writes all bytes, or truncates the file to its previous length on error.
-fn write_whole(file: &mut File, before: u64, bytes: &[u8]) -> io::Result<()> {
+fn write_or_truncate(file: &mut File, before: u64, bytes: &[u8]) -> io::Result<()> {
     file.write_all(bytes).inspect_err(|_| {
         let _ = file.set_len(before);
     })

@@ -60,7 +60,7 @@ pub(super) fn run(
     match prepare(launch, files, &shim, pid_namespace) {
         Ok(()) => {}
         Err(PrepareError::ProcRefused) => {
-            shim.say(&Message::ProcRefused);
+            shim.notify(&Message::ProcRefused);
             exit(EXIT_NOT_STARTED);
         }
         Err(PrepareError::Fault(fault)) => fail(&shim, fault),
@@ -84,7 +84,7 @@ pub(super) fn run(
 }
 
 fn fail(shim: &ChildEnd, fault: Fault) -> ! {
-    shim.say(&Message::Fault(fault));
+    shim.notify(&Message::Fault(fault));
     exit(EXIT_NOT_STARTED)
 }
 

@@ -27,7 +27,7 @@ use waxseal_mount::{Forked, UserNamespace, View, child_status, fork, harden, sig
 
 use crate::cgroup;
 use crate::control;
-use crate::launch_frame::{self, Answer};
+use crate::launch_frame::{self, LaunchResponse};
 use crate::types::HostReport;
 
 /// Passed instead of a task ID to request a report of the host's features.
@@ -84,11 +84,11 @@ pub fn shim_main() -> ExitCode {
         (_, Err(error)) => Err(Fault::failed("harden the shim", &error)),
     };
     let answer = match &begun {
-        Ok(_) => Answer::Started,
-        Err(Fault::Rejected(reason)) => Answer::Rejected {
+        Ok(_) => LaunchResponse::Started,
+        Err(Fault::Rejected(reason)) => LaunchResponse::Rejected {
             reason: reason.clone(),
         },
-        Err(Fault::Failed(what)) => Answer::Failed { what: what.clone() },
+        Err(Fault::Failed(what)) => LaunchResponse::Failed { what: what.clone() },
     };
     // If the daemon has exited, the task keeps running and the next daemon finds it.
     let _ = control::line(&answer).and_then(|line| output.write_all(&line));
@@ -168,7 +168,7 @@ fn probe(namespace: &Result<bool, String>) -> HostReport {
         let Ok(mut view) = View::enter() else {
             return false;
         };
-        view.files(&[start::sample()]).is_ok() && !view.report().needs_locking
+        view.files(&[start::probe_file()]).is_ok() && !view.report().needs_locking
     });
     if !report.pid_namespace {
         report.notes.push(start::NO_PID_NAMESPACE.to_owned());

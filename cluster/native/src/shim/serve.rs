@@ -108,7 +108,7 @@ impl Server {
             boot_id: records::boot_id()?,
             notes: started.notes,
         };
-        let socket = inode_of(control::SOCKET)?;
+        let socket = device_and_inode(control::SOCKET)?;
         records::write_meta(Path::new("."), &meta)?;
         let output = |pipe, stream| Output {
             pipe,
@@ -323,11 +323,11 @@ impl Server {
     fn restore(&mut self) -> io::Result<()> {
         records::create_private(&self.launch.state_dir)?;
         rustix::process::chdir(&self.launch.state_dir)?;
-        if inode_of(control::SOCKET).ok() != Some(self.socket) {
+        if device_and_inode(control::SOCKET).ok() != Some(self.socket) {
             let _ = std::fs::remove_file(control::SOCKET);
             let listener = UnixListener::bind(control::SOCKET)?;
             listener.set_nonblocking(true)?;
-            self.socket = inode_of(control::SOCKET)?;
+            self.socket = device_and_inode(control::SOCKET)?;
             self.listener = listener;
         }
         records::write_meta(Path::new("."), &self.meta)
@@ -451,7 +451,7 @@ impl Server {
     }
 }
 
-fn inode_of(path: &str) -> io::Result<(u64, u64)> {
+fn device_and_inode(path: &str) -> io::Result<(u64, u64)> {
     let meta = std::fs::symlink_metadata(path)?;
     Ok((meta.dev(), meta.ino()))
 }

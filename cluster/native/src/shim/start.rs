@@ -101,12 +101,12 @@ fn attempt(
     };
     drop((task_stdout, task_stderr, task_outcome, theirs));
     let followed = follow(launch, &ours, child);
-    if !matches!(followed, Ok(Followed::Runs { .. })) {
-        end_child(child);
+    if !matches!(followed, Ok(StartupOutcome::Runs { .. })) {
+        kill_child(child);
     }
     match followed? {
-        Followed::ProcRefused => Ok(Attempt::ProcRefused),
-        Followed::Runs { main, pages, notes } => Ok(Attempt::Runs(Started {
+        StartupOutcome::ProcRefused => Ok(Attempt::ProcRefused),
+        StartupOutcome::Runs { main, pages, notes } => Ok(Attempt::Runs(Started {
             child,
             main,
             stdout,
@@ -119,7 +119,7 @@ fn attempt(
     }
 }
 
-enum Followed {
+enum StartupOutcome {
     ProcRefused,
     Runs {
         main: u32,
@@ -129,12 +129,12 @@ enum Followed {
 }
 
 /// Responds to the child until executing the program closes the child's end of the channel.
-fn follow(launch: &Launch, ours: &ShimEnd, child: u32) -> Result<Followed, Fault> {
+fn follow(launch: &Launch, ours: &ShimEnd, child: u32) -> Result<StartupOutcome, Fault> {
     let lost = |error: io::Error| Fault::failed("monitor the task's startup", &error);
     let (mut pages, mut all_notes, mut main) = (LockedPages::default(), Vec::new(), None);
     while let Some(received) = ours.receive().map_err(lost)? {
         match received.message {
-            Message::ProcRefused => return Ok(Followed::ProcRefused),
+            Message::ProcRefused => return Ok(StartupOutcome::ProcRefused),
             Message::Fault(fault) => return Err(fault),
             Message::View { notes } => {
                 all_notes = notes;
@@ -161,7 +161,7 @@ fn follow(launch: &Launch, ours: &ShimEnd, child: u32) -> Result<Followed, Fault
         ours.proceed().map_err(lost)?;
     }
     match main {
-        Some(main) => Ok(Followed::Runs {
+        Some(main) => Ok(StartupOutcome::Runs {
             main,
             pages,
             notes: all_notes,
@@ -173,7 +173,7 @@ fn follow(launch: &Launch, ours: &ShimEnd, child: u32) -> Result<Followed, Fault
 }
 
 /// Kills and reaps a child that failed to start.
-fn end_child(child: u32) {
+fn kill_child(child: u32) {
     let _ = signals::send(child.cast_signed(), libc::SIGKILL);
     while let Ok(None) = child_status(Some(child)) {
         if signals::wait().is_err() {
@@ -183,7 +183,7 @@ fn end_child(child: u32) {
 }
 
 /// Returns an empty file for probing a tmpfs.
-pub(super) fn sample() -> TaskFile {
+pub(super) fn probe_file() -> TaskFile {
     TaskFile {
         path: "/run/secrets/probe".into(),
         uid: 0,

@@ -100,7 +100,7 @@ pub(super) struct ChildEnd(OwnedFd);
 
 impl ChildEnd {
     /// Sends a message that needs no reply. Errors are ignored, since they mean the shim is gone.
-    pub(super) fn say(&self, message: &Message) {
+    pub(super) fn notify(&self, message: &Message) {
         let _ = self.send(message, None);
     }
 

@@ -30,21 +30,23 @@ impl State {
         let asked = op.certificate.ok_or(Refusal::missing("certificate"))?;
         let node = self.existing_node(&op.node_id)?;
         let mut changes = Vec::new();
-        let certificate = match state_of(&asked) {
+        let certificate = match certificate_state(&asked) {
             IssuanceState::Renew | IssuanceState::Pending => {
                 let certificate = requested(&node, asked.clone())?;
                 let origin = self.admit_request(&node, &asked, stamp)?;
-                changes = self.admit_join_again(&node, &asked, stamp)?;
-                changes.extend(self.make_room(&node, origin, stamp));
+                changes = self.admit_repeated_join(&node, &asked, stamp)?;
+                changes.extend(self.supersede_excess(&node, origin, stamp));
                 self.adopt_certificate(&node);
                 let asked = Certificate {
                     role: node.role,
                     ..asked
                 };
-                self.note_request(&op.node_id, &asked, origin, stamp);
+                self.record_request(&op.node_id, &asked, origin, stamp);
                 certificate
             }
-            IssuanceState::Rotate => marked(&node, mark_origin(actor)).ok_or(Refusal::Stale)?,
+            IssuanceState::Rotate => {
+                marked_for_renewal(&node, mark_origin(actor)).ok_or(Refusal::Stale)?
+            }
             _ => {
                 return Err(Refusal::invalid(
                     "a certificate request must be in state renew, pending, or rotate",
@@ -70,7 +72,7 @@ impl State {
     ) -> Result<Effect, Refusal> {
         let signed = op.certificate.ok_or(Refusal::missing("certificate"))?;
         let node = self.existing_node(&op.node_id)?;
-        let issued = match state_of(&signed) {
+        let issued = match certificate_state(&signed) {
             IssuanceState::Issued => true,
             IssuanceState::Failed => false,
             _ => {
@@ -81,7 +83,7 @@ impl State {
         };
         let recorded = node.certificate.as_ref().ok_or(Refusal::Stale)?;
         let outstanding = matches!(
-            state_of(recorded),
+            certificate_state(recorded),
             IssuanceState::Renew | IssuanceState::Pending
         );
         let same_request = signed.serial == recorded.serial
@@ -89,7 +91,7 @@ impl State {
         if !outstanding || !same_request || recorded.role != node.role {
             return Err(Refusal::Stale);
         }
-        if issued && !self.signs_now(&signed.issuer) {
+        if issued && !self.is_current_issuer(&signed.issuer) {
             return Err(Refusal::Stale);
         }
         let mut new = Node::clone(&node);
@@ -118,7 +120,7 @@ impl State {
                     .map_or(not_after, |until| later(until, not_after)),
             );
         }
-        let recorded = self.note_issued(&node, &certificate);
+        let recorded = self.record_issued(&node, &certificate);
         new.certificate = Some(certificate);
         new.meta = stamp.updated(node.meta.as_ref());
         let mut changes = vec![self.set_node(&op.node_id, Some(new))];
@@ -128,7 +130,7 @@ impl State {
 
     /// Returns true if `issuer` is the digest of the current signing key. An empty digest, which
     /// older managers send, is also accepted.
-    fn signs_now(&self, issuer: &[u8]) -> bool {
+    fn is_current_issuer(&self, issuer: &[u8]) -> bool {
         let signing = self.cluster.as_deref().map(signing_certificate);
         let key = signing.and_then(PublicKeyDigest::of_certificate_pem);
         issuer.is_empty() || key.is_some_and(|key| key.as_bytes() == issuer)
@@ -166,9 +168,12 @@ pub(crate) fn requested(node: &Node, asked: Certificate) -> Result<Certificate, 
 
 /// Returns the node's certificate, marked for renewal. Returns `None` if there is no certificate or
 /// a request is in progress, which the current root will sign anyway.
-pub(crate) fn marked(node: &Node, mark_origin: CertificateOrigin) -> Option<Certificate> {
+pub(crate) fn marked_for_renewal(
+    node: &Node,
+    mark_origin: CertificateOrigin,
+) -> Option<Certificate> {
     let mut certificate = node.certificate.clone()?;
-    match state_of(&certificate) {
+    match certificate_state(&certificate) {
         IssuanceState::Renew | IssuanceState::Pending | IssuanceState::Rotate => None,
         _ => {
             certificate
@@ -181,7 +186,7 @@ pub(crate) fn marked(node: &Node, mark_origin: CertificateOrigin) -> Option<Cert
     }
 }
 
-fn state_of(certificate: &Certificate) -> IssuanceState {
+fn certificate_state(certificate: &Certificate) -> IssuanceState {
     certificate
         .status
         .as_ref()
@@ -308,7 +313,7 @@ mod tests {
             (stored.role(), stored.cn.as_str()),
             (NodeRole::Worker, "w1")
         );
-        assert_eq!(state_of(&stored), IssuanceState::Issued);
+        assert_eq!(certificate_state(&stored), IssuanceState::Issued);
         assert_eq!(stored.certificate, b"pem");
     }
 

@@ -15,7 +15,7 @@ use crate::{
     },
     trust::join_tokens::{
         Admission, DEAD_TOKEN_SECS, MAX_LIMITED_TOKENS, MAX_TOKEN_CIDRS, MAX_TOKEN_TTL_SECS,
-        MAX_TOKEN_USES, is_over,
+        MAX_TOKEN_USES, is_reservation_expired,
     },
     validate::validate_annotations,
 };
@@ -50,7 +50,7 @@ impl State {
         }
         token.meta = stamp.created();
         token.created_by = name_of(actor);
-        self.forget_ended_tokens(now, MAX_LIMITED_TOKENS - 1);
+        self.prune_dead_tokens(now, MAX_LIMITED_TOKENS - 1);
         self.set_join_token(token);
         Ok(Effect::default())
     }
@@ -83,9 +83,9 @@ impl State {
         let tokens: Vec<_> = self.join_tokens.values().cloned().collect();
         let mut changes = Vec::new();
         for token in tokens {
-            changes.extend(self.return_overdue(&token, stamp));
+            changes.extend(self.release_overdue(&token, stamp));
         }
-        self.forget_ended_tokens(now, MAX_LIMITED_TOKENS);
+        self.prune_dead_tokens(now, MAX_LIMITED_TOKENS);
         changes.into()
     }
 
@@ -101,7 +101,7 @@ impl State {
         let Some(asked) = &node.certificate else {
             return Ok(Vec::new());
         };
-        let Some((token_id, address)) = limited(asked) else {
+        let Some((token_id, address)) = limited_token_source(asked) else {
             return Ok(Vec::new());
         };
         let now = stamp.time.seconds;
@@ -126,7 +126,7 @@ impl State {
         });
         new.meta = stamp.updated(token.meta.as_ref());
         let new = self.set_join_token(new);
-        changes.extend(self.return_overdue(&new, stamp));
+        changes.extend(self.release_overdue(&new, stamp));
         Ok(changes)
     }
 
@@ -145,19 +145,20 @@ impl State {
     }
 
     /// Admits a repeated join with the same key and a limited token, if its use is still reserved.
-    pub(crate) fn admit_join_again(
+    pub(crate) fn admit_repeated_join(
         &mut self,
         node: &Node,
         asked: &Certificate,
         stamp: &Stamp,
     ) -> Result<Vec<Change>, Refusal> {
-        let Some((token_id, address)) = limited(asked) else {
+        let Some((token_id, address)) = limited_token_source(asked) else {
             return Ok(Vec::new());
         };
         let token = self.join_tokens.get(token_id).cloned();
         let token = token.ok_or_else(|| Refusal::not_found("join token", token_id))?;
         let now = stamp.time.seconds;
-        let is_own = |one: &Reservation| one.node_id == node.id && !is_over(one, now);
+        let is_own =
+            |one: &Reservation| one.node_id == node.id && !is_reservation_expired(one, now);
         let Some(place) = token.reservations.iter().position(is_own) else {
             // This node has no reservation, so return the same error as for a new node.
             self.admit_join(token_id, address, now)?;
@@ -182,7 +183,7 @@ impl State {
     }
 
     /// Updates a reservation's serial after an external CA signed with a different serial.
-    pub(crate) fn rename_reservation(&mut self, node_id: &str, old: &[u8], serial: &[u8]) {
+    pub(crate) fn update_reserved_serial(&mut self, node_id: &str, old: &[u8], serial: &[u8]) {
         let Some(token) = self.token_reserved_for(node_id) else {
             return;
         };
@@ -218,14 +219,20 @@ impl State {
         root.map_or("", |root| root.ca_cert_hash.as_str())
     }
 
-    fn return_overdue(&mut self, token: &Arc<LimitedToken>, stamp: &Stamp) -> Vec<Change> {
+    fn release_overdue(&mut self, token: &Arc<LimitedToken>, stamp: &Stamp) -> Vec<Change> {
         let now = stamp.time.seconds;
-        if !token.reservations.iter().any(|one| is_over(one, now)) {
+        if !token
+            .reservations
+            .iter()
+            .any(|one| is_reservation_expired(one, now))
+        {
             return Vec::new();
         }
         let mut new = LimitedToken::clone(token);
         let all = std::mem::take(&mut new.reservations);
-        let (over, held) = all.into_iter().partition(|one| is_over(one, now));
+        let (over, held) = all
+            .into_iter()
+            .partition(|one| is_reservation_expired(one, now));
         new.reservations = held;
         new.meta = stamp.updated(token.meta.as_ref());
         self.set_join_token(new);
@@ -250,13 +257,13 @@ impl State {
             reason: reason.to_owned(),
         };
         self.forget_requests(node_id);
-        let mut changes = self.revoke_all_of(node_id, &revoked);
+        let mut changes = self.revoke_all_for_node(node_id, &revoked);
         changes.push(self.set_node(node_id, None));
         changes.extend(self.orphan_tasks(node_id, stamp));
         changes
     }
 
-    fn forget_ended_tokens(&mut self, now: i64, room: usize) {
+    fn prune_dead_tokens(&mut self, now: i64, room: usize) {
         let mut dead: Vec<(i64, String)> = self
             .join_tokens
             .values()
@@ -274,7 +281,7 @@ impl State {
 }
 
 /// Returns a request's limited token, if any, and the address that the request came from.
-fn limited(asked: &Certificate) -> Option<(&str, Option<IpAddr>)> {
+fn limited_token_source(asked: &Certificate) -> Option<(&str, Option<IpAddr>)> {
     let source = asked.source.as_ref()?;
     let token = source.token.as_str();
     let is_limited = !token.is_empty() && !CLUSTER_TOKENS.contains(&token);

@@ -9,7 +9,7 @@ use crate::{
     },
     state::change::Applied,
     testing::{FlippingVault, at, bootstrapped, command, node},
-    trust::join_tokens::{RESERVATION_SECS, TokenStanding},
+    trust::join_tokens::{LimitedTokenStatus, RESERVATION_SECS},
 };
 
 const HOST: &str = "192.0.2.7";
@@ -101,7 +101,7 @@ fn refused(state: &mut State, number: u8, address: &str, now: i64) -> String {
     refusal.to_string()
 }
 
-fn standing(state: &State, now: i64) -> TokenStanding {
+fn standing(state: &State, now: i64) -> LimitedTokenStatus {
     state.join_token("t1").unwrap().standing(now)
 }
 
@@ -146,7 +146,7 @@ fn the_callers_usage_counts_are_ignored() {
     forged.revoked_at = Some(at(1));
     forged.reservations = vec![Reservation::default()];
     let state = with_token(forged);
-    assert_eq!(standing(&state, 1000), TokenStanding::Open);
+    assert_eq!(standing(&state, 1000), LimitedTokenStatus::Open);
 }
 
 #[test]
@@ -199,14 +199,14 @@ fn a_token_of_another_role_is_refused() {
 fn each_node_takes_one_use() {
     let mut state = with_token(token(1));
     join(&mut state, 1, HOST, 2000).unwrap();
-    assert_eq!(standing(&state, 2001), TokenStanding::Reserved);
+    assert_eq!(standing(&state, 2001), LimitedTokenStatus::Reserved);
     let text = refused(&mut state, 2, OTHER, 2100);
     assert!(
         text.contains("under way") && text.contains("in 500 s"),
         "{text}"
     );
     session(&mut state, 1, 2200);
-    assert_eq!(standing(&state, 2201), TokenStanding::Spent);
+    assert_eq!(standing(&state, 2201), LimitedTokenStatus::Spent);
     for address in [HOST, OTHER] {
         assert!(refused(&mut state, 2, address, 9_000_000 / 2000).contains("is spent"));
     }
@@ -223,9 +223,9 @@ fn a_join_from_the_same_address_takes_over_the_reservation() {
     assert!(state.node("n1").is_none() && is_revoked(&state, 1));
     // A late session from the first node has no effect.
     session(&mut state, 1, 2003);
-    assert_eq!(standing(&state, 2003), TokenStanding::Reserved);
+    assert_eq!(standing(&state, 2003), LimitedTokenStatus::Reserved);
     session(&mut state, 2, 2004);
-    assert_eq!(standing(&state, 2004), TokenStanding::Spent);
+    assert_eq!(standing(&state, 2004), LimitedTokenStatus::Spent);
     assert!(!is_revoked(&state, 2));
 }
 
@@ -251,7 +251,7 @@ fn an_overdue_reservation_is_returned_and_its_certificate_revoked() {
     let mut other = state.clone();
     apply(&mut state, 2000 + RESERVATION_SECS, back()).unwrap();
     assert!(state.node("n1").is_none() && is_revoked(&state, 1));
-    assert_eq!(standing(&state, 2700), TokenStanding::Open);
+    assert_eq!(standing(&state, 2700), LimitedTokenStatus::Open);
     join(&mut other, 2, OTHER, 2000 + RESERVATION_SECS).unwrap();
     assert!(other.node("n1").is_none() && is_revoked(&other, 1));
     assert_eq!(other.join_token("t1").unwrap().reservations.len(), 1);
@@ -261,7 +261,7 @@ fn an_overdue_reservation_is_returned_and_its_certificate_revoked() {
     session(&mut late, 1, 2000 + RESERVATION_SECS);
     apply(&mut late, 2000 + RESERVATION_SECS, back()).unwrap();
     assert!(late.node("n1").is_some());
-    assert_eq!(standing(&late, 2601), TokenStanding::Spent);
+    assert_eq!(standing(&late, 2601), LimitedTokenStatus::Spent);
 }
 
 #[test]

@@ -49,15 +49,15 @@ impl State {
         asked: &Certificate,
         stamp: &Stamp,
     ) -> Result<CertificateOrigin, Refusal> {
-        let origin = origin_of(node, asked);
+        let origin = request_origin(node, asked);
         if !self.keeps_records() {
             return Ok(origin);
         }
-        if is_asked_for(origin) {
+        if is_cluster_initiated(origin) {
             self.check_serial(&node.id, asked)?;
             return Ok(origin);
         }
-        self.check_room(node, asked, stamp)?;
+        self.check_certificate_limit(node, asked, stamp)?;
         if origin == CertificateOrigin::Renewal {
             self.check_renewal_interval(node, stamp.time.seconds)?;
         }
@@ -66,13 +66,13 @@ impl State {
 
     /// Makes space for a certificate that the cluster requested, because a role change or rotation
     /// must not wait. Supersedes the oldest valid certificates, but never the one in use.
-    pub(crate) fn make_room(
+    pub(crate) fn supersede_excess(
         &mut self,
         node: &Node,
         origin: CertificateOrigin,
         stamp: &Stamp,
     ) -> Vec<Change> {
-        if !self.keeps_records() || !is_asked_for(origin) {
+        if !self.keeps_records() || !is_cluster_initiated(origin) {
             return Vec::new();
         }
         let now = stamp.time.seconds;
@@ -101,7 +101,7 @@ impl State {
     /// # Errors
     /// Fails like [`State::admit_request`], or with [`Refusal::Precondition`] if the presented
     /// certificate was revoked.
-    pub(crate) fn admit_return(
+    pub(crate) fn admit_rejoin(
         &mut self,
         node: &Node,
         presented: &[u8],
@@ -120,18 +120,23 @@ impl State {
                 node.id
             )));
         }
-        self.check_room(node, asked, stamp)?;
+        self.check_certificate_limit(node, asked, stamp)?;
         self.adopt_certificate(node);
         let asked = Certificate {
             role: node.role,
             ..asked.clone()
         };
-        self.note_request(&node.id, &asked, CertificateOrigin::Return, stamp);
+        self.record_request(&node.id, &asked, CertificateOrigin::Return, stamp);
         Ok(())
     }
 
     /// Checks that a node may get one more certificate.
-    fn check_room(&self, node: &Node, asked: &Certificate, stamp: &Stamp) -> Result<(), Refusal> {
+    fn check_certificate_limit(
+        &self,
+        node: &Node,
+        asked: &Certificate,
+        stamp: &Stamp,
+    ) -> Result<(), Refusal> {
         let now = stamp.time.seconds;
         self.check_serial(&node.id, asked)?;
         let records = self.certificates.of_node(&node.id);
@@ -204,12 +209,12 @@ impl State {
             record.serial = new;
             self.certificates.put(record);
         }
-        self.rename_reservation(node_id, recorded, foreign);
+        self.update_reserved_serial(node_id, recorded, foreign);
         Ok(())
     }
 
     /// Creates the record for a request, replacing any of the node's unsigned requests.
-    pub(crate) fn note_request(
+    pub(crate) fn record_request(
         &mut self,
         node_id: &str,
         asked: &Certificate,
@@ -237,9 +242,9 @@ impl State {
 
     /// Drops the records of certificates that expired long ago, except for any that a node still
     /// holds. Those must stay revoked in case the node comes back online.
-    pub(crate) fn forget_ended_certificates(&mut self, now: &Timestamp) {
+    pub(crate) fn prune_certificate_records(&mut self, now: &Timestamp) {
         let nodes = &self.nodes;
-        self.certificates.forget_ended(now.seconds, |record| {
+        self.certificates.prune_expired(now.seconds, |record| {
             let node = nodes.get(&*record.node_id);
             let certificate = node.and_then(|node| node.certificate.as_ref());
             certificate.is_some_and(|held| serial_of(&held.serial) == Some(record.serial))
@@ -247,7 +252,7 @@ impl State {
     }
 
     /// Completes the record of a signed certificate, or drops the record of a failed request.
-    pub(crate) fn note_issued(&mut self, node: &Node, stored: &Certificate) -> Option<Change> {
+    pub(crate) fn record_issued(&mut self, node: &Node, stored: &Certificate) -> Option<Change> {
         let serial = serial_of(&stored.serial)?;
         if !self.keeps_records() {
             return None;
@@ -256,7 +261,7 @@ impl State {
             self.certificates.remove(&serial);
             return None;
         }
-        let issued = Record::of_certificate(&node.id, stored)?;
+        let issued = Record::from_certificate(&node.id, stored)?;
         let Some(old) = self.certificates.get(&serial).cloned() else {
             // The request predates certificate records.
             return Some(self.put_record(issued));
@@ -270,7 +275,7 @@ impl State {
     }
 
     /// Supersedes a node's older certificates when it opens a session with a newer one.
-    pub(crate) fn note_session(
+    pub(crate) fn record_session(
         &mut self,
         node_id: &str,
         serial: &[u8],
@@ -309,7 +314,7 @@ impl State {
 
     /// Marks the certificate that a node joined with as in use, once the node's first session
     /// starts or it enters the Raft group.
-    pub(crate) fn note_arrival(
+    pub(crate) fn record_node_arrival(
         &mut self,
         observation: &NodeObservation,
         stamp: &Stamp,
@@ -317,24 +322,24 @@ impl State {
         if observation.session_started || observation.manager_status.is_some() {
             self.spend_use(&observation.node_id, stamp);
         }
-        self.note_session(&observation.node_id, &observation.session_serial, stamp)
+        self.record_session(&observation.node_id, &observation.session_serial, stamp)
     }
 
     /// Records a node's first request, or its certificate if it already has one.
-    pub(crate) fn note_join(&mut self, node: &Node, asked: &Certificate, stamp: &Stamp) {
+    pub(crate) fn record_join(&mut self, node: &Node, asked: &Certificate, stamp: &Stamp) {
         let asked = Certificate {
             role: node.role,
             ..asked.clone()
         };
-        self.note_request(&node.id, &asked, CertificateOrigin::Join, stamp);
+        self.record_request(&node.id, &asked, CertificateOrigin::Join, stamp);
     }
 
     /// Records the certificate that the first manager signed for itself.
-    pub(crate) fn note_first_certificate(&mut self, node: &Node, stamp: &Stamp) {
+    pub(crate) fn record_first_certificate(&mut self, node: &Node, stamp: &Stamp) {
         let Some(certificate) = &node.certificate else {
             return;
         };
-        if let Some(mut record) = Record::of_certificate(&node.id, certificate) {
+        if let Some(mut record) = Record::from_certificate(&node.id, certificate) {
             record.origin = CertificateOrigin::Founding;
             record.requested_at = stamp.time.seconds;
             self.certificates.put(record);
@@ -374,7 +379,7 @@ impl State {
     }
 
     /// Revokes all valid certificates of a node.
-    pub(crate) fn revoke_all_of(&mut self, node_id: &str, revoked: &Revoked) -> Vec<Change> {
+    pub(crate) fn revoke_all_for_node(&mut self, node_id: &str, revoked: &Revoked) -> Vec<Change> {
         let live = self.certificates.of_node(node_id);
         let live = live.filter(|record| record.standing(revoked.at) == Standing::Valid);
         let serials: Vec<SerialKey> = live.map(|record| record.serial).collect();
@@ -478,7 +483,7 @@ impl State {
         if certificate.certificate.is_empty() {
             return None;
         }
-        let record = Record::of_certificate(&node.id, certificate)?;
+        let record = Record::from_certificate(&node.id, certificate)?;
         let is_known = self.certificates.get(&record.serial).is_some();
         (!is_known).then_some(record)
     }
@@ -524,14 +529,14 @@ impl State {
 }
 
 /// Returns true if the cluster asked the node to renew.
-fn is_asked_for(origin: CertificateOrigin) -> bool {
+fn is_cluster_initiated(origin: CertificateOrigin) -> bool {
     matches!(
         origin,
         CertificateOrigin::Operator | CertificateOrigin::Rotation
     )
 }
 
-fn origin_of(node: &Node, asked: &Certificate) -> CertificateOrigin {
+fn request_origin(node: &Node, asked: &Certificate) -> CertificateOrigin {
     let is_join = asked
         .source
         .as_ref()

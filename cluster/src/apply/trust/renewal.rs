@@ -1,6 +1,6 @@
 //! Marks nodes for renewal and quarantines nodes that missed a root rotation.
 
-use super::certificate::{mark_origin, marked};
+use super::certificate::{mark_origin, marked_for_renewal};
 use crate::{
     apply::effect::Effect,
     objects::{Actor, MarkForRenewal, Node, QuarantineNodes},
@@ -16,7 +16,7 @@ impl State {
         stamp: &Stamp,
     ) -> Effect {
         self.change_nodes(&op.node_ids, stamp, |node| {
-            node.certificate = Some(marked(node, mark_origin(actor))?);
+            node.certificate = Some(marked_for_renewal(node, mark_origin(actor))?);
             node.renewal_asked_at = Some(stamp.time);
             node.renewal_reason.clone_from(&op.reason);
             Some(())

@@ -8,7 +8,7 @@ use crate::{
         IssuanceStatus, LastReturn, Node, NoteReturn, ReturnApproval, SetReturnWindow,
     },
     state::{State, meta::Stamp},
-    trust::reclaim::{MAX_RETURN_WINDOW, PENDING_RETURNS, may_return_with, pending_return},
+    trust::reclaim::{MAX_PENDING_REJOINS, MAX_RETURN_WINDOW, may_rejoin_with, pending_return},
 };
 
 impl State {
@@ -25,7 +25,7 @@ impl State {
         let asked = op.certificate.ok_or(Refusal::missing("certificate"))?;
         let node = self.existing_node(&op.node_id)?;
         let known = node.certificate.as_ref().ok_or(Refusal::Stale)?;
-        if known.serial != op.expected_serial || !may_return_with(&node, &op.presented_serial) {
+        if known.serial != op.expected_serial || !may_rejoin_with(&node, &op.presented_serial) {
             return Err(Refusal::Stale);
         }
         if asked.status.as_ref().map(IssuanceStatus::state) != Some(IssuanceState::Renew) {
@@ -34,7 +34,7 @@ impl State {
             ));
         }
         let certificate = super::certificate::requested(&node, asked.clone())?;
-        self.admit_return(&node, &op.presented_serial, &asked, stamp)?;
+        self.admit_rejoin(&node, &op.presented_serial, &asked, stamp)?;
         let mut new = Node::clone(&node);
         // The presented certificate stays valid until the new one is in use.
         if known.serial == op.presented_serial {
@@ -66,7 +66,7 @@ impl State {
                     pending.since = known.since;
                 }
                 Some(_) => {}
-                None => self.check_room_for_returns(stamp)?,
+                None => self.check_pending_rejoin_limit(stamp)?,
             }
             pending.asked_at = Some(stamp.time);
             pending.since.get_or_insert(stamp.time);
@@ -82,14 +82,14 @@ impl State {
         Ok(self.set_node(&op.node_id, Some(new)).into())
     }
 
-    fn check_room_for_returns(&self, stamp: &Stamp) -> Result<(), Refusal> {
+    fn check_pending_rejoin_limit(&self, stamp: &Stamp) -> Result<(), Refusal> {
         let nodes = self.nodes.values();
         let waiting = nodes.filter(|node| pending_return(node, &stamp.time).is_some());
-        if waiting.count() < PENDING_RETURNS {
+        if waiting.count() < MAX_PENDING_REJOINS {
             return Ok(());
         }
         Err(Refusal::precondition(format!(
-            "{PENDING_RETURNS} nodes are already waiting for `waxseal node approve`; approve or \
+            "{MAX_PENDING_REJOINS} nodes are already waiting for `waxseal node approve`; approve or \
              remove some of them, and this node will retry"
         )))
     }
@@ -316,7 +316,7 @@ mod tests {
         note(&mut state, "w1", 7, true).unwrap();
         assert!(approve(&mut state, 8, 1000).is_err(), "another key");
         let late =
-            1001 + i64::try_from(crate::trust::reclaim::PENDING_RETURN_LIFE.as_secs()).unwrap();
+            1001 + i64::try_from(crate::trust::reclaim::PENDING_REJOIN_LIFETIME.as_secs()).unwrap();
         assert!(approve(&mut state, 7, late).is_err(), "long ago");
         approve(&mut state, 7, 1000).unwrap();
         let record = worker(&state);
@@ -336,18 +336,18 @@ mod tests {
     fn the_number_of_waiting_nodes_is_limited() {
         let mut state = bootstrapped();
         let id = |number: usize| format!("n{number}");
-        for number in 0..=PENDING_RETURNS {
+        for number in 0..=MAX_PENDING_REJOINS {
             run(&mut state, create_worker(&id(number))).unwrap();
         }
-        for number in 0..PENDING_RETURNS {
+        for number in 0..MAX_PENDING_REJOINS {
             note(&mut state, &id(number), 1, false).unwrap();
         }
-        assert!(note(&mut state, &id(PENDING_RETURNS), 1, false).is_err());
+        assert!(note(&mut state, &id(MAX_PENDING_REJOINS), 1, false).is_err());
         // Nodes that are already waiting can retry, and a possible clone is always recorded.
         note(&mut state, &id(3), 1, false).unwrap();
-        note(&mut state, &id(PENDING_RETURNS), 1, true).unwrap();
-        note(&mut state, &id(PENDING_RETURNS), 1, true).unwrap();
-        let noted = state.node(&id(PENDING_RETURNS)).unwrap();
+        note(&mut state, &id(MAX_PENDING_REJOINS), 1, true).unwrap();
+        note(&mut state, &id(MAX_PENDING_REJOINS), 1, true).unwrap();
+        let noted = state.node(&id(MAX_PENDING_REJOINS)).unwrap();
         assert_eq!(noted.possible_clone.as_ref().unwrap().count, 2);
     }
 

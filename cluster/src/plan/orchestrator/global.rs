@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
     Draft, Settled, View, add_task, clear, maintain,
-    slot::{Slot, holds_tasks, settle, slots_of},
+    slot::{Slot, can_keep_tasks, settle, slots_of},
 };
 use crate::{
     objects::{
@@ -27,7 +27,7 @@ pub(super) fn plan(view: &View<'_>, service: &Service, draft: &mut Draft<'_>) {
     let mut filled = BTreeSet::new();
     let mut empty = BTreeMap::new();
     for (place, slot) in slots {
-        if !draft.changes.has_room() {
+        if !draft.changes.has_capacity() {
             return;
         }
         let Place::Node(node_id) = &place else {
@@ -52,7 +52,7 @@ pub(super) fn plan(view: &View<'_>, service: &Service, draft: &mut Draft<'_>) {
         Place::Slot(_) => false,
     };
     for node in view.state.nodes() {
-        if !draft.changes.has_room() {
+        if !draft.changes.has_capacity() {
             return;
         }
         if filled.contains(&node.id) || !is_eligible(service, node) || !takes_new_tasks(node) {
@@ -74,7 +74,7 @@ pub(super) fn is_eligible(service: &Service, node: &Node) -> bool {
     let placement = spec.placement.as_ref();
     let constraints = placement.map_or(&[][..], |placement| &placement.constraints);
     is_member(node)
-        && holds_tasks(node)
+        && can_keep_tasks(node)
         && node.description.is_some()
         && satisfies_all(constraints, node)
         && filter::is_capable(spec, node)

@@ -15,7 +15,7 @@ use time::OffsetDateTime;
 use super::{
     Draft, MAX_REPLICAS, View, add_task, clear,
     global::{is_eligible, stop_all},
-    restart::{self, Verdict},
+    restart::{self, RestartDecision},
     slot::{Blocked, Slot, is_displaced, keep_best, slots_of},
 };
 use crate::{
@@ -24,11 +24,11 @@ use crate::{
         Node, ReplicatedJob, Service, Task, TaskState, nodes::takes_new_tasks, tasks::is_wanted,
     },
     observed_state,
-    plan::{Place, changes::Changes, reaper, task::is_of_iteration, times::moment},
+    plan::{Place, changes::Changes, reaper, task::is_in_current_iteration, times::opt_date_time},
 };
 
 /// The state of one slot of a job.
-enum Standing {
+enum JobSlotState {
     /// A task of the current iteration has completed.
     Completed,
     /// A task is running or is about to run.
@@ -46,20 +46,20 @@ pub(super) fn plan_replicated(
     job: &ReplicatedJob,
     draft: &mut Draft<'_>,
 ) {
-    let slots = sorted(view, service, |task| Place::Slot(task.slot), draft);
+    let slots = current_iteration_slots(view, service, |task| Place::Slot(task.slot), draft);
     let mut active = 0;
     let mut standings = BTreeMap::new();
     for (place, slot) in slots {
-        if !draft.changes.has_room() {
+        if !draft.changes.has_capacity() {
             return;
         }
         let standing = settle(view, &slot, &mut draft.changes);
-        active += u64::from(matches!(standing, Standing::Active));
+        active += u64::from(matches!(standing, JobSlotState::Active));
         standings.insert(place, (slot, standing));
     }
     let total = job.total_completions.min(MAX_REPLICAS);
     for place in (0..total).map(Place::Slot) {
-        if active >= job.max_concurrent || !draft.changes.has_room() {
+        if active >= job.max_concurrent || !draft.changes.has_capacity() {
             return;
         }
         active += match standings.get(&place) {
@@ -67,10 +67,10 @@ pub(super) fn plan_replicated(
                 add_task(view, service, &Slot::new(place), true, draft);
                 1
             }
-            Some((slot, Standing::Due(due))) => {
+            Some((slot, JobSlotState::Due(due))) => {
                 u64::from(start_when_due(view, service, slot, *due, draft))
             }
-            Some((_, Standing::Completed | Standing::Active | Standing::Stuck)) => 0,
+            Some((_, JobSlotState::Completed | JobSlotState::Active | JobSlotState::Stuck)) => 0,
         };
     }
 }
@@ -78,9 +78,9 @@ pub(super) fn plan_replicated(
 /// Plans a global job, which runs to completion once on each node.
 pub(super) fn plan_global(view: &View<'_>, service: &Service, draft: &mut Draft<'_>) {
     let place_of = |task: &Task| Place::Node(task.node_id.clone());
-    let mut slots = sorted(view, service, place_of, draft);
+    let mut slots = current_iteration_slots(view, service, place_of, draft);
     for node in view.state.nodes() {
-        if !draft.changes.has_room() {
+        if !draft.changes.has_capacity() {
             return;
         }
         let place = Place::Node(node.id.clone());
@@ -96,10 +96,13 @@ pub(super) fn plan_global(view: &View<'_>, service: &Service, draft: &mut Draft<
             None if is_open => add_task(view, service, &Slot::new(place), true, draft),
             None => {}
             Some(slot) => match settle(view, &slot, &mut draft.changes) {
-                Standing::Due(due) if is_open => {
+                JobSlotState::Due(due) if is_open => {
                     start_when_due(view, service, &slot, due, draft);
                 }
-                Standing::Completed | Standing::Active | Standing::Stuck | Standing::Due(_) => {}
+                JobSlotState::Completed
+                | JobSlotState::Active
+                | JobSlotState::Stuck
+                | JobSlotState::Due(_) => {}
             },
         }
     }
@@ -113,8 +116,8 @@ pub(super) fn plan_global(view: &View<'_>, service: &Service, draft: &mut Draft<
 /// old jobs.
 fn was_member(service: &Service, node: &Node) -> bool {
     let status = service.job_status.as_ref();
-    let began = moment(status.and_then(|status| status.last_execution.as_ref()));
-    let joined = moment(node.meta.as_ref().and_then(|meta| meta.created_at.as_ref()));
+    let began = opt_date_time(status.and_then(|status| status.last_execution.as_ref()));
+    let joined = opt_date_time(node.meta.as_ref().and_then(|meta| meta.created_at.as_ref()));
     match (joined, began) {
         (Some(joined), Some(began)) => joined <= began,
         (None, _) | (_, None) => true,
@@ -123,20 +126,21 @@ fn was_member(service: &Service, node: &Node) -> bool {
 
 /// Groups the current iteration's tasks by slot. Also stops tasks from earlier iterations and trims
 /// the history, but keeps the completed tasks of the current iteration.
-fn sorted<'a>(
+fn current_iteration_slots<'a>(
     view: &View<'a>,
     service: &Service,
     place: impl Fn(&Task) -> Place,
     draft: &mut Draft<'_>,
 ) -> BTreeMap<Place, Slot<'a>> {
     let tasks = || view.state.tasks_of_service(&service.id).map(|task| &**task);
-    let counts =
-        |task: &Task| is_of_iteration(service, task) && observed_state(task) == TaskState::Complete;
+    let counts = |task: &Task| {
+        is_in_current_iteration(service, task) && observed_state(task) == TaskState::Complete
+    };
     let past = slots_of(tasks().filter(|task| !counts(task)), &place);
     let retention = reaper::retention(view.state);
     for slot in past.values() {
         for task in &slot.tasks {
-            if !draft.changes.has_room() || is_of_iteration(service, task) {
+            if !draft.changes.has_capacity() || is_in_current_iteration(service, task) {
                 continue;
             }
             match observed_state(task) {
@@ -148,12 +152,15 @@ fn sorted<'a>(
         }
         reaper::trim_history(&slot.tasks, retention, &mut draft.changes);
     }
-    slots_of(tasks().filter(|task| is_of_iteration(service, task)), place)
+    slots_of(
+        tasks().filter(|task| is_in_current_iteration(service, task)),
+        place,
+    )
 }
 
 /// Stops the tasks in a slot that terminated without completing, lost their node, or are surplus.
 /// Returns the slot's state.
-fn settle(view: &View<'_>, slot: &Slot<'_>, changes: &mut Changes) -> Standing {
+fn settle(view: &View<'_>, slot: &Slot<'_>, changes: &mut Changes) -> JobSlotState {
     let completed = |task: &&Task| observed_state(task) == TaskState::Complete;
     let is_done = slot.tasks.iter().copied().any(|task| completed(&task));
     let mut active: Vec<&Task> = Vec::new();
@@ -168,18 +175,18 @@ fn settle(view: &View<'_>, slot: &Slot<'_>, changes: &mut Changes) -> Standing {
         }
     }
     if is_done {
-        return Standing::Completed;
+        return JobSlotState::Completed;
     }
     if keep_best(active, changes).is_some() {
-        return Standing::Active;
+        return JobSlotState::Active;
     }
     // All tasks are marked for removal, so nothing is left to do.
     let Some(last) = slot.tasks.last() else {
-        return Standing::Stuck;
+        return JobSlotState::Stuck;
     };
-    match restart::verdict(view, slot, last) {
-        Verdict::Never => Standing::Stuck,
-        Verdict::At(due) => Standing::Due(due),
+    match restart::decide_restart(view, slot, last) {
+        RestartDecision::Never => JobSlotState::Stuck,
+        RestartDecision::At(due) => JobSlotState::Due(due),
     }
 }
 

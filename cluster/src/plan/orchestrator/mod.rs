@@ -17,7 +17,7 @@ mod tests;
 
 use time::OffsetDateTime;
 
-use self::slot::{Blocked, Slot, Standing};
+use self::slot::{Blocked, Slot, SlotState};
 use super::{
     Place, build_task, changes::Changes, reaper, task::is_current, times::earlier, versions,
 };
@@ -85,7 +85,7 @@ impl Draft<'_> {
 
 struct Settled<'a> {
     slot: Slot<'a>,
-    standing: Standing<'a>,
+    standing: SlotState<'a>,
 }
 
 /// Plans the tasks of all services. `ids` must return a new object ID on each call.
@@ -98,7 +98,7 @@ pub fn orchestrate(state: &State, now: OffsetDateTime, ids: &mut dyn FnMut() -> 
         ids,
     };
     for service in state.services() {
-        if !draft.changes.has_room() {
+        if !draft.changes.has_capacity() {
             break;
         }
         match service.spec.as_ref().and_then(|spec| spec.mode.as_ref()) {
@@ -113,8 +113,8 @@ pub fn orchestrate(state: &State, now: OffsetDateTime, ids: &mut dyn FnMut() -> 
             None => {}
         }
     }
-    dismiss_all(&view, &mut draft);
-    if !draft.changes.has_room() {
+    reap_removed_tasks(&view, &mut draft);
+    if !draft.changes.has_capacity() {
         draft.wake(now);
     }
     Planned {
@@ -126,13 +126,13 @@ pub fn orchestrate(state: &State, now: OffsetDateTime, ids: &mut dyn FnMut() -> 
 
 /// Cleans up tasks that are marked for removal or whose service or network was removed. Network
 /// attachments of standalone containers have no service and last until their engine releases them.
-fn dismiss_all(view: &View<'_>, draft: &mut Draft<'_>) {
+fn reap_removed_tasks(view: &View<'_>, draft: &mut Draft<'_>) {
     for task in view.state.tasks() {
-        if !draft.changes.has_room() {
+        if !draft.changes.has_capacity() {
             return;
         }
         if task.desired_state >= TaskState::Remove as i32 {
-            reaper::dismiss(view.state, task, view.now, &mut draft.changes);
+            reaper::reap_task(view.state, task, view.now, &mut draft.changes);
         } else if is_final(task) && view.state.is_in_removed_network(task) {
             // The engine keeps the network for as long as it has the task.
             draft.changes.remove(task);
@@ -170,14 +170,14 @@ fn add_task(
     if !at_once && slot.blocked_until(view, None) != Blocked::No {
         task.desired_state = TaskState::Ready as i32;
     }
-    task.contents = versions::inherited(view.state, service, &slot.tasks, &task);
+    task.contents = versions::inherited_versions(view.state, service, &slot.tasks, &task);
     // The spec comes from the state, where it is sealed, but a command needs plaintext.
     view.state.open_in(task.spec.as_mut());
     draft.changes.create(task);
 }
 
 /// Starts a slot's prepared task once its predecessor has stopped.
-fn release(view: &View<'_>, slot: &Slot<'_>, task: &Task, draft: &mut Draft<'_>) {
+fn start_prepared_task(view: &View<'_>, slot: &Slot<'_>, task: &Task, draft: &mut Draft<'_>) {
     if task.desired_state >= TaskState::Running as i32 {
         return;
     }
@@ -199,23 +199,23 @@ fn maintain(
 ) {
     let retention = reaper::retention(view.state);
     for Settled { slot, standing } in settled {
-        if !draft.changes.has_room() {
+        if !draft.changes.has_capacity() {
             return;
         }
         match standing {
-            Standing::Held { current, stale } => {
+            SlotState::Held { current, stale } => {
                 for task in [current, stale].into_iter().flatten() {
-                    release(view, slot, task, draft);
+                    start_prepared_task(view, slot, task, draft);
                 }
             }
-            Standing::Due(due) if takes_new(&slot.place) => {
+            SlotState::Due(due) if takes_new(&slot.place) => {
                 if *due <= view.now {
                     add_task(view, service, slot, false, draft);
                 } else {
                     draft.wake(*due);
                 }
             }
-            Standing::Due(_) | Standing::Ended(_) => {}
+            SlotState::Due(_) | SlotState::Ended(_) => {}
         }
         reaper::trim_history(&slot.tasks, retention, &mut draft.changes);
     }

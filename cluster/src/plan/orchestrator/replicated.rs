@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
     Draft, MAX_REPLICAS, Settled, View, add_task, clear, maintain,
-    slot::{Slot, Standing, settle, slots_of},
+    slot::{Slot, SlotState, settle, slots_of},
 };
 use crate::{
     objects::{Service, TaskState},
@@ -18,7 +18,7 @@ pub(super) fn plan(view: &View<'_>, service: &Service, replicas: u64, draft: &mu
     let mut settled = Vec::new();
     let mut empty = BTreeMap::new();
     for (place, slot) in slots {
-        if !draft.changes.has_room() {
+        if !draft.changes.has_capacity() {
             return;
         }
         match settle(view, service, &slot, &mut draft.changes) {
@@ -31,7 +31,7 @@ pub(super) fn plan(view: &View<'_>, service: &Service, replicas: u64, draft: &mu
     let replicas = usize::try_from(replicas.min(MAX_REPLICAS)).unwrap_or(usize::MAX);
     if settled.len() > replicas {
         for surplus in split_surplus(&mut settled, replicas) {
-            if !draft.changes.has_room() {
+            if !draft.changes.has_capacity() {
                 return;
             }
             clear(&surplus.slot, draft);
@@ -49,7 +49,7 @@ fn split_surplus<'a>(settled: &mut Vec<Settled<'a>>, replicas: usize) -> Vec<Set
     let mut ranked = Vec::with_capacity(settled.len());
     for (index, Settled { standing, .. }) in settled.iter().enumerate() {
         let rank = match standing {
-            Standing::Held { current, stale } => {
+            SlotState::Held { current, stale } => {
                 let running = [current, stale]
                     .into_iter()
                     .flatten()
@@ -63,8 +63,8 @@ fn split_surplus<'a>(settled: &mut Vec<Settled<'a>>, replicas: usize) -> Vec<Set
                     None => (1, 0),
                 }
             }
-            Standing::Due(_) => (2, 0),
-            Standing::Ended(_) => (3, 0),
+            SlotState::Due(_) => (2, 0),
+            SlotState::Ended(_) => (3, 0),
         };
         ranked.push((rank, index));
     }
@@ -94,7 +94,7 @@ fn fill<'a>(
         .map(Place::Slot)
         .filter(|place| !taken.contains(place));
     for place in free.take(replicas - settled.len()) {
-        if !draft.changes.has_room() {
+        if !draft.changes.has_capacity() {
             return;
         }
         let slot = empty.remove(&place).unwrap_or_else(|| Slot::new(place));

@@ -14,8 +14,8 @@ use crate::{
     observed_state,
     plan::{
         reaper::MAX_HISTORY,
-        task::{ended_by_itself, status_time},
-        times::{after, span},
+        task::{exited_on_its_own, status_time},
+        times::{after, clamped_duration},
     },
 };
 
@@ -24,7 +24,7 @@ const DEFAULT_DELAY: Duration = Duration::seconds(5);
 
 /// The restart decision for a slot without a running task.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Verdict {
+pub(super) enum RestartDecision {
     /// No new task is created until the service changes.
     Never,
     /// A new task is due at this time.
@@ -36,7 +36,7 @@ pub(super) enum Verdict {
 /// A terminated task is replaced after the policy's delay. A task whose node was removed, is down,
 /// or is drained is replaced immediately. With condition `none`, a task is never replaced, even if
 /// it lost its node, because it may have completed unnoticed.
-pub(super) fn verdict(view: &View<'_>, slot: &Slot<'_>, last: &Task) -> Verdict {
+pub(super) fn decide_restart(view: &View<'_>, slot: &Slot<'_>, last: &Task) -> RestartDecision {
     let policy = last.spec.as_ref().and_then(|spec| spec.restart.as_ref());
     let state = observed_state(last);
     let condition = policy.map_or(Condition::Any, RestartPolicy::condition);
@@ -46,18 +46,18 @@ pub(super) fn verdict(view: &View<'_>, slot: &Slot<'_>, last: &Task) -> Verdict 
         Condition::Any => true,
     };
     if !again || policy.is_some_and(|policy| is_exhausted(policy, slot, last)) {
-        return Verdict::Never;
+        return RestartDecision::Never;
     }
     let ended = status_time(last);
     let due = match ended {
         // This includes tasks that the node reports as stopped, so no report can skip the delay.
         Some(ended) if is_final(last) && !is_displaced(view, last) => {
             let delay = policy.and_then(|policy| policy.delay.as_ref());
-            after(ended, delay.map_or(DEFAULT_DELAY, span))
+            after(ended, delay.map_or(DEFAULT_DELAY, clamped_duration))
         }
         _ => view.now,
     };
-    Verdict::At(due)
+    RestartDecision::At(due)
 }
 
 /// Returns true if the slot has used up its restart attempts, meaning that the first task and
@@ -70,14 +70,14 @@ fn is_exhausted(policy: &RestartPolicy, slot: &Slot<'_>, last: &Task) -> bool {
     if allowed == 0 {
         return false;
     }
-    let window = policy.window.as_ref().map(span);
+    let window = policy.window.as_ref().map(clamped_duration);
     let window = window.filter(|window| !window.is_zero());
     let since = window.and_then(|window| status_time(last)?.checked_sub(window));
     let is_alike = |task: &&&Task| {
         task.spec_version == last.spec_version && task.job_iteration == last.job_iteration
     };
     let counts = |task: &&&Task| {
-        ended_by_itself(task)
+        exited_on_its_own(task)
             && since.is_none_or(|since| status_time(task).is_some_and(|ended| ended >= since))
     };
     let newest_first = slot.tasks.iter().rev();

@@ -6,7 +6,7 @@ use time::{Duration, OffsetDateTime};
 
 use super::{
     View,
-    restart::{self, Verdict},
+    restart::{self, RestartDecision},
 };
 use crate::{
     is_final,
@@ -20,8 +20,8 @@ use crate::{
         Place,
         changes::Changes,
         scheduler::constraint::satisfies_all,
-        task::{created_at, ended_by_itself, occupies, status_time, updated_at},
-        times::{after, span},
+        task::{created_at, exited_on_its_own, occupies, status_time, updated_at},
+        times::{after, clamped_duration},
     },
 };
 
@@ -43,7 +43,7 @@ pub(super) struct Slot<'a> {
 
 /// The state of a slot once all tasks that can't continue have been ordered to stop.
 #[derive(Debug)]
-pub(super) enum Standing<'a> {
+pub(super) enum SlotState<'a> {
     /// A task is running or is about to run. It can have the current spec or an outdated one.
     /// During a handover, the slot has one of each.
     Held {
@@ -104,7 +104,7 @@ fn stop_deadline(task: &Task) -> Option<OffsetDateTime> {
     let spec = task.spec.as_ref();
     let container = spec.and_then(|spec| spec.container.as_ref());
     let grace = container.and_then(|container| container.stop_grace_period.as_ref());
-    let grace = grace.map_or(DEFAULT_GRACE, span);
+    let grace = grace.map_or(DEFAULT_GRACE, clamped_duration);
     updated_at(task).map(|told| after(after(told, grace), STOP_TIMEOUT))
 }
 
@@ -141,7 +141,7 @@ pub(super) fn settle<'a>(
     service: &Service,
     slot: &Slot<'a>,
     changes: &mut Changes,
-) -> Option<Standing<'a>> {
+) -> Option<SlotState<'a>> {
     let newest = slot.tasks.last()?;
     let mut current: Vec<&Task> = Vec::new();
     let mut stale: Vec<&Task> = Vec::new();
@@ -168,12 +168,12 @@ pub(super) fn settle<'a>(
         keep_best(stale, changes)
     };
     if current.is_some() || stale.is_some() {
-        return Some(Standing::Held { current, stale });
+        return Some(SlotState::Held { current, stale });
     }
     let last = last_to_end(view, service, slot, newest);
-    Some(match restart::verdict(view, slot, last) {
-        Verdict::Never => Standing::Ended(last),
-        Verdict::At(due) => Standing::Due(due),
+    Some(match restart::decide_restart(view, slot, last) {
+        RestartDecision::Never => SlotState::Ended(last),
+        RestartDecision::At(due) => SlotState::Due(due),
     })
 }
 
@@ -193,7 +193,7 @@ fn last_to_end<'a>(
         let displaced = is_displaced(view, task);
         let is_later = status_time(task) > status_time(newest);
         let has_ended =
-            displaced && !is_final(task) || is_later && (displaced || ended_by_itself(task));
+            displaced && !is_final(task) || is_later && (displaced || exited_on_its_own(task));
         has_ended && is_of_service(task)
     };
     slot.tasks.iter().rev().find(outlived).unwrap_or(&newest)
@@ -232,10 +232,10 @@ pub(super) fn is_displaced(view: &View<'_>, task: &Task) -> bool {
     let service = view.state.service(&task.service_id);
     let wanted = service.and_then(|service| service.spec.as_ref()?.task.as_deref());
     let is_paused = has_availability(node, Availability::Pause);
-    !holds_tasks(node) || !(is_paused || allows(task.spec.as_deref()) || allows(wanted))
+    !can_keep_tasks(node) || !(is_paused || allows(task.spec.as_deref()) || allows(wanted))
 }
 
 /// Returns true if a node can keep its tasks, which means that it is neither down nor drained.
-pub(super) fn holds_tasks(node: &Node) -> bool {
+pub(super) fn can_keep_tasks(node: &Node) -> bool {
     !has_availability(node, Availability::Drain) && node_state(node) != NodeState::Down
 }

@@ -8,8 +8,8 @@ use time::{Duration, OffsetDateTime};
 
 use super::{
     Draft, Settled, View, add_task,
-    restart::{self, Verdict},
-    slot::{Slot, Standing},
+    restart::{self, RestartDecision},
+    slot::{Slot, SlotState},
 };
 use crate::{
     Refusal, is_final,
@@ -22,8 +22,8 @@ use crate::{
     observed_state,
     plan::{
         Place,
-        task::{created_at, ended_by_itself, is_current, running_since, status_time},
-        times::{after, moment, span},
+        task::{created_at, exited_on_its_own, is_current, running_since, status_time},
+        times::{after, clamped_duration, opt_date_time},
         versions,
     },
     timestamp, version_of,
@@ -48,7 +48,7 @@ struct Rules {
 }
 
 impl Rules {
-    fn of(config: Option<&UpdateConfig>) -> Rules {
+    fn from_config(config: Option<&UpdateConfig>) -> Rules {
         let default = UpdateConfig {
             parallelism: 1,
             ..UpdateConfig::default()
@@ -59,8 +59,14 @@ impl Rules {
                 0 => None,
                 some => Some(usize::try_from(some).unwrap_or(usize::MAX)),
             },
-            delay: config.delay.as_ref().map_or(Duration::ZERO, span),
-            monitor: config.monitor.as_ref().map_or(DEFAULT_MONITOR, span),
+            delay: config
+                .delay
+                .as_ref()
+                .map_or(Duration::ZERO, clamped_duration),
+            monitor: config
+                .monitor
+                .as_ref()
+                .map_or(DEFAULT_MONITOR, clamped_duration),
             failure_action: config.failure_action(),
             max_failure_ratio: config.max_failure_ratio,
             order: config.order(),
@@ -129,9 +135,9 @@ pub(super) fn plan(
         };
         config.as_ref()
     });
-    let started_at = status.and_then(|status| moment(status.started_at.as_ref()));
+    let started_at = status.and_then(|status| opt_date_time(status.started_at.as_ref()));
     let update = Update {
-        rules: Rules::of(config),
+        rules: Rules::from_config(config),
         started_at: started_at.unwrap_or(OffsetDateTime::UNIX_EPOCH),
         is_rollback,
     };
@@ -159,12 +165,12 @@ fn outdated<'a>(
     settled: &[Settled<'a>],
 ) -> impl Iterator<Item = &'a Task> {
     settled.iter().filter_map(|one| match &one.standing {
-        Standing::Held {
+        SlotState::Held {
             current: None,
             stale,
         } => *stale,
-        Standing::Held { .. } | Standing::Due(_) => None,
-        Standing::Ended(last) => view.runs_again(service, last).then_some(*last),
+        SlotState::Held { .. } | SlotState::Due(_) => None,
+        SlotState::Ended(last) => view.runs_again(service, last).then_some(*last),
     })
 }
 
@@ -178,9 +184,9 @@ fn is_stale(
     // A paused node keeps its tasks and is skipped.
     takes_new(&settled.slot.place)
         && match &settled.standing {
-            Standing::Held { current, stale } => current.is_none() && stale.is_some(),
-            Standing::Due(_) => false,
-            Standing::Ended(last) => view.runs_again(service, last),
+            SlotState::Held { current, stale } => current.is_none() && stale.is_some(),
+            SlotState::Due(_) => false,
+            SlotState::Ended(last) => view.runs_again(service, last),
         }
 }
 
@@ -235,10 +241,10 @@ fn advance(
         .parallelism
         .map_or(usize::MAX, |most| most.saturating_sub(busy));
     for (one, task) in turns.into_iter().take(free) {
-        if !draft.changes.has_room() {
+        if !draft.changes.has_capacity() {
             return;
         }
-        roll(view, service, &one.slot, task, update, draft);
+        replace_slot_task(view, service, &one.slot, task, update, draft);
     }
 }
 
@@ -251,7 +257,7 @@ fn progress<'a>(
 ) -> Progress<'a> {
     let failed = || first_failure(view, service, &one.slot, update).is_some();
     match &one.standing {
-        Standing::Held {
+        SlotState::Held {
             current: Some(task),
             ..
         } => {
@@ -268,24 +274,24 @@ fn progress<'a>(
         }
         // A paused node keeps its tasks and is skipped.
         _ if !takes_new(&one.slot.place) => Progress::Done,
-        Standing::Held {
+        SlotState::Held {
             current: None,
             stale,
         } => {
             match last_attempt(view, service, &one.slot, update) {
                 // With start-first, the old task is still running and the new one has failed.
-                Some(attempt) => match restart::verdict(view, &one.slot, attempt) {
-                    Verdict::Never => Progress::Done,
-                    Verdict::At(due) if due > view.now => Progress::Waits(due),
-                    Verdict::At(_) => Progress::Stale(*stale),
+                Some(attempt) => match restart::decide_restart(view, &one.slot, attempt) {
+                    RestartDecision::Never => Progress::Done,
+                    RestartDecision::At(due) if due > view.now => Progress::Waits(due),
+                    RestartDecision::At(_) => Progress::Stale(*stale),
                 },
                 None => Progress::Stale(*stale),
             }
         }
-        Standing::Due(_) if failed() => Progress::Done,
-        Standing::Due(_) => Progress::Stuck,
-        Standing::Ended(last) if !view.runs_again(service, last) => Progress::Done,
-        Standing::Ended(_) => Progress::Stale(None),
+        SlotState::Due(_) if failed() => Progress::Done,
+        SlotState::Due(_) => Progress::Stuck,
+        SlotState::Ended(last) if !view.runs_again(service, last) => Progress::Done,
+        SlotState::Ended(_) => Progress::Stale(None),
     }
 }
 
@@ -323,7 +329,7 @@ fn first_failure<'a>(
         let began = running_since(task);
         let began = began.unwrap_or_else(|| after(created_at(task), MAX_PREPARATION));
         let in_time = after(began, update.rules.monitor);
-        ended_by_itself(task) && status_time(task).is_none_or(|ended| ended <= in_time)
+        exited_on_its_own(task) && status_time(task).is_none_or(|ended| ended <= in_time)
     })
 }
 
@@ -346,7 +352,7 @@ fn decisive_failure<'a>(
 
 /// Returns the reason if the service can't roll back to its previous spec, either because another
 /// service has taken its port or because a network was removed.
-fn refused_rollback(view: &View<'_>, service: &Service) -> Option<Refusal> {
+fn rollback_blocker(view: &View<'_>, service: &Service) -> Option<Refusal> {
     let spec = service.previous_spec.as_ref()?;
     let endpoint = service.endpoint.as_ref();
     view.state.endpoint_for(&service.id, spec, endpoint).err()
@@ -383,7 +389,7 @@ fn act_on_failure(
         {
             (paused, what("update paused"))
         }
-        FailureAction::Rollback => match refused_rollback(view, service) {
+        FailureAction::Rollback => match rollback_blocker(view, service) {
             None => (State::RollbackStarted, what("update rolled back")),
             Some(refusal) => {
                 let paused_text = what("update paused");
@@ -407,7 +413,7 @@ fn act_on_failure(
         message,
         versions_only: false,
     };
-    note(service, status, rolls_back, draft);
+    record_update_status(service, status, rolls_back, draft);
     true
 }
 
@@ -420,7 +426,7 @@ fn start(view: &View<'_>, service: &Service, settled: &[Settled<'_>], draft: &mu
         versions_only: outdated(view, service, settled)
             .all(|task| is_current(service, task, view.node(&task.node_id))),
     };
-    note(service, status, false, draft);
+    record_update_status(service, status, false, draft);
 }
 
 fn complete(view: &View<'_>, service: &Service, update: &Update, draft: &mut Draft<'_>) {
@@ -436,7 +442,7 @@ fn complete(view: &View<'_>, service: &Service, update: &Update, draft: &mut Dra
         message: message.to_owned(),
         versions_only: false,
     };
-    note(service, status, false, draft);
+    record_update_status(service, status, false, draft);
 }
 
 fn started_at(service: &Service) -> Option<prost_types::Timestamp> {
@@ -446,7 +452,12 @@ fn started_at(service: &Service) -> Option<prost_types::Timestamp> {
         .and_then(|status| status.started_at)
 }
 
-fn note(service: &Service, status: UpdateStatus, rollback: bool, draft: &mut Draft<'_>) {
+fn record_update_status(
+    service: &Service,
+    status: UpdateStatus,
+    rollback: bool,
+    draft: &mut Draft<'_>,
+) {
     draft.service_updates.push(Op::UpdateService(UpdateService {
         service_id: service.id.clone(),
         expected_version: version_of(service.meta.as_ref()),
@@ -458,7 +469,7 @@ fn note(service: &Service, status: UpdateStatus, rollback: bool, draft: &mut Dra
 
 /// Creates a new task in a slot. The old task is stopped now or, with start-first, once the new one
 /// is running.
-fn roll(
+fn replace_slot_task(
     view: &View<'_>,
     service: &Service,
     slot: &Slot<'_>,

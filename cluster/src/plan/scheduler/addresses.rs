@@ -31,7 +31,7 @@ impl<'a> Addresses<'a> {
 
     /// Returns the networks in which a task needs an address.
     pub(super) fn networks_of(&self, task: &'a Task) -> Vec<&'a Arc<Network>> {
-        self.state.overlays_of(task).collect()
+        self.state.task_overlays(task).collect()
     }
 
     /// Reserves an address in each network for a task, and for its node if the node has none yet.
@@ -54,7 +54,7 @@ impl<'a> Addresses<'a> {
                 has_address(node, id) || self.connected.contains(&(id, node.id.as_str()));
             let count = 1 + u32::from(!is_connected);
             if free < count {
-                return Err(self.state.full_text(network));
+                return Err(self.state.network_full_message(network));
             }
             needed.push((id, free - count, is_connected));
         }

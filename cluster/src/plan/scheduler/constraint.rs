@@ -133,7 +133,7 @@ impl Constraint {
         });
         match network {
             Some((network, length)) if length <= address_bits(network).0 => {
-                self.compare(address.is_some_and(|address| lies_in(address, network, length)))
+                self.compare(address.is_some_and(|address| is_in_network(address, network, length)))
             }
             _ => false,
         }
@@ -169,7 +169,7 @@ fn address_bits(address: IpAddr) -> (u32, u128) {
     }
 }
 
-fn lies_in(address: IpAddr, network: IpAddr, length: u32) -> bool {
+fn is_in_network(address: IpAddr, network: IpAddr, length: u32) -> bool {
     let (width, address) = address_bits(address);
     let (network_width, network) = address_bits(network);
     let shared = |bits: u128| bits.checked_shr(width - length).unwrap_or(0);

@@ -20,7 +20,7 @@ use crate::{
     },
     state::{
         State,
-        feature_level::{TEMPLATES_LEVEL, described_level},
+        feature_level::{TEMPLATES_LEVEL, reported_feature_level},
     },
     versions::objects_of,
 };
@@ -78,7 +78,7 @@ impl Unfit {
 }
 
 /// A task's requirements, computed once for all tasks with the same spec.
-pub(super) struct Needs<'a> {
+pub(super) struct TaskRequirements<'a> {
     task: &'a Task,
     spec: &'a TaskSpec,
     /// `None` if the constraints are malformed, in which case no node satisfies them.
@@ -93,15 +93,15 @@ pub(super) struct Needs<'a> {
     lacks_manager: bool,
 }
 
-impl<'a> Needs<'a> {
+impl<'a> TaskRequirements<'a> {
     /// Returns `None` if the task has no spec.
-    pub(super) fn of(task: &'a Task, state: &'a State) -> Option<Needs<'a>> {
+    pub(super) fn from_task(task: &'a Task, state: &'a State) -> Option<TaskRequirements<'a>> {
         let spec = task.spec.as_ref()?;
         let placement = spec.placement.as_ref();
         let constraints = placement.map_or(&[][..], |placement| &placement.constraints);
         let asked = spec.networks.iter();
         let networks: Vec<_> = asked.filter_map(|of| state.network(&of.target)).collect();
-        Some(Needs {
+        Some(TaskRequirements {
             nodes_in_former_networks: state.nodes_with_predecessors(&networks),
             networks,
             task,
@@ -142,7 +142,7 @@ impl<'a> Needs<'a> {
         }
         // Docker Engines always expand templates. Waxseal nodes need a high enough feature level.
         if self.needs_expansion
-            && described_level(node).is_some_and(|level| level < TEMPLATES_LEVEL)
+            && reported_feature_level(node).is_some_and(|level| level < TEMPLATES_LEVEL)
         {
             return Some(Unfit::NoTemplates);
         }
@@ -170,12 +170,12 @@ impl<'a> Needs<'a> {
         self.unfit_now(load)
     }
 
-    /// Like [`Needs::unfit`], but checks only what can change as other tasks are placed.
+    /// Like [`TaskRequirements::unfit`], but checks only what can change as other tasks are placed.
     pub(super) fn unfit_now(&self, load: &Load<'_>) -> Option<Unfit> {
         if !load.has_resources(reservations(self.spec)) {
             return Some(Unfit::Resources);
         }
-        if load.has_port_of(self.task) {
+        if load.has_port_conflict(self.task) {
             return Some(Unfit::HostPort);
         }
         let here = load.tasks_of(&self.task.service_id);

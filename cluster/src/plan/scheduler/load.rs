@@ -9,7 +9,7 @@ use crate::{
     State, is_final,
     objects::{
         GenericResource, Node, PortConfig, Resources, Task, TaskSpec, TaskState,
-        generic_resources::GenericStock, port_config::PublishMode, tasks::is_wanted,
+        generic_resources::GenericResourcePool, port_config::PublishMode, tasks::is_wanted,
     },
     observed_state,
     plan::task::status_time,
@@ -26,7 +26,7 @@ pub(super) struct Load<'a> {
     failures_by_service: BTreeMap<&'a str, u32>,
     nano_cpus: i64,
     memory_bytes: i64,
-    generic: GenericStock<'a>,
+    generic: GenericResourcePool<'a>,
     ports: BTreeSet<(i32, u32)>,
 }
 
@@ -39,7 +39,7 @@ impl<'a> Load<'a> {
             failures_by_service: BTreeMap::new(),
             nano_cpus: 0,
             memory_bytes: 0,
-            generic: GenericStock::of(node),
+            generic: GenericResourcePool::from_node(node),
             ports: BTreeSet::new(),
         }
     }
@@ -73,7 +73,7 @@ impl<'a> Load<'a> {
     }
 
     /// Returns true if one of the task's host ports is in use.
-    pub(super) fn has_port_of(&self, task: &Task) -> bool {
+    pub(super) fn has_port_conflict(&self, task: &Task) -> bool {
         host_ports(task).any(|port| self.ports.contains(&port))
     }
 

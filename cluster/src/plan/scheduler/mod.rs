@@ -19,7 +19,7 @@ use time::OffsetDateTime;
 
 use self::{
     addresses::Addresses,
-    filter::{Needs, Unfit, reservations},
+    filter::{TaskRequirements, Unfit, reservations},
     load::{Fleet, Load, host_ports},
     spread::{Spread, descriptors},
 };
@@ -41,14 +41,14 @@ use crate::{
 /// reason in its status. A task that is unsafe to send to any node is REJECTED.
 pub fn schedule(state: &State, now: OffsetDateTime) -> Vec<TaskChange> {
     let mut changes = Changes::default();
-    let groups = waiting(state, now, &mut changes);
+    let groups = waiting_task_groups(state, now, &mut changes);
     if groups.is_empty() {
         return changes.into_list();
     }
     let mut fleet = Fleet::new(state, now);
     let mut addresses = Addresses::new(state);
     for tasks in groups {
-        if !changes.has_room() {
+        if !changes.has_capacity() {
             break;
         }
         match tasks.first() {
@@ -67,13 +67,13 @@ pub fn schedule(state: &State, now: OffsetDateTime) -> Vec<TaskChange> {
 ///
 /// Resources used by the service's own tasks are treated as free, because an update releases them.
 pub fn unplaceable(state: &State, service: &Service, now: OffsetDateTime) -> Option<String> {
-    if !asks_for_tasks(service) {
+    if !has_desired_tasks(service) {
         return None;
     }
     let cluster = state.cluster().map(AsRef::as_ref);
     // Invalid specs are rejected elsewhere.
     let task = build_task(service, cluster, &Place::Slot(1), String::new(), now).ok()?;
-    let needs = Needs::of(&task, state)?;
+    let needs = TaskRequirements::from_task(&task, state)?;
     // Node load matters only for tasks with reservations or host ports.
     let takes = task
         .spec
@@ -91,7 +91,7 @@ pub fn unplaceable(state: &State, service: &Service, now: OffsetDateTime) -> Opt
 }
 
 /// Returns true if the service should have tasks, provided that there are nodes.
-fn asks_for_tasks(service: &Service) -> bool {
+fn has_desired_tasks(service: &Service) -> bool {
     let mode = service.spec.as_ref().and_then(|spec| spec.mode.as_ref());
     match mode {
         Some(Mode::Replicated(replicated)) => replicated.replicas > 0,
@@ -103,14 +103,18 @@ fn asks_for_tasks(service: &Service) -> bool {
 
 /// Returns the tasks that aren't assigned yet, grouped by service, spec version, and whether they
 /// already have a node, as tasks of global services do.
-fn waiting<'a>(state: &'a State, now: OffsetDateTime, changes: &mut Changes) -> Vec<Vec<&'a Task>> {
+fn waiting_task_groups<'a>(
+    state: &'a State,
+    now: OffsetDateTime,
+    changes: &mut Changes,
+) -> Vec<Vec<&'a Task>> {
     let mut groups: BTreeMap<_, Vec<&Task>> = BTreeMap::new();
     for task in state.tasks() {
         if observed_state(task) >= TaskState::Assigned || !is_wanted(task) {
             continue;
         }
         if let Err(fault) = check_outgoing_task(task) {
-            if changes.has_room() {
+            if changes.has_capacity() {
                 changes.set_status(task, rejected(fault.to_string(), now));
             }
             continue;
@@ -137,7 +141,7 @@ fn place_group<'a>(
     changes: &mut Changes,
 ) {
     let Some(first) = tasks.first() else { return };
-    let Some(needs) = Needs::of(first, state) else {
+    let Some(needs) = TaskRequirements::from_task(first, state) else {
         return;
     };
     let placement = first.spec.as_ref().and_then(|spec| spec.placement.as_ref());
@@ -153,7 +157,7 @@ fn place_group<'a>(
     let networks = addresses.networks_of(first);
     let mut full = None;
     for task in tasks {
-        if !changes.has_room() {
+        if !changes.has_capacity() {
             return;
         }
         let mut take = |load: &mut Load<'a>, _| {
@@ -185,11 +189,14 @@ fn confirm_group<'a>(
     now: OffsetDateTime,
     changes: &mut Changes,
 ) {
-    let Some(needs) = tasks.first().and_then(|task| Needs::of(task, state)) else {
+    let Some(needs) = tasks
+        .first()
+        .and_then(|task| TaskRequirements::from_task(task, state))
+    else {
         return;
     };
     for task in tasks {
-        if !changes.has_room() {
+        if !changes.has_capacity() {
             return;
         }
         // If its node was removed, the task will be replaced.
@@ -226,7 +233,7 @@ fn set_wait_reason(task: &Task, reason: String, now: OffsetDateTime, changes: &m
     }
 }
 
-fn explain(unfit: &BTreeMap<Unfit, usize>, needs: &Needs<'_>) -> String {
+fn explain(unfit: &BTreeMap<Unfit, usize>, needs: &TaskRequirements<'_>) -> String {
     match reasons(unfit, needs) {
         reasons if reasons.is_empty() => "no suitable node".to_owned(),
         reasons => format!("no suitable node ({reasons})"),
@@ -234,7 +241,7 @@ fn explain(unfit: &BTreeMap<Unfit, usize>, needs: &Needs<'_>) -> String {
 }
 
 /// Joins the reasons, most frequent first. Returns an empty string if there are no nodes.
-fn reasons(unfit: &BTreeMap<Unfit, usize>, needs: &Needs<'_>) -> String {
+fn reasons(unfit: &BTreeMap<Unfit, usize>, needs: &TaskRequirements<'_>) -> String {
     let mut reasons: Vec<(&Unfit, &usize)> = unfit.iter().collect();
     reasons.sort_by(|(_, one), (_, other)| other.cmp(one));
     let reasons: Vec<String> = reasons

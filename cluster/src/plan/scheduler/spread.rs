@@ -26,7 +26,7 @@ struct Rank {
 }
 
 impl Rank {
-    fn of(load: &Load<'_>, position: usize, service_id: &str) -> Rank {
+    fn from_load(load: &Load<'_>, position: usize, service_id: &str) -> Rank {
         let failures = load.failures_of(service_id);
         Rank {
             many_failures: if failures >= FAILURE_LIMIT {
@@ -71,7 +71,7 @@ impl Spread {
         }
         branch
             .nodes
-            .push(Reverse(Rank::of(load, position, service_id)));
+            .push(Reverse(Rank::from_load(load, position, service_id)));
     }
 
     /// Places one task on the best node. Nodes are offered to `take` in rank order until it accepts
@@ -85,7 +85,7 @@ impl Spread {
         while let Some(Reverse(rank)) = self.nodes.pop() {
             let load = &mut loads[rank.position];
             if take(load, rank.position) {
-                let rank = Rank::of(load, rank.position, service_id);
+                let rank = Rank::from_load(load, rank.position, service_id);
                 self.nodes.push(Reverse(rank));
                 self.tasks = self.tasks.saturating_add(1);
                 return true;

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use time::OffsetDateTime;
 use waxseal_secrets::{Kind, Mode, OnFailure};
 
-use super::{ServiceView, deploy_settles_at, is_replaced, objects_of_service, signed};
+use super::{ServiceView, deploy_settles_at, is_replaced, objects_of_service, to_signed_duration};
 use crate::{
     State, held_version, is_final,
     objects::{
@@ -17,8 +17,8 @@ use crate::{
     },
     observed_state,
     plan::{
-        task::{ended_by_itself, running_since, status_time},
-        times::{after, moment},
+        task::{exited_on_its_own, running_since, status_time},
+        times::{after, opt_date_time},
     },
     state::history::FIRST_VERSION,
     task_name, version_of,
@@ -42,7 +42,7 @@ struct Blame<'a> {
 ///
 /// This is recorded when the task is created, because by the time it fails, its predecessor may
 /// have been deleted or may still be stopping.
-pub(crate) fn inherited(
+pub(crate) fn inherited_versions(
     state: &State,
     service: &Service,
     slot: &[&Task],
@@ -51,7 +51,7 @@ pub(crate) fn inherited(
     let runs = |task: &&&Task| is_wanted(task) && observed_state(task) == TaskState::Running;
     let old = *slot.iter().find(runs).or(slot.last())?;
     // Any other terminated task stopped for unrelated reasons, possibly long before the change.
-    let is_restart = ended_by_itself(old) && old.spec_version == new.spec_version;
+    let is_restart = exited_on_its_own(old) && old.spec_version == new.spec_version;
     if is_job(service) || is_final(old) && !is_restart {
         return None;
     }
@@ -63,7 +63,7 @@ pub(crate) fn inherited(
             .history(kind, id)
             .is_some_and(|history| history.is_rejected(held));
         let is_unproven = observed_state(old) < TaskState::Starting || is_rejected;
-        let earlier = received(state, old, id).filter(|_| is_unproven);
+        let earlier = last_received_change(state, old, id).filter(|_| is_unproven);
         (id, earlier.map_or(held, |change| change.previous))
     });
     let previous: BTreeMap<&str, u64> = previous.collect();
@@ -112,7 +112,7 @@ pub(crate) fn caused_update(state: &State, service: &Service, failed: &Task) -> 
 
 /// Returns the reason if the leader is about to reject an object's current version.
 pub fn pending_rejection(state: &State, kind: Kind, id: &str) -> Option<String> {
-    let users: BTreeSet<&str> = state.services_with(kind, id).collect();
+    let users: BTreeSet<&str> = state.services_using(kind, id).collect();
     users.into_iter().find_map(|service| {
         let view = ServiceView::new(state, state.service(service)?);
         let blame = view
@@ -139,7 +139,7 @@ fn has_failed(task: &Task) -> bool {
 }
 
 /// Returns the latest change that a task received for an object.
-fn received(state: &State, task: &Task, id: &str) -> Option<ReceivedChange> {
+fn last_received_change(state: &State, task: &Task, id: &str) -> Option<ReceivedChange> {
     let order = task.contents.as_ref()?;
     if state.records_version_history() {
         return order
@@ -200,8 +200,8 @@ impl<'a> ServiceView<'a> {
         };
         let retried = histories().filter_map(|(kind, id, history)| {
             let latest = history.version(history.last)?;
-            let is_overruled =
-                moment(history.decided_at.as_ref()) > moment(latest.created_at.as_ref());
+            let is_overruled = opt_date_time(history.decided_at.as_ref())
+                > opt_date_time(latest.created_at.as_ref());
             let is_due =
                 latest.deployed && latest.problem.starts_with(FAILED_TASK) && !is_overruled;
             (is_due && is_fixed(&latest.problem)).then(|| {
@@ -258,25 +258,26 @@ impl<'a> ServiceView<'a> {
     /// Blames the version that a failed task holds, if the task had just received it.
     fn blame(&self, task: &'a Task, kind: Kind, id: &str) -> Option<Blame<'a>> {
         let history = self.state.history(kind, id)?;
-        let change = received(self.state, task, id)?;
+        let change = last_received_change(self.state, task, id)?;
         let held = held_version(task, id);
         let ended = status_time(task)?;
         // A task that never reached the running state is always within its monitoring period.
         let is_early = running_since(task).is_none_or(|running| {
-            let began = moment(change.at.as_ref()).map_or(running, |at| at.max(running));
-            ended <= after(began, signed(self.rules.monitor))
+            let began = opt_date_time(change.at.as_ref()).map_or(running, |at| at.max(running));
+            ended <= after(began, to_signed_duration(self.rules.monitor))
         });
         // After an election, managers learn of a failure late. The node's own timestamps are exact.
         let is_latest = change.at.is_some() && change.at == task.contents.as_ref()?.confirmed_at;
-        let written = report_of(task).and_then(|report| moment(report.at.as_ref()));
-        let exited = moment(task.status.as_ref()?.timestamp.as_ref());
+        let written = report_of(task).and_then(|report| opt_date_time(report.at.as_ref()));
+        let exited = opt_date_time(task.status.as_ref()?.timestamp.as_ref());
         let is_early = is_early
             || written.zip(exited).is_some_and(|(written, exited)| {
                 is_latest
-                    && (written..=after(written, signed(self.rules.monitor))).contains(&exited)
+                    && (written..=after(written, to_signed_duration(self.rules.monitor)))
+                        .contains(&exited)
             });
         // An operator may have deliberately selected this version again after the failure.
-        let accepted_at = moment(history.version(held)?.accepted_at.as_ref());
+        let accepted_at = opt_date_time(history.version(held)?.accepted_at.as_ref());
         let is_overruled = accepted_at.is_some_and(|at| ended < at);
         // New labels don't apply to a failure that was handled before they were set.
         let is_handled = task.desired_state() == TaskState::Remove

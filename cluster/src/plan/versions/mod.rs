@@ -17,11 +17,11 @@ use time::{Duration, OffsetDateTime};
 use waxseal_secrets::{Following, FollowingError, Kind};
 
 pub use self::failure::pending_rejection;
-pub(super) use self::failure::{caused_update, inherited, is_retried};
+pub(super) use self::failure::{caused_update, inherited_versions, is_retried};
 pub use self::outlook::{Outlook, is_replaced, outlook};
 use super::{
     MAX_CHANGES,
-    times::{after, earlier, moment},
+    times::{after, earlier, opt_date_time},
 };
 use crate::{
     Refusal, State, is_final,
@@ -59,7 +59,7 @@ pub fn check_version_labels(spec: &ServiceSpec) -> Result<(), Refusal> {
 pub fn plan_versions(state: &State, now: OffsetDateTime) -> VersionPlan {
     let users = state
         .versioned()
-        .flat_map(|(kind, id)| state.services_with(kind, id));
+        .flat_map(|(kind, id)| state.services_using(kind, id));
     let users: BTreeSet<&str> = users.collect();
     let services = users.into_iter().filter_map(|id| state.service(id));
     let services: Vec<_> = services
@@ -106,7 +106,7 @@ pub(super) fn deploy_settles_at(
     let deployed_at = objects_of_service(service).filter_map(|(kind, id)| {
         let history = state.history(kind, id)?;
         let current = history.version(history.present)?;
-        moment(current.created_at.as_ref()).filter(|_| current.deployed)
+        opt_date_time(current.created_at.as_ref()).filter(|_| current.deployed)
     });
     // Ignore times far in the future, which come from an incorrect clock.
     let deployed_at = deployed_at.filter(|at| *at < after(now, DEPLOY_QUIET_TIME));
@@ -124,7 +124,7 @@ fn parse_labels(spec: &ServiceSpec) -> Result<Following, FollowingError> {
     Following::of_labels(labels.map(|(key, value)| (key.as_str(), value.as_str())))
 }
 
-fn signed(duration: std::time::Duration) -> Duration {
+fn to_signed_duration(duration: std::time::Duration) -> Duration {
     Duration::try_from(duration).unwrap_or(Duration::MAX)
 }
 
@@ -198,7 +198,8 @@ impl<'a> ServiceView<'a> {
                 && outlook::is_reachable(self.state, task);
         }
         let confirmed_at = order.confirmed_at.or_else(|| report_of(task)?.at);
-        let rested = moment(confirmed_at.as_ref()).map(|at| after(at, signed(self.rules.delay)));
+        let rested = opt_date_time(confirmed_at.as_ref())
+            .map(|at| after(at, to_signed_duration(self.rules.delay)));
         let rested = rested.filter(|until| *until > now);
         plan.wake_at = earlier(plan.wake_at, rested);
         rested.is_some()

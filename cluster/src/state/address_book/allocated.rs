@@ -26,7 +26,7 @@ impl Allocated {
             let name = names::network_name(network).to_owned();
             self.names.insert(first, name);
         }
-        self.vxlan_ids.extend(ids_of(network));
+        self.vxlan_ids.extend(network_vxlan_ids(network));
     }
 
     pub(crate) fn remove(&mut self, network: &Network) {
@@ -34,7 +34,7 @@ impl Allocated {
             self.subnets.remove(&first);
             self.names.remove(&first);
         }
-        for id in ids_of(network) {
+        for id in network_vxlan_ids(network) {
             self.vxlan_ids.remove(&id);
         }
     }
@@ -55,7 +55,7 @@ pub(crate) fn bounds(net: Ipv4Net) -> (u32, u32) {
 }
 
 /// Returns a network's VXLAN IDs.
-pub(crate) fn ids_of(network: &Network) -> impl Iterator<Item = u32> {
+pub(crate) fn network_vxlan_ids(network: &Network) -> impl Iterator<Item = u32> {
     let options = network.driver_state.iter().map(|driver| &driver.options);
     options
         .filter_map(|options| options.get(VXLAN_IDS))

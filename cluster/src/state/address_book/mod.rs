@@ -21,7 +21,7 @@ use subnet::{Subnet, subnets};
 /// The addresses and published ports in use.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct AddressBook {
-    networks: BTreeMap<String, InUse>,
+    networks: BTreeMap<String, NetworkUsage>,
     pub(crate) ports: PublishedPorts,
     pub(crate) cursors: NetworkCursors,
     pub(crate) allocated: Allocated,
@@ -42,7 +42,7 @@ pub struct SubnetUsage {
 
 /// Address usage in one network.
 #[derive(Clone, Debug, Default)]
-struct InUse {
+struct NetworkUsage {
     /// Empty until the network itself is recorded.
     subnets: Vec<Subnet>,
     addresses: AddressSet,
@@ -203,7 +203,7 @@ impl AddressBook {
     }
 
     /// Updates a network's entry. The ID is only copied when the entry is new.
-    fn record(&mut self, network_id: &str, change: impl FnOnce(&mut InUse)) {
+    fn record(&mut self, network_id: &str, change: impl FnOnce(&mut NetworkUsage)) {
         match self.networks.get_mut(network_id) {
             Some(in_use) => change(in_use),
             None => change(self.networks.entry(network_id.to_owned()).or_default()),

@@ -17,7 +17,7 @@ pub struct Subnet {
 
 impl Subnet {
     /// Returns `None` if the config is incomplete or has no allocatable address.
-    pub(crate) fn of(config: &IpamConfig) -> Option<Subnet> {
+    pub(crate) fn from_config(config: &IpamConfig) -> Option<Subnet> {
         let net: Ipv4Net = config.subnet.parse().ok()?;
         let gateway: Ipv4Addr = config.gateway.parse().ok()?;
         let mut first = net.network().to_bits().checked_add(1)?;
@@ -73,7 +73,7 @@ impl Summary for Network {
 /// Returns a network's subnets in order.
 pub(crate) fn subnets(network: &Network) -> impl Iterator<Item = Subnet> {
     let configs = network.ipam.iter().flat_map(|ipam| &ipam.configs);
-    configs.filter_map(Subnet::of)
+    configs.filter_map(Subnet::from_config)
 }
 
 /// Formats an address as `10.0.1.9/24`. An address outside all subnets gets the prefix length 32,

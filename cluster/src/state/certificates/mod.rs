@@ -78,10 +78,10 @@ impl Certificates {
         record.node_id = self.add_serial(&record.node_id, &serial);
         let record = Arc::new(record);
         let old = self.by_serial.insert(serial, Arc::clone(&record));
-        if let Some(end) = old.and_then(|old| old.forgotten_at()) {
+        if let Some(end) = old.and_then(|old| old.deletable_at()) {
             self.by_end.remove(&(end, serial));
         }
-        if let Some(end) = record.forgotten_at() {
+        if let Some(end) = record.deletable_at() {
             self.by_end.insert((end, serial));
         }
         record
@@ -91,7 +91,7 @@ impl Certificates {
         let Some(record) = self.by_serial.remove(serial) else {
             return;
         };
-        if let Some(end) = record.forgotten_at() {
+        if let Some(end) = record.deletable_at() {
             self.by_end.remove(&(end, *serial));
         }
         let serials = self.by_node.remove(&record.node_id);
@@ -113,7 +113,7 @@ impl Certificates {
     }
 
     /// Deletes records whose retention period has passed at `now`, unless `keep` returns true.
-    pub(crate) fn forget_ended(&mut self, now: i64, keep: impl Fn(&Record) -> bool) {
+    pub(crate) fn prune_expired(&mut self, now: i64, keep: impl Fn(&Record) -> bool) {
         let ended: Vec<_> = self
             .by_end
             .iter()
@@ -191,7 +191,7 @@ pub(crate) fn requested(
     origin: CertificateOrigin,
     now: i64,
 ) -> Option<Record> {
-    let mut record = Record::of_certificate(node_id, certificate)?;
+    let mut record = Record::from_certificate(node_id, certificate)?;
     let source = certificate.source.as_ref();
     record.origin = origin;
     record.address = source.and_then(|source| source.address.parse().ok());

@@ -100,7 +100,7 @@ pub fn serial_of(bytes: &[u8]) -> Option<SerialKey> {
 
 impl Record {
     /// Creates a record from the certificate in a node object.
-    pub(crate) fn of_certificate(node_id: &str, certificate: &Certificate) -> Option<Record> {
+    pub(crate) fn from_certificate(node_id: &str, certificate: &Certificate) -> Option<Record> {
         Some(Record {
             serial: serial_of(&certificate.serial)?,
             node_id: node_id.into(),
@@ -150,7 +150,7 @@ impl Record {
 
     /// Returns when the record can be deleted. The record of a request that was never signed is
     /// instead deleted with its node or by the node's next request.
-    pub(crate) fn forgotten_at(&self) -> Option<i64> {
+    pub(crate) fn deletable_at(&self) -> Option<i64> {
         self.is_issued()
             .then(|| self.not_after.saturating_add(RETENTION_SECS))
     }
@@ -185,7 +185,7 @@ impl Record {
     }
 
     /// Converts a record from a snapshot. Returns `None` if it has no serial number or node ID.
-    pub(crate) fn of_object(object: CertificateRecord) -> Option<Record> {
+    pub(crate) fn from_object(object: CertificateRecord) -> Option<Record> {
         if object.node_id.is_empty() {
             return None;
         }
@@ -273,13 +273,13 @@ mod tests {
         for fault in faults {
             let mut object = record().to_object();
             fault(&mut object);
-            assert_eq!(Record::of_object(object), None);
+            assert_eq!(Record::from_object(object), None);
         }
     }
 
     #[test]
     fn records_round_trip() {
-        assert_eq!(Record::of_object(record().to_object()), Some(record()));
+        assert_eq!(Record::from_object(record().to_object()), Some(record()));
     }
 
     #[test]

@@ -105,7 +105,7 @@ pub fn decode_command(bytes: &[u8]) -> Result<Command, CodecError> {
 
 /// Returns true if a command of this size fits in a batch that already holds `batch_bytes`. An
 /// empty batch accepts any command.
-pub fn batch_takes(batch_bytes: usize, command_bytes: usize) -> bool {
+pub fn fits_in_batch(batch_bytes: usize, command_bytes: usize) -> bool {
     batch_bytes == 0 || batch_bytes.saturating_add(command_bytes) <= MAX_BATCH_BYTES
 }
 
@@ -291,10 +291,10 @@ mod tests {
 
     #[test]
     fn a_large_command_only_fits_into_an_empty_batch() {
-        assert!(batch_takes(0, MAX_COMMAND_BYTES));
-        assert!(batch_takes(1, MAX_BATCH_BYTES - 1));
-        assert!(!batch_takes(1, MAX_BATCH_BYTES));
-        assert!(!batch_takes(1, usize::MAX));
+        assert!(fits_in_batch(0, MAX_COMMAND_BYTES));
+        assert!(fits_in_batch(1, MAX_BATCH_BYTES - 1));
+        assert!(!fits_in_batch(1, MAX_BATCH_BYTES));
+        assert!(!fits_in_batch(1, usize::MAX));
     }
 
     #[test]

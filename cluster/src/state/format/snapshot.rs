@@ -96,7 +96,7 @@ impl FrozenState {
         gather(objects)
     }
 
-    fn whole(&self) -> StateSnapshot {
+    fn to_full_snapshot(&self) -> StateSnapshot {
         let mut whole = self.head();
         whole.nodes = self.nodes.iter().map(|node| (**node).clone()).collect();
         whole.secrets = self.secrets.iter().map(|s| self.opened(s)).collect();
@@ -202,7 +202,7 @@ impl State {
     /// Returns the entire state with plaintext payloads, to be written only to the sealed snapshot
     /// file. It is wiped on drop. [`FrozenState::pieces`] uses less memory.
     pub fn snapshot(&self) -> StateSnapshot {
-        self.freeze().whole()
+        self.freeze().to_full_snapshot()
     }
 
     /// Rebuilds the state from the result of [`State::snapshot`].
@@ -283,7 +283,7 @@ impl Restorer {
             self.state.last_time = piece.last_time;
         }
         for record in std::mem::take(&mut piece.certificates) {
-            let record = Record::of_object(record).ok_or(malformed("certificate"))?;
+            let record = Record::from_object(record).ok_or(malformed("certificate"))?;
             if self.state.certificates.get(&record.serial).is_some() {
                 return Err(malformed("certificate"));
             }
@@ -356,7 +356,7 @@ impl Restorer {
         }
         for mut task in std::mem::take(&mut piece.tasks) {
             let id = checked_id(&task.id, state.tasks.contains_key(&task.id), "task")?;
-            state.take_spec(&mut task);
+            state.import_task_spec(&mut task);
             // A decoded list may have spare capacity.
             task.addresses.shrink_to_fit();
             state.set_task(&id, Some(task));

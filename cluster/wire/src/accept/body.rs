@@ -37,12 +37,12 @@ pub(super) struct Budget {
 }
 
 impl Budget {
-    pub(super) fn of_node() -> Budget {
+    pub(super) fn for_worker() -> Budget {
         Budget::new(STREAMS_PER_NODE, REQUEST_BYTES_PER_NODE)
     }
 
     /// Managers get a larger budget because they make calls for their API clients.
-    pub(super) fn of_manager() -> Budget {
+    pub(super) fn for_manager() -> Budget {
         Budget::new(STREAMS_PER_MANAGER, REQUEST_BYTES_PER_MANAGER)
     }
 
@@ -72,7 +72,7 @@ pub(super) struct HeldBytes {
 }
 
 impl HeldBytes {
-    pub(super) fn of(budget: &Budget) -> Arc<HeldBytes> {
+    pub(super) fn from_budget(budget: &Budget) -> Arc<HeldBytes> {
         Arc::new(HeldBytes {
             pool: Arc::clone(&budget.bytes),
             bytes: AtomicUsize::new(0),
@@ -120,7 +120,7 @@ impl Bound {
     }
 
     pub(super) fn stream(message_limit: usize) -> Bound {
-        Bound::Stream(Messages::of(message_limit))
+        Bound::Stream(Messages::with_limit(message_limit))
     }
 
     fn admit(&mut self, data: &[u8]) -> Result<(), Status> {
@@ -152,7 +152,7 @@ pub(super) struct Messages {
 }
 
 impl Messages {
-    fn of(limit: usize) -> Messages {
+    fn with_limit(limit: usize) -> Messages {
         Messages {
             limit,
             header: [0; MESSAGE_HEADER],
@@ -313,21 +313,21 @@ mod tests {
         let expired = read(Bound::anonymous(), 5).await;
         assert_eq!(expired, Err(Code::DeadlineExceeded));
         assert_eq!(read(Bound::anonymous(), 3).await, Ok(4));
-        let member = Bound::unary(HeldBytes::of(&Budget::of_node()));
+        let member = Bound::unary(HeldBytes::from_budget(&Budget::for_worker()));
         assert_eq!(read(member, 40).await, Ok(41));
     }
 
     #[test]
     fn unary_calls_of_a_node_share_its_bytes() {
-        let budget = Budget::of_node();
+        let budget = Budget::for_worker();
         let message = vec![0; SERVER_MESSAGE_LIMIT];
         let mut calls: Vec<_> = (0..4)
-            .map(|_| Bound::unary(HeldBytes::of(&budget)))
+            .map(|_| Bound::unary(HeldBytes::from_budget(&budget)))
             .collect();
         for call in &mut calls {
             call.admit(&message).unwrap();
         }
-        let mut next = Bound::unary(HeldBytes::of(&budget));
+        let mut next = Bound::unary(HeldBytes::from_budget(&budget));
         assert_eq!(code(next.admit(&[0])), Some(Code::ResourceExhausted));
         // A completed call returns its bytes to the budget.
         calls.pop();
@@ -337,7 +337,7 @@ mod tests {
 
     #[test]
     fn streams_of_a_node_are_counted() {
-        let budget = Budget::of_node();
+        let budget = Budget::for_worker();
         let open: Vec<_> = (0..STREAMS_PER_NODE)
             .map(|_| budget.stream().unwrap())
             .collect();
@@ -357,9 +357,9 @@ mod tests {
         .concat();
         let bad = [&[0, 0, 0, 0, 3][..], b"abc", &[0, 0, 4, 0, 1]].concat();
         for step in 1..=bad.len() {
-            let mut messages = Messages::of(STREAM_MESSAGE_LIMIT);
+            let mut messages = Messages::with_limit(STREAM_MESSAGE_LIMIT);
             assert!(good.chunks(step).all(|part| messages.follow(part).is_ok()));
-            let mut messages = Messages::of(STREAM_MESSAGE_LIMIT);
+            let mut messages = Messages::with_limit(STREAM_MESSAGE_LIMIT);
             let refused = bad
                 .chunks(step)
                 .filter_map(|part| messages.follow(part).err());

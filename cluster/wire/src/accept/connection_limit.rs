@@ -30,7 +30,7 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 pub(super) struct Group(IpAddr);
 
 impl Group {
-    pub(super) fn of(address: IpAddr) -> Group {
+    pub(super) fn from_address(address: IpAddr) -> Group {
         match address.to_canonical() {
             IpAddr::V6(address) => {
                 let network = address.to_bits() & !u128::from(u64::MAX);
@@ -141,7 +141,7 @@ impl ConnectionLimit {
         address: IpAddr,
         now: Instant,
     ) -> Option<Arc<Slot>> {
-        let group = Group::of(address);
+        let group = Group::from_address(address);
         let mut state = self.state.lock();
         // 1. Close surplus idle callers before evicting any others.
         state.close_surplus_idle(group, self.bounds.idle_per_group, now);
@@ -488,7 +488,7 @@ mod tests {
 
     #[test]
     fn addresses_of_one_host_are_one_group() {
-        let group = |text: &str| Group::of(text.parse().unwrap());
+        let group = |text: &str| Group::from_address(text.parse().unwrap());
         assert_eq!(group("2001:db8::1"), group("2001:db8::ffff:0:0:2"));
         assert_ne!(group("2001:db8::1"), group("2001:db8:0:1::1"));
         assert_eq!(group("::ffff:192.0.2.1"), group("192.0.2.1"));

@@ -77,7 +77,7 @@ pub(crate) fn take_envelope(headers: &mut HeaderMap) -> Option<HeaderValue> {
 ///
 /// # Errors
 /// Returns [`EnvelopeError::TooLarge`] if the envelope exceeds the size limit.
-pub(crate) fn enclose(
+pub(crate) fn add_envelope(
     headers: &mut HeaderMap,
     peer: &Peer,
     incarnation: u64,
@@ -181,7 +181,7 @@ mod tests {
             headers.append(HeaderName::from_static(name), HeaderValue::from_static("x"));
             headers.append(HeaderName::from_static(name), HeaderValue::from_static("y"));
         }
-        enclose(&mut headers, &peer(&[]), 1).unwrap();
+        add_envelope(&mut headers, &peer(&[]), 1).unwrap();
         assert!(take_envelope(&mut headers).is_some());
         let mut left: Vec<_> = headers.keys().map(HeaderName::as_str).collect();
         left.sort_unstable();
@@ -192,7 +192,7 @@ mod tests {
     #[test]
     fn two_envelopes_are_both_dropped() {
         let mut headers = HeaderMap::new();
-        enclose(&mut headers, &peer(&[]), 1).unwrap();
+        add_envelope(&mut headers, &peer(&[]), 1).unwrap();
         let second = headers[&ENVELOPE].clone();
         headers.append(ENVELOPE, second);
         assert!(take_envelope(&mut headers).is_none());
@@ -202,7 +202,7 @@ mod tests {
     #[test]
     fn an_envelope_round_trips() {
         let mut headers = HeaderMap::new();
-        enclose(&mut headers, &peer(&[700, 600]), 3).unwrap();
+        add_envelope(&mut headers, &peer(&[700, 600]), 3).unwrap();
         let opened = open(&take_envelope(&mut headers).unwrap()).unwrap();
         assert_eq!(opened.address, peer(&[]).address);
         assert_eq!(opened.incarnation, 3);
@@ -214,7 +214,7 @@ mod tests {
     #[test]
     fn an_oversized_envelope_is_refused_on_both_sides() {
         let mut headers = HeaderMap::new();
-        let error = enclose(&mut headers, &peer(&[ENVELOPE_LIMIT]), 1).unwrap_err();
+        let error = add_envelope(&mut headers, &peer(&[ENVELOPE_LIMIT]), 1).unwrap_err();
         assert!(matches!(error, EnvelopeError::TooLarge { .. }), "{error:?}");
         assert!(headers.is_empty());
         let large = Envelope {

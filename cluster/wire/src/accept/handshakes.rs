@@ -31,7 +31,7 @@ const DESCRIPTOR_SHARE: u64 = 4;
 fn handshake_limit(descriptors: Option<u64>) -> usize {
     let share = descriptors.map(|count| usize::try_from(count / DESCRIPTOR_SHARE));
     match share {
-        Some(Ok(share)) => share.clamp(limits::LEAST_HANDSHAKES, limits::HANDSHAKES),
+        Some(Ok(share)) => share.clamp(limits::MIN_HANDSHAKES, limits::HANDSHAKES),
         _ => limits::HANDSHAKES,
     }
 }
@@ -87,7 +87,7 @@ mod tests {
 
     #[test]
     fn a_low_descriptor_limit_lowers_the_handshake_limit() {
-        assert_eq!(handshake_limit(Some(64)), limits::LEAST_HANDSHAKES);
+        assert_eq!(handshake_limit(Some(64)), limits::MIN_HANDSHAKES);
         assert_eq!(handshake_limit(Some(4096)), 1024);
         for many in [Some(65_536), Some(u64::MAX), None] {
             assert_eq!(handshake_limit(many), limits::HANDSHAKES);

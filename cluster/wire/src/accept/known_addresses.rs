@@ -24,12 +24,12 @@ pub(super) struct KnownAddresses {
 
 impl KnownAddresses {
     /// Records the address of a member's connection.
-    pub(super) fn note(&mut self, node_id: &str, address: IpAddr, now: Instant) {
+    pub(super) fn record(&mut self, node_id: &str, address: IpAddr, now: Instant) {
         if self.by_node.len() >= MAX_NODES && !self.by_node.contains_key(node_id) {
             return;
         }
         self.forget(node_id);
-        let group = Group::of(address);
+        let group = Group::from_address(address);
         self.by_node.insert(node_id.to_owned(), (group, now));
         let (nodes, latest) = self.groups.entry(group).or_insert((0, now));
         *nodes += 1;
@@ -50,9 +50,9 @@ impl KnownAddresses {
     }
 
     /// Returns true if a member connected from this address recently.
-    pub(super) fn knows(&self, address: IpAddr, now: Instant) -> bool {
+    pub(super) fn is_known(&self, address: IpAddr, now: Instant) -> bool {
         self.groups
-            .get(&Group::of(address))
+            .get(&Group::from_address(address))
             .is_some_and(|(_, latest)| now.saturating_duration_since(*latest) < REMEMBER_TIMEOUT)
     }
 }
@@ -68,18 +68,18 @@ mod tests {
     fn only_the_last_address_of_a_member_is_known() {
         let now = Instant::now();
         let mut known_addresses = KnownAddresses::default();
-        assert!(!known_addresses.knows(HERE, now));
-        known_addresses.note("a", HERE, now);
-        known_addresses.note("b", HERE, now);
-        known_addresses.note("a", THERE, now);
-        assert!(known_addresses.knows(HERE, now) && known_addresses.knows(THERE, now));
-        known_addresses.note("b", THERE, now);
-        assert!(!known_addresses.knows(HERE, now));
+        assert!(!known_addresses.is_known(HERE, now));
+        known_addresses.record("a", HERE, now);
+        known_addresses.record("b", HERE, now);
+        known_addresses.record("a", THERE, now);
+        assert!(known_addresses.is_known(HERE, now) && known_addresses.is_known(THERE, now));
+        known_addresses.record("b", THERE, now);
+        assert!(!known_addresses.is_known(HERE, now));
         known_addresses.forget("a");
-        assert!(known_addresses.knows(THERE, now));
+        assert!(known_addresses.is_known(THERE, now));
         known_addresses.forget("b");
         known_addresses.forget("b");
-        assert!(!known_addresses.knows(THERE, now));
+        assert!(!known_addresses.is_known(THERE, now));
         assert!(known_addresses.groups.is_empty());
     }
 
@@ -87,9 +87,9 @@ mod tests {
     fn an_address_is_forgotten_after_the_timeout() {
         let now = Instant::now();
         let mut known_addresses = KnownAddresses::default();
-        known_addresses.note("a", HERE, now);
-        assert!(known_addresses.knows(HERE, now + REMEMBER_TIMEOUT - Duration::from_secs(1)));
-        assert!(!known_addresses.knows(HERE, now + REMEMBER_TIMEOUT));
+        known_addresses.record("a", HERE, now);
+        assert!(known_addresses.is_known(HERE, now + REMEMBER_TIMEOUT - Duration::from_secs(1)));
+        assert!(!known_addresses.is_known(HERE, now + REMEMBER_TIMEOUT));
     }
 
     #[test]
@@ -97,12 +97,12 @@ mod tests {
         let now = Instant::now();
         let mut known_addresses = KnownAddresses::default();
         for node in 0..MAX_NODES {
-            known_addresses.note(&node.to_string(), HERE, now);
+            known_addresses.record(&node.to_string(), HERE, now);
         }
-        known_addresses.note("one more", THERE, now);
-        assert!(!known_addresses.knows(THERE, now));
-        known_addresses.note("0", THERE, now);
-        assert!(known_addresses.knows(THERE, now));
+        known_addresses.record("one more", THERE, now);
+        assert!(!known_addresses.is_known(THERE, now));
+        known_addresses.record("0", THERE, now);
+        assert!(known_addresses.is_known(THERE, now));
         assert_eq!(known_addresses.by_node.len(), MAX_NODES);
     }
 }

@@ -94,10 +94,10 @@ pub(super) struct Registration {
 }
 
 impl Node {
-    fn of(role: Role) -> Node {
+    fn for_role(role: Role) -> Node {
         let budget = match role {
-            Role::Worker => Budget::of_node(),
-            Role::Manager => Budget::of_manager(),
+            Role::Worker => Budget::for_worker(),
+            Role::Manager => Budget::for_manager(),
         };
         Node {
             // Most nodes have a single connection.
@@ -201,12 +201,12 @@ impl Connections {
         self.shared
             .lock()
             .known_addresses
-            .note(node_id, address, now);
+            .record(node_id, address, now);
     }
 
     /// Returns true if a member connected from this address recently.
     pub(super) fn is_known_address(&self, address: IpAddr, now: Instant) -> bool {
-        self.shared.lock().known_addresses.knows(address, now)
+        self.shared.lock().known_addresses.is_known(address, now)
     }
 
     /// Returns the remote addresses of a node's open connections and relayed calls, oldest first.
@@ -273,7 +273,7 @@ impl Connections {
         let node = registry
             .nodes
             .entry(node_id.clone())
-            .or_insert_with(|| Node::of(identity.role));
+            .or_insert_with(|| Node::for_role(identity.role));
         if kind == Kind::Connection {
             node.make_room();
         }

@@ -261,7 +261,7 @@ fn relay_request(
             headers.insert(name, value.clone());
         }
     }
-    envelope::enclose(&mut headers, peer, leader.incarnation)?;
+    envelope::add_envelope(&mut headers, peer, leader.incarnation)?;
     let path = parts.uri.path().trim_start_matches('/');
     let mut request = Request::new(RecordingBody { body, refused });
     *request.method_mut() = Method::POST;

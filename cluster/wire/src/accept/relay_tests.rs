@@ -386,7 +386,7 @@ fn envelope_of(credentials: Option<&NodeCredentials>) -> String {
         relayed_by: None,
         binding: None,
     };
-    envelope::enclose(&mut headers, &peer, 1).unwrap();
+    envelope::add_envelope(&mut headers, &peer, 1).unwrap();
     let value = headers.values().next().unwrap();
     value.to_str().unwrap().to_owned()
 }

@@ -255,7 +255,7 @@ impl ConnectionService {
                 slot,
             });
         }
-        let held = HeldBytes::of(budget);
+        let held = HeldBytes::from_budget(budget);
         Ok(Admission {
             bound: Bound::unary(Arc::clone(&held)),
             held: Some(held),

@@ -48,7 +48,7 @@ impl fmt::Debug for Sealing {
 
 impl Sealing {
     /// Derives the keys for a connection that has completed its handshake.
-    pub(crate) fn of<D>(
+    pub(crate) fn from_connection<D>(
         connection: &ConnectionCommon<D>,
         side: Side,
     ) -> Result<Sealing, rustls::Error> {

@@ -18,7 +18,7 @@ use super::NewContent;
 use super::error::{ChangeError, step};
 use super::mount_table::{Mount, MountTable};
 use super::namespace::Namespace;
-use super::own_file::OwnFile;
+use super::own_file::VerifiedFile;
 use crate::process::processes;
 
 /// Suffix of the path where an engine mounts the tmpfs.
@@ -39,7 +39,7 @@ pub(super) fn open<'h>(
     task: &Namespace<'h>,
     mounts: &MountTable,
     contents: &[NewContent],
-) -> Result<(EngineTmpfs<'h>, Vec<OwnFile>), ChangeError> {
+) -> Result<(EngineTmpfs<'h>, Vec<VerifiedFile>), ChangeError> {
     let root_of = |new: &NewContent| Path::new("/").join(&new.name);
     let roots: HashSet<PathBuf> = contents.iter().map(root_of).collect();
     let is_file = |mount: &Mount| mount.is_tmpfs && roots.contains(&mount.root);
@@ -56,7 +56,7 @@ pub(super) fn open<'h>(
         let descriptor = openat(&tmpfs.directory, new.name.as_str(), flags, Mode::empty())
             .map_err(step("open a file"))?;
         let paths = paths.remove(&root_of(new)).unwrap_or_default();
-        OwnFile::verify(descriptor, tmpfs.device, paths)
+        VerifiedFile::verify(descriptor, tmpfs.device, paths)
             .map_err(step("inspect a file"))?
             .ok_or_else(|| ChangeError::Hidden {
                 path: new.path.clone(),

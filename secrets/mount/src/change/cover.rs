@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use super::error::{ChangeError, step};
 use super::mount_table::MountTable;
 use super::namespace::Namespace;
-use super::own_file::OwnFile;
+use super::own_file::VerifiedFile;
 use crate::error::MountError;
 use crate::files::files_tmpfs::{FilesTmpfs, TmpfsFile};
 use crate::syscalls;
@@ -26,7 +26,7 @@ impl Cover {
     /// Mounts `data` over `file`, which the task sees at `path`, with the same owner and mode.
     pub(super) fn mount(
         task: &Namespace<'_>,
-        file: &OwnFile,
+        file: &VerifiedFile,
         path: &Path,
         data: &[u8],
     ) -> Result<Self, ChangeError> {
@@ -36,7 +36,7 @@ impl Cover {
                 path: path.to_owned(),
             });
         }
-        let cover = task.home.in_copy(|| {
+        let cover = task.home.in_private_copy(|| {
             let contents = [TmpfsFile {
                 name: PathBuf::from(COVER),
                 target: path,

@@ -35,9 +35,9 @@ use cover::Cover;
 pub use error::ChangeError;
 use error::step;
 use lease::{Leases, Rewrite};
-use namespace::{Home, Namespace};
+use namespace::{HomeNamespace, Namespace};
 use native::NativeTmpfs;
-use own_file::OwnFile;
+use own_file::VerifiedFile;
 
 /// How long to wait for leases. A reader in a tight loop delays them by a few milliseconds.
 const LEASE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -56,7 +56,7 @@ pub struct NewContent {
 
 /// The creator of the file system that holds the files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum FilesOf {
+pub enum FileOrigin {
     /// This crate, for a native task.
     NativeTask,
     /// A Docker Engine, for a container.
@@ -64,7 +64,7 @@ pub enum FilesOf {
 }
 
 /// A file whose content differs from the new content.
-type Outdated<'a> = (&'a OwnFile, &'a NewContent);
+type Outdated<'a> = (&'a VerifiedFile, &'a NewContent);
 
 /// Replaces the content of a task's files. All are written before a process can open any of them.
 /// Returns false if they were already up to date. Requires root and may block for a few seconds.
@@ -76,7 +76,7 @@ type Outdated<'a> = (&'a OwnFile, &'a NewContent);
 /// Returns a [`ChangeError`]. Each file then has either its old or its new content.
 pub fn change_files(
     process: &RunningProcess,
-    files_of: FilesOf,
+    files_of: FileOrigin,
     files: &[NewContent],
 ) -> Result<bool, ChangeError> {
     if files.is_empty() {
@@ -91,10 +91,10 @@ pub fn change_files(
 /// Returns a [`ChangeError`] if the files can't be found or read.
 pub fn differing_files(
     process: &RunningProcess,
-    files_of: FilesOf,
+    files_of: FileOrigin,
     contents: &[NewContent],
 ) -> Result<Vec<bool>, ChangeError> {
-    let compare = |files: &[OwnFile]| {
+    let compare = |files: &[VerifiedFile]| {
         let same = files
             .iter()
             .zip(contents)
@@ -103,12 +103,12 @@ pub fn differing_files(
             .collect()
     };
     on_own_thread(process, || {
-        let home = Home::new()?;
+        let home = HomeNamespace::new()?;
         let task = home.task(process)?;
         let mounts = task.mounts()?;
         match files_of {
-            FilesOf::NativeTask => compare(&native::open(&task, &mounts, contents)?.1),
-            FilesOf::Container => compare(&container::open(&task, &mounts, contents)?.1),
+            FileOrigin::NativeTask => compare(&native::open(&task, &mounts, contents)?.1),
+            FileOrigin::Container => compare(&container::open(&task, &mounts, contents)?.1),
         }
     })
 }
@@ -136,16 +136,16 @@ fn on_own_thread<T: Send>(
 
 fn change(
     process: &RunningProcess,
-    files_of: FilesOf,
+    files_of: FileOrigin,
     contents: &[NewContent],
 ) -> Result<bool, ChangeError> {
     // The kernel sends this signal when another process opens a leased file.
     signals::ignore(libc::SIGIO).map_err(step("ignore a signal"))?;
-    let home = Home::new()?;
+    let home = HomeNamespace::new()?;
     let task = home.task(process)?;
     let mounts = cover::remove_leftovers(&task)?;
     match files_of {
-        FilesOf::NativeTask => {
+        FileOrigin::NativeTask => {
             let (tmpfs, files) = native::open(&task, &mounts, contents)?;
             let outdated = outdated(&files, contents)?;
             if !outdated.is_empty() {
@@ -153,7 +153,7 @@ fn change(
             }
             Ok(!outdated.is_empty())
         }
-        FilesOf::Container => {
+        FileOrigin::Container => {
             let (tmpfs, files) = container::open(&task, &mounts, contents)?;
             let outdated = outdated(&files, contents)?;
             let written = if outdated.is_empty() {
@@ -171,7 +171,7 @@ fn change(
 
 /// Selects the files to write. A hidden file is a problem only if it has to change.
 fn outdated<'a>(
-    files: &'a [OwnFile],
+    files: &'a [VerifiedFile],
     contents: &'a [NewContent],
 ) -> Result<Vec<Outdated<'a>>, ChangeError> {
     let mut outdated = Vec::new();
@@ -208,7 +208,7 @@ fn write_native(
         }
     }
     tmpfs
-        .make_room(files.iter().map(|(_, new)| new.data.len() as u64))
+        .grow_to_fit(files.iter().map(|(_, new)| new.data.len() as u64))
         .map_err(step("enlarge a file system"))?;
     write(task, files, timeout)
 }

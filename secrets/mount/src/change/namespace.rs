@@ -24,7 +24,7 @@ const LOOKUP_ATTEMPTS: u32 = 50;
 const LOOKUP_INTERVAL: Duration = Duration::from_millis(1);
 
 /// The thread's original mount namespace.
-pub(super) struct Home {
+pub(super) struct HomeNamespace {
     namespace: File,
     /// This thread's directory in `/proc`. A task's own `/proc` could be anything.
     thread: File,
@@ -32,18 +32,18 @@ pub(super) struct Home {
 
 /// A mount namespace that this thread can enter.
 pub(super) struct Namespace<'h> {
-    pub(super) home: &'h Home,
+    pub(super) home: &'h HomeNamespace,
     file: File,
 }
 
 /// An `O_PATH` descriptor. Check what it refers to before you use it.
-pub(super) struct Found {
+pub(super) struct PathHandle {
     pub(super) descriptor: OwnedFd,
     pub(super) device: u64,
     pub(super) inode: u64,
 }
 
-impl Home {
+impl HomeNamespace {
     /// Prepares this thread to enter other mount namespaces. The thread must exit afterward.
     pub(super) fn new() -> Result<Self, ChangeError> {
         // SAFETY: this only gives the thread its own root and working directory, which the kernel
@@ -82,7 +82,7 @@ impl Home {
     }
 
     /// Runs `work` in a private copy of this namespace.
-    pub(super) fn in_copy<T>(
+    pub(super) fn in_private_copy<T>(
         &self,
         work: impl FnOnce() -> Result<T, ChangeError>,
     ) -> Result<T, ChangeError> {
@@ -138,13 +138,13 @@ impl Namespace<'_> {
     ///
     /// Such paths are always in the kernel's cache. Using only the cache means that a hung file
     /// system can't block this thread.
-    pub(super) fn find(&self, path: &Path) -> Result<Found, ChangeError> {
+    pub(super) fn find(&self, path: &Path) -> Result<PathHandle, ChangeError> {
         let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let resolve = ResolveFlags::CACHED | ResolveFlags::NO_SYMLINKS;
         let (doing, path) = ("look up a file in the task", path.to_owned());
         for _ in 0..LOOKUP_ATTEMPTS {
             match self.run(|| openat2(CWD, &path, flags, Mode::empty(), resolve))? {
-                Ok(descriptor) => return Found::new(descriptor).map_err(step(doing)),
+                Ok(descriptor) => return PathHandle::new(descriptor).map_err(step(doing)),
                 Err(Errno::AGAIN) => sleep(LOOKUP_INTERVAL),
                 Err(Errno::NOENT | Errno::NOTDIR | Errno::LOOP) => {
                     return Err(ChangeError::Hidden { path });
@@ -166,7 +166,7 @@ impl Namespace<'_> {
     }
 }
 
-impl Found {
+impl PathHandle {
     fn new(descriptor: OwnedFd) -> Result<Self, Errno> {
         let flags = AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC;
         let status = statx(&descriptor, "", flags, StatxFlags::INO)?;

@@ -15,8 +15,8 @@ use super::NewContent;
 use super::error::{ChangeError, step};
 use super::mount_table::{Mount, MountTable};
 use super::namespace::Namespace;
-use super::own_file::OwnFile;
-use crate::files::files_tmpfs::{MAX_FILES, room_for};
+use super::own_file::VerifiedFile;
+use crate::files::files_tmpfs::{MAX_FILES, tmpfs_size_for};
 use crate::syscalls;
 
 /// The tmpfs with a native task's files.
@@ -35,11 +35,11 @@ pub(super) fn open(
     task: &Namespace<'_>,
     mounts: &MountTable,
     contents: &[NewContent],
-) -> Result<(NativeTmpfs, Vec<OwnFile>), ChangeError> {
+) -> Result<(NativeTmpfs, Vec<VerifiedFile>), ChangeError> {
     if !task.is_privileged().map_err(step("inspect a namespace"))? {
         return Err(ChangeError::UserNamespace);
     }
-    let parts = mounts.visible(is_part);
+    let parts = mounts.visible(is_task_file_mount);
     let (mut tmpfs, mut files) = (None, Vec::new());
     for part in &parts {
         let found = task.find(&part.path)?;
@@ -82,18 +82,23 @@ pub(super) fn open(
 
 /// Returns true for a mounted file (`/f0`) or directory (`/d0`) of the tmpfs. The task's other
 /// tmpfs mounts are rooted at `/`.
-fn is_part(mount: &Mount) -> bool {
+fn is_task_file_mount(mount: &Mount) -> bool {
     let root = mount.root.as_os_str().as_bytes();
     mount.is_ours
         && matches!(root, [b'/', b'f' | b'd', number @ ..] if number.iter().all(u8::is_ascii_digit))
 }
 
 /// Adds `top` if it is a file, or all files under it if it is a directory. `path` is its task path.
-fn collect(top: OwnedFd, device: u64, path: PathBuf, files: &mut Vec<OwnFile>) -> io::Result<()> {
+fn collect(
+    top: OwnedFd,
+    device: u64,
+    path: PathBuf,
+    files: &mut Vec<VerifiedFile>,
+) -> io::Result<()> {
     let mut pending = vec![(top, path)];
     while let Some((descriptor, path)) = pending.pop() {
         if FileType::from_raw_mode(fstat(&descriptor)?.st_mode) != FileType::Directory {
-            files.extend(OwnFile::verify(descriptor, device, vec![path])?);
+            files.extend(VerifiedFile::verify(descriptor, device, vec![path])?);
             continue;
         }
         let listing = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
@@ -116,10 +121,10 @@ fn collect(top: OwnedFd, device: u64, path: PathBuf, files: &mut Vec<OwnFile>) -
 
 impl NativeTmpfs {
     /// Raises the size limit so that files of these sizes fit in addition to the existing ones.
-    pub(super) fn make_room(&self, sizes: impl Iterator<Item = u64>) -> io::Result<()> {
+    pub(super) fn grow_to_fit(&self, sizes: impl Iterator<Item = u64>) -> io::Result<()> {
         let total = fstatvfs(&self.mount)?;
         let used = (total.f_blocks - total.f_bfree) * total.f_frsize;
-        let size = (used + room_for(sizes)).max(total.f_blocks * total.f_frsize);
+        let size = (used + tmpfs_size_for(sizes)).max(total.f_blocks * total.f_frsize);
         let flags = FsPickFlags::FSPICK_EMPTY_PATH | FsPickFlags::FSPICK_CLOEXEC;
         let system = fspick(&self.mount, "", flags)?;
         fsconfig_set_string(system.as_fd(), "size", size.to_string())?;

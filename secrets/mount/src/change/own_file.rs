@@ -18,7 +18,7 @@ use super::LEASE_TIMEOUT;
 const OPEN_INTERVAL: Duration = Duration::from_millis(1);
 
 /// A regular file in the tmpfs with a task's secrets and configs.
-pub(super) struct OwnFile {
+pub(super) struct VerifiedFile {
     /// An `O_PATH` descriptor, which doesn't block leases, on a mount that the task can't reach.
     descriptor: OwnedFd,
     pub(super) status: Stat,
@@ -26,7 +26,7 @@ pub(super) struct OwnFile {
     pub(super) paths: Vec<PathBuf>,
 }
 
-impl OwnFile {
+impl VerifiedFile {
     /// Returns `None` unless the descriptor refers to a regular file on `device`.
     pub(super) fn verify(
         descriptor: OwnedFd,

@@ -142,11 +142,13 @@ fn tmpfs_bytes(files: &[TmpfsFile<'_>]) -> Result<u64, MountError> {
             limit: MAX_TASK_BYTES,
         });
     }
-    Ok(room_for(files.iter().map(|file| file.data.len() as u64)))
+    Ok(tmpfs_size_for(
+        files.iter().map(|file| file.data.len() as u64),
+    ))
 }
 
 /// Returns the tmpfs size needed for files of these sizes.
-pub(crate) fn room_for(sizes: impl Iterator<Item = u64>) -> u64 {
+pub(crate) fn tmpfs_size_for(sizes: impl Iterator<Item = u64>) -> u64 {
     let pages: u64 = sizes.map(|bytes| bytes.div_ceil(PAGE_BYTES)).sum();
     (pages + 1) * PAGE_BYTES
 }

@@ -65,7 +65,7 @@ struct Sample {
 pub(crate) fn find(first: u32, signal: i32) -> Option<u32> {
     let mut blocking = None;
     for round in 0..SAMPLES {
-        let program = program_below(first);
+        let program = program_behind_init(first);
         if let Some((target, sample)) = &program
             && sample.expected.contains(signal)
         {
@@ -86,7 +86,7 @@ pub(crate) fn find(first: u32, signal: i32) -> Option<u32> {
 ///
 /// A known init is bypassed, because it may forward the signal to an entire process group. A
 /// process that only behaves like an init gets the signal itself, in case it is the real program.
-fn program_below(first: u32) -> Option<(u32, Sample)> {
+fn program_behind_init(first: u32) -> Option<(u32, Sample)> {
     let (mut pid, mut target) = (first, None);
     for _ in 0..=MAX_INITS {
         let name = read(Path::new(&format!("/proc/{pid}/comm")))?;
@@ -129,7 +129,7 @@ impl Sample {
                 continue;
             }
             // While a thread waits for signals, the kernel shows them as unblocked.
-            let waits_for = awaited_by(&thread).unwrap_or_default();
+            let waits_for = sigwait_set(&thread).unwrap_or_default();
             awaited |= waits_for.0;
             blocked &= SignalSet::from_field(&status, "SigBlk").0 | waits_for.0;
             caught = SignalSet::from_field(&status, "SigCgt").0;
@@ -150,7 +150,7 @@ impl Sample {
 }
 
 /// Returns the signals that a thread is waiting for, from rt_sigtimedwait(2)'s first argument.
-fn awaited_by(thread: &Path) -> Option<SignalSet> {
+fn sigwait_set(thread: &Path) -> Option<SignalSet> {
     let call = read(&thread.join("syscall"))?;
     let mut words = call.split_ascii_whitespace();
     if words.next()?.parse() != Ok(libc::SYS_rt_sigtimedwait) {

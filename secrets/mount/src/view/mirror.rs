@@ -53,7 +53,7 @@ impl Mirror {
         let names = entries(&host, path)?;
         let meta = fstat(&host).map_err(|error| MountError::step("stat", path, error))?;
 
-        let root = tmpfs_like(&meta, names.len()).map_err(failed("create a tmpfs for"))?;
+        let root = tmpfs_matching_dir(&meta, names.len()).map_err(failed("create a tmpfs for"))?;
         let device = fstat(&root)
             .map_err(|error| MountError::step("stat", path, error))?
             .st_dev;
@@ -98,7 +98,7 @@ fn entries(host: &OwnedFd, path: &Path) -> Result<Vec<std::ffi::CString>, MountE
 
 /// Creates a tmpfs whose root has the directory's mode and, if it is mapped in this user namespace,
 /// the directory's owner.
-fn tmpfs_like(meta: &Stat, entries: usize) -> io::Result<OwnedFd> {
+fn tmpfs_matching_dir(meta: &Stat, entries: usize) -> io::Result<OwnedFd> {
     let mut options = TmpfsOptions {
         bytes: MIRROR_BYTES,
         inodes: Some(entries as u64 + MIRROR_INODES),

@@ -167,9 +167,9 @@ impl View {
                 continue;
             }
             match other {
-                ResolvedPath::Missing { base, .. } => self.mirrored(&base).map(drop)?,
+                ResolvedPath::Missing { base, .. } => self.open_in_mirror(&base).map(drop)?,
                 ResolvedPath::Existing(path) => {
-                    self.mirrored(path.parent().unwrap_or(Path::new("/")))?;
+                    self.open_in_mirror(path.parent().unwrap_or(Path::new("/")))?;
                     hide::file(&path)?;
                 }
             }
@@ -323,7 +323,7 @@ impl View {
     /// Opens a directory so that entries can be created in it, mirroring it first if necessary. The
     /// mirror is added to the report.
     fn writable_directory(&mut self, path: &Path) -> Result<OwnedFd, MountError> {
-        let (root, mirror) = self.mirrored(path)?;
+        let (root, mirror) = self.open_in_mirror(path)?;
         if !self.report.mirrored.contains(&mirror) {
             self.report.mirrored.push(mirror);
         }
@@ -332,7 +332,7 @@ impl View {
 
     /// Opens a directory in a mirror, creating the mirror if needed. Also returns the mirror's
     /// path.
-    fn mirrored(&mut self, path: &Path) -> Result<(OwnedFd, PathBuf), MountError> {
+    fn open_in_mirror(&mut self, path: &Path) -> Result<(OwnedFd, PathBuf), MountError> {
         let opened = open_path(path).map_err(|error| MountError::step("open", path, error))?;
         let meta = fstat(&opened).map_err(|error| MountError::step("stat", path, error))?;
         let known = |mirror: &&Mirror| mirror.device == meta.st_dev;

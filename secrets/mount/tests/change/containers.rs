@@ -5,7 +5,7 @@ use std::os::unix::fs::symlink;
 use std::path::Path;
 
 use rustix::mount::{MountFlags, mount, mount_bind, mount_remount};
-use waxseal_mount::FilesOf::Container;
+use waxseal_mount::FileOrigin::Container;
 use waxseal_mount::{ChangeError, RunningProcess, View};
 
 use crate::{Case, Task, ready};

@@ -14,7 +14,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use waxseal_mount::{
-    ChangeError, FilesOf, Forked, NewContent, RunningProcess, TaskFile, View, change_files,
+    ChangeError, FileOrigin, Forked, NewContent, RunningProcess, TaskFile, View, change_files,
     child_status, fork, signals,
 };
 use waxseal_test_runner::Runner;
@@ -41,7 +41,7 @@ impl Task {
     }
 
     /// Changes files, given as (name, content) pairs. The name is also the relative path.
-    fn change(&self, files_of: FilesOf, files: &[(&str, &str)]) -> Result<bool, ChangeError> {
+    fn change(&self, files_of: FileOrigin, files: &[(&str, &str)]) -> Result<bool, ChangeError> {
         let files = files.iter().map(|(name, data)| NewContent {
             path: self.dir.join(name),
             name: (*name).to_owned(),

@@ -9,7 +9,7 @@ use std::path::Path;
 
 use rustix::fs::{CWD, FileType, Mode, RenameFlags, mknodat, renameat_with};
 use rustix::mount::{MountFlags, mount};
-use waxseal_mount::FilesOf::NativeTask;
+use waxseal_mount::FileOrigin::NativeTask;
 use waxseal_mount::{ChangeError, signals};
 
 use crate::{Case, Task, become_native_task, ready};

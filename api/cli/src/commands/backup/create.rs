@@ -9,7 +9,7 @@ use std::{
 };
 
 use serde_json::json;
-use waxseal_client::{Client, next_part};
+use waxseal_client::{Client, next_body_chunk};
 
 use super::{folder, new_file::NewFile, openers::SealFlags};
 use crate::{
@@ -63,7 +63,7 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
     };
     let new = match (is_stdout, is_folder) {
         (true, _) => None,
-        (false, true) => Some(begin_in(&args.file, failed).await?),
+        (false, true) => Some(create_timestamped_file(&args.file, failed).await?),
         (false, false) => {
             let new = NewFile::begin(&args.file).map_err(failed)?;
             let taken = || {
@@ -78,20 +78,20 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
     };
     let mut answer = client.post_for_stream("/waxseal/v1/backup", &body).await?;
     let Some((path, mut new)) = new else {
-        while let Some(part) = next_part(&mut answer, "the backup").await? {
+        while let Some(part) = next_body_chunk(&mut answer, "the backup").await? {
             output::raw(&part)?;
         }
         sync_stdout().map_err(failed)?;
-        record(client).await;
+        record_backup_stored(client).await;
         return Ok(());
     };
     let mut bytes = 0;
-    while let Some(part) = next_part(&mut answer, "the backup").await? {
+    while let Some(part) = next_body_chunk(&mut answer, "the backup").await? {
         new.file.write_all(&part).map_err(failed)?;
         bytes += part.len();
     }
     new.finish().map_err(failed)?;
-    record(client).await;
+    record_backup_stored(client).await;
     let removed = match args.keep {
         Some(keep) => remove_old(&args.file, &path, keep)?,
         None => Vec::new(),
@@ -112,7 +112,7 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
 
 /// Creates a file with a timestamped name. Managers that share a directory wait for a free name, so
 /// the latest name always belongs to the latest file.
-async fn begin_in(
+async fn create_timestamped_file(
     dir: &Path,
     failed: impl Fn(io::Error) -> Failure,
 ) -> Result<(PathBuf, NewFile), Failure> {
@@ -147,7 +147,7 @@ fn remove_old(dir: &Path, written: &Path, keep: u32) -> Result<Vec<PathBuf>, Fai
 }
 
 /// Records in the cluster that the backup was stored. The backup is valid even if this fails.
-async fn record(client: &Client) {
+async fn record_backup_stored(client: &Client) {
     if let Err(error) = client.post_empty("/waxseal/v1/backup/stored").await {
         output::note(format!(
             "warning: the backup is complete, but `waxseal status` may not show it: {}",

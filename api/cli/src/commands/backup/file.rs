@@ -12,7 +12,7 @@ use super::openers::OpenFlags;
 use crate::failure::Failure;
 
 /// A backup whose file key has been decrypted.
-pub(super) struct Opened {
+pub(super) struct OpenedBackup {
     pub(super) header: Header,
     pub(super) key: FileKey,
     /// The content, still encrypted.
@@ -20,7 +20,7 @@ pub(super) struct Opened {
 }
 
 /// Opens a file, or standard input for `-`.
-pub(super) fn open(path: &Path, flags: &OpenFlags) -> Result<Opened, Failure> {
+pub(super) fn open(path: &Path, flags: &OpenFlags) -> Result<OpenedBackup, Failure> {
     let name = path.display();
     let refused = |error: &dyn std::fmt::Display| Failure::refused(format!("{name}: {error}"));
     let mut source: Box<dyn Read + Send> = if path == Path::new("-") {
@@ -48,7 +48,7 @@ pub(super) fn open(path: &Path, flags: &OpenFlags) -> Result<Opened, Failure> {
     let key = header.open_with_any(&identities);
     let key = key.map_err(|error| refused(&error))?;
     let rest = io::Cursor::new(begun.split_off(length));
-    Ok(Opened {
+    Ok(OpenedBackup {
         header,
         key,
         content: Box::new(rest.chain(source)),

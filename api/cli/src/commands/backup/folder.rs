@@ -30,7 +30,7 @@ pub(super) fn name(time: OffsetDateTime) -> Option<String> {
 }
 
 /// Parses the time from a file name. Accepts only names that [`name`] would generate.
-fn time_in(text: &str) -> Option<OffsetDateTime> {
+fn parse_backup_time(text: &str) -> Option<OffsetDateTime> {
     let time = PrimitiveDateTime::parse(text, NAME).ok()?.assume_utc();
     (time.year() >= 0 && name(time)? == text).then_some(time)
 }
@@ -53,7 +53,7 @@ pub(super) fn prune(
         let (name, path) = (entry.file_name(), entry.path());
         let name = name.to_string_lossy();
         let unfinished = name.strip_suffix(UNFINISHED);
-        let Some(time) = time_in(unfinished.unwrap_or(&name)) else {
+        let Some(time) = parse_backup_time(unfinished.unwrap_or(&name)) else {
             continue;
         };
         if !entry.file_type().is_ok_and(|kind| kind.is_file()) {

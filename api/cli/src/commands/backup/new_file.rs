@@ -45,7 +45,7 @@ impl NewFile {
                 return Ok(None);
             }
             // Another process may have removed the file before it was locked.
-            if !is_at(&file, &unfinished)? {
+            if !is_file_at_path(&file, &unfinished)? {
                 if path.try_exists()? {
                     return Ok(None);
                 }
@@ -81,7 +81,7 @@ impl NewFile {
 
 impl Drop for NewFile {
     fn drop(&mut self) {
-        if is_at(&self.file, &self.unfinished).unwrap_or(false) {
+        if is_file_at_path(&self.file, &self.unfinished).unwrap_or(false) {
             let _ = fs::remove_file(&self.unfinished);
         }
     }
@@ -109,7 +109,7 @@ pub(super) fn remove_abandoned(unfinished: &Path) -> io::Result<bool> {
         return Ok(false);
     }
     // A new file may have taken this name before we acquired the lock.
-    if is_at(&file, unfinished)? {
+    if is_file_at_path(&file, unfinished)? {
         remove(unfinished).map_err(|error| in_the_way(&error))?;
     }
     Ok(true)
@@ -123,7 +123,7 @@ pub(super) fn remove(path: &Path) -> io::Result<()> {
     }
 }
 
-fn is_at(file: &File, path: &Path) -> io::Result<bool> {
+fn is_file_at_path(file: &File, path: &Path) -> io::Result<bool> {
     let own = file.metadata()?;
     match fs::symlink_metadata(path) {
         Ok(found) => Ok((found.dev(), found.ino()) == (own.dev(), own.ino())),

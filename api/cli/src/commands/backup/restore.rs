@@ -15,11 +15,11 @@ use waxseal_api_types::{
     Concealed,
     backup::{RestoreOptions, Restored},
 };
-use waxseal_client::{Client, LongBody};
+use waxseal_client::{Client, StreamingBody};
 use zeroize::Zeroizing;
 
 use super::{
-    file::{self, Opened},
+    file::{self, OpenedBackup},
     openers::{OpenFlags, hex},
 };
 use crate::{
@@ -34,7 +34,7 @@ use crate::{
 
 const PART_BYTES: usize = 64 * 1024;
 /// Maximum number of chunks queued for sending to the daemon.
-const WAITING_PARTS: usize = 4;
+const MAX_QUEUED_CHUNKS: usize = 4;
 
 /// Restore a cluster from a backup, with this node as its only manager
 ///
@@ -83,7 +83,7 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
     let answer: Restored = client
         .post_stream("/waxseal/v1/restore", body(&options, opened))
         .await?;
-    tell(client, &answer).await?;
+    print_restore_summary(client, &answer).await?;
     output::line(
         "\nTasks on the previous managers stop when you run `swarm leave` there. Tasks that were \
          started after\nthe backup stop when their node reconnects. If a task has the only copy \
@@ -94,8 +94,8 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
 }
 
 /// Builds the request body: one line of options, followed by the streamed encrypted content.
-fn body(options: &str, opened: Opened) -> LongBody {
-    let (sender, parts) = mpsc::channel::<io::Result<Frame<Bytes>>>(WAITING_PARTS);
+fn body(options: &str, opened: OpenedBackup) -> StreamingBody {
+    let (sender, parts) = mpsc::channel::<io::Result<Frame<Bytes>>>(MAX_QUEUED_CHUNKS);
     let first = Bytes::copy_from_slice(options.as_bytes());
     std::thread::spawn(move || {
         let mut content = opened.content;
@@ -114,10 +114,10 @@ fn body(options: &str, opened: Opened) -> LongBody {
             };
         }
     });
-    LongBody::new(StreamBody::new(ReceiverStream::new(parts)))
+    StreamingBody::new(StreamBody::new(ReceiverStream::new(parts)))
 }
 
-async fn tell(client: &Client, restored: &Restored) -> Result<(), Failure> {
+async fn print_restore_summary(client: &Client, restored: &Restored) -> Result<(), Failure> {
     let from = restored.backup_at.as_deref().unwrap_or("an unknown time");
     output::line(format!(
         "this node ({}) is now the only manager of the cluster, restored to its state at {}",

@@ -13,7 +13,7 @@ use waxseal_daemon::PageVault;
 use super::{file, openers::OpenFlags};
 use crate::{
     failure::{Exit, Failure, chain},
-    output::{self, Format, Pairs, now, second, shown},
+    output::{self, Format, Pairs, format_timestamp, now, shown},
 };
 
 /// Check that a backup is intact and can be decrypted, and summarize its contents
@@ -47,7 +47,7 @@ pub(super) fn run(args: &Args) -> Result<(), Failure> {
         .map_err(|error| refused(&error))?;
     let found = inspect(&state, now());
     let made_at = head.made_at.as_ref().and_then(date_time);
-    let made_at = made_at.map_or_else(String::new, second);
+    let made_at = made_at.map_or_else(String::new, format_timestamp);
     if args.format == Format::Json {
         let counts: serde_json::Map<_, _> = found
             .counts
@@ -95,7 +95,7 @@ pub(super) fn run(args: &Args) -> Result<(), Failure> {
         pairs.print()?;
     }
     if !found.problems.is_empty() {
-        return Err(Failure::shown(Exit::Refused));
+        return Err(Failure::already_reported(Exit::Refused));
     }
     match args.format {
         Format::Json => Ok(()),

@@ -21,7 +21,7 @@ use crate::{
 };
 
 /// Timeout for the engine's first response through the daemon.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
+const FIRST_RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Timeout for the daemon's status. Detaching must work even if the daemon is hung.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
@@ -42,7 +42,7 @@ pub(super) async fn attach(client: &Client, args: &Args) -> Result<(), Failure> 
     let steps = plan::attach(&host);
     warn_of_lock(&steps, before.as_ref());
     let attached = async {
-        take(&steps, args)?;
+        run_steps(&steps, args)?;
         if args.dry_run {
             Ok(())
         } else {
@@ -55,28 +55,28 @@ pub(super) async fn attach(client: &Client, args: &Args) -> Result<(), Failure> 
         Err(failure) if !plan::restarts_daemon(&steps) => return Err(failure),
         Err(failure) => {
             output::report(&failure);
-            return Err(go_back(had_engine, args));
+            return Err(roll_back_attach(had_engine, args));
         }
     }
-    let is_still_to_come = args.dry_run && !host.is_in_front();
-    let usual = SocketId::at(&host.usual()).filter(|_| !is_still_to_come);
+    let is_still_to_come = args.dry_run && !host.is_engine_attached();
+    let usual = SocketId::at(&host.standard_socket()).filter(|_| !is_still_to_come);
     let effect = "see only the engine (or can't connect, if they don't run as root)";
-    name_old_mounts(&host, usual, effect).await
+    report_stale_mounts(&host, usual, effect).await
 }
 
 pub(super) async fn detach(client: &Client, args: &Args) -> Result<(), Failure> {
     let host = this_host(client)?;
     let before = status(client).await;
     let steps = plan::detach(&host, has_engine(&host, before.as_ref()));
-    if steps.is_empty() && host.is_in_front() {
+    if steps.is_empty() && host.is_engine_attached() {
         return Err(Failure::refused(
             "the engine was attached manually, not with `waxseal engine attach`",
         )
         .hint("revert the -H and --engine flags of the engine and the daemon, and restart both"));
     }
     warn_of_lock(&steps, before.as_ref());
-    take(&steps, args)?;
-    name_old_mounts(&host, SocketId::at(&host.engine()), "can't connect").await?;
+    run_steps(&steps, args)?;
+    report_stale_mounts(&host, SocketId::at(&host.engine()), "can't connect").await?;
     // `client` may point to the standard socket, which now belongs to the engine.
     let after = status(&Client::new(Socket::at(DEFAULT_SOCKET))).await;
     let engine = after.and_then(|status| status.engine).unwrap_or_default();
@@ -95,12 +95,12 @@ pub(super) async fn detach(client: &Client, args: &Args) -> Result<(), Failure> 
 }
 
 /// Rolls back a failed `attach` and returns an error that describes the resulting state.
-fn go_back(had_engine: bool, args: &Args) -> Failure {
+fn roll_back_attach(had_engine: bool, args: &Args) -> Failure {
     output::note("Rolling back:");
-    if let Err(failure) = take(&plan::detach(&Host::read(), had_engine), args) {
+    if let Err(failure) = run_steps(&plan::detach(&Host::read(), had_engine), args) {
         output::report(&failure);
     }
-    if Host::read().is_in_front() {
+    if Host::read().is_engine_attached() {
         Failure::refused("failed to restore the engine's socket")
             .hint("fix the cause and run `waxseal engine detach`")
     } else {
@@ -170,7 +170,7 @@ fn warn_of_lock(steps: &[Step], status: Option<&NodeStatus>) {
 
 /// Prints and runs each step. Continues even if standard output is closed or the daemon fails to
 /// start.
-fn take(steps: &[Step], args: &Args) -> Result<(), Failure> {
+fn run_steps(steps: &[Step], args: &Args) -> Result<(), Failure> {
     if steps.is_empty() {
         let _ = output::line("Nothing to do: the host is already configured this way.");
     }
@@ -199,7 +199,7 @@ fn take(steps: &[Step], args: &Args) -> Result<(), Failure> {
 
 /// Waits until both the daemon and the engine respond on the standard socket.
 async fn wait_for_both(host: &Host) -> Result<(), Failure> {
-    let usual = Client::new(Socket::at(host.usual()));
+    let usual = Client::new(Socket::at(host.standard_socket()));
     // The daemon lists itself as a component only when it forwards the engine's response.
     let has_both = |version: Value| {
         let mut components = version["Components"].as_array().into_iter().flatten();
@@ -210,17 +210,19 @@ async fn wait_for_both(host: &Host) -> Result<(), Failure> {
             sleep(POLL_INTERVAL).await;
         }
     };
-    timeout(ANSWER_TIMEOUT, answered).await.map_err(|_| {
-        Failure::refused("the engine is not responding through the daemon").hint(
-            "remove any --engine flag from the daemon's unit and \"engine\" from \
+    timeout(FIRST_RESPONSE_TIMEOUT, answered)
+        .await
+        .map_err(|_| {
+            Failure::refused("the engine is not responding through the daemon").hint(
+                "remove any --engine flag from the daemon's unit and \"engine\" from \
              /etc/waxseal/daemon.json, and check `journalctl -u waxseal`",
-        )
-    })
+            )
+        })
 }
 
 /// Lists the containers that still mount an old socket. `usual` is the standard socket after the
 /// steps, if it exists yet, and `effect` describes the consequence for those containers.
-async fn name_old_mounts(
+async fn report_stale_mounts(
     host: &Host,
     usual: Option<SocketId>,
     effect: &str,

@@ -34,14 +34,14 @@ pub(super) struct SocketId(u64, u64);
 
 impl SocketId {
     /// Returns `None` if the file is not a socket.
-    pub(super) fn of(file: &Metadata) -> Option<SocketId> {
+    pub(super) fn from_metadata(file: &Metadata) -> Option<SocketId> {
         let is_socket = file.file_type().is_socket();
         is_socket.then(|| SocketId(file.dev(), file.ino()))
     }
 
     /// Returns `None` if there is no socket at `path`.
     pub(super) fn at(path: &Path) -> Option<SocketId> {
-        SocketId::of(&fs::metadata(path).ok()?)
+        SocketId::from_metadata(&fs::metadata(path).ok()?)
     }
 }
 
@@ -56,7 +56,7 @@ impl Host {
     }
 
     /// Returns the standard Docker socket, which clients connect to.
-    pub(super) fn usual(&self) -> PathBuf {
+    pub(super) fn standard_socket(&self) -> PathBuf {
         self.root.join(&ENGINE_SOCKET_USUAL[1..])
     }
 
@@ -67,15 +67,15 @@ impl Host {
 
     /// Returns the socket that the engine currently listens on.
     pub(super) fn engine(&self) -> PathBuf {
-        if self.is_behind() {
+        if self.uses_alternate_socket() {
             self.behind()
         } else {
-            self.usual()
+            self.standard_socket()
         }
     }
 
     /// Returns true if the engine is listening on its alternate path. The file alone may be stale.
-    pub(super) fn is_behind(&self) -> bool {
+    pub(super) fn uses_alternate_socket(&self) -> bool {
         // A listener rejects a datagram socket by type, so this doesn't block or start the engine.
         let probe = UnixDatagram::unbound().and_then(|probe| probe.connect(self.behind()));
         probe.is_err_and(|error| {
@@ -91,9 +91,9 @@ impl Host {
     }
 
     /// Returns true if the engine uses its alternate path and no longer owns the standard socket.
-    pub(super) fn is_in_front(&self) -> bool {
-        let ids = SocketId::at(&self.usual()).zip(SocketId::at(&self.behind()));
-        (self.is_listening || self.is_behind())
+    pub(super) fn is_engine_attached(&self) -> bool {
+        let ids = SocketId::at(&self.standard_socket()).zip(SocketId::at(&self.behind()));
+        (self.is_listening || self.uses_alternate_socket())
             && ids.is_some_and(|(usual, behind)| usual != behind)
     }
 
@@ -111,7 +111,9 @@ impl Host {
     /// Describes the missing requirement and how to proceed.
     pub(super) fn check_units(&self) -> Result<(), Failure> {
         if !Path::new("/run/systemd/system").is_dir() {
-            return Err(Failure::refused("this host does not run systemd").hint(by_hand()));
+            return Err(
+                Failure::refused("this host does not run systemd").hint(manual_attach_hint())
+            );
         }
         if !rustix::process::geteuid().is_root() {
             return Err(
@@ -139,7 +141,10 @@ impl Host {
                 return Err(Failure::refused(format!(
                     "the systemd unit {name} was not found on this host"
                 ))
-                .hint(format!("install the {package} package; {}", by_hand())));
+                .hint(format!(
+                    "install the {package} package; {}",
+                    manual_attach_hint()
+                )));
             }
         }
         let socket = if self.is_listening {
@@ -174,7 +179,7 @@ impl Host {
     }
 }
 
-fn by_hand() -> String {
+fn manual_attach_hint() -> String {
     format!(
         "without systemd, configure the engine to listen on unix://{ENGINE_SOCKET_BEHIND} and \
          start the daemon with -H unix://{ENGINE_SOCKET_USUAL} --engine \

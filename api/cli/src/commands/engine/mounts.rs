@@ -83,7 +83,7 @@ fn socket_in(root: &Path, path: &str) -> io::Result<Option<SocketId>> {
     let flags = OFlags::PATH | OFlags::CLOEXEC;
     let root = rustix::fs::open(root, flags, Mode::empty())?;
     let file = openat2(root, path, flags, Mode::empty(), ResolveFlags::IN_ROOT)?;
-    Ok(SocketId::of(&File::from(file).metadata()?))
+    Ok(SocketId::from_metadata(&File::from(file).metadata()?))
 }
 
 #[cfg(test)]

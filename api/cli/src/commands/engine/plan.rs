@@ -25,15 +25,15 @@ pub(super) const START_DAEMON: Step = Step::Systemctl(&["start", "waxseal.servic
 
 /// Returns the remaining steps of `attach`.
 pub(super) fn attach(host: &Host) -> Vec<Step> {
-    let mut steps: Vec<Step> = writes(host, &units::ALL).collect();
-    let is_served = host.is_listening && host.is_in_front();
+    let mut steps: Vec<Step> = unit_write_steps(host, &units::ALL).collect();
+    let is_served = host.is_listening && host.is_engine_attached();
     if !is_served || !steps.is_empty() {
         steps.push(RELOAD);
     }
     if !is_served {
-        if !host.is_behind() {
+        if !host.uses_alternate_socket() {
             steps.push(Step::Link {
-                from: host.usual(),
+                from: host.standard_socket(),
                 to: host.behind(),
             });
         }
@@ -53,7 +53,7 @@ pub(super) fn attach(host: &Host) -> Vec<Step> {
 /// Returns the remaining steps of `detach`. With `keeps_engine`, the engine continues to run this
 /// node's containers.
 pub(super) fn detach(host: &Host, keeps_engine: bool) -> Vec<Step> {
-    if !is_begun(host) {
+    if !has_attach_units(host) {
         return Vec::new();
     }
     let remove = |name| {
@@ -62,20 +62,20 @@ pub(super) fn detach(host: &Host, keeps_engine: bool) -> Vec<Step> {
     };
     let mut steps = Vec::new();
     let behind = SocketId::at(&host.behind());
-    if host.is_behind() && behind != SocketId::at(&host.usual()) {
+    if host.uses_alternate_socket() && behind != SocketId::at(&host.standard_socket()) {
         steps.push(Step::Chmod {
             path: host.behind(),
             mode: USUAL_MODE,
         });
         steps.push(Step::Link {
             from: host.behind(),
-            to: host.usual(),
+            to: host.standard_socket(),
         });
     }
     steps.extend(remove(ENGINE_SOCKET));
     let of_engine = [ENGINE_SERVICE, OWN_SERVICE];
     if keeps_engine {
-        steps.extend(writes(host, &of_engine))
+        steps.extend(unit_write_steps(host, &of_engine))
     } else {
         steps.extend(of_engine.into_iter().filter_map(remove))
     }
@@ -91,8 +91,8 @@ pub(super) fn detach(host: &Host, keeps_engine: bool) -> Vec<Step> {
 }
 
 /// Returns true if an `attach` or `detach` was interrupted.
-pub(super) fn is_halfway(host: &Host) -> bool {
-    is_begun(host) && host.foreign_unit().is_none() && !attach(host).is_empty()
+pub(super) fn is_partially_attached(host: &Host) -> bool {
+    has_attach_units(host) && host.foreign_unit().is_none() && !attach(host).is_empty()
 }
 
 /// Returns true if these steps stop the running daemon.
@@ -100,12 +100,12 @@ pub(super) fn restarts_daemon(steps: &[Step]) -> bool {
     steps.contains(&RESTART_DAEMON) || steps.contains(&STOP_SOCKET)
 }
 
-fn is_begun(host: &Host) -> bool {
+fn has_attach_units(host: &Host) -> bool {
     host.unit(OWN_SOCKET).exists() || host.unit(ENGINE_SOCKET).exists()
 }
 
 /// Returns a write step for each unit in `names` that is missing or has different content.
-fn writes(host: &Host, names: &[&str]) -> impl Iterator<Item = Step> {
+fn unit_write_steps(host: &Host, names: &[&str]) -> impl Iterator<Item = Step> {
     let all = units::ALL.into_iter().zip(units::contents(&host.group));
     all.filter(|(name, _)| names.contains(name))
         .map(|(name, content)| (host.unit(name), content))
@@ -158,14 +158,14 @@ mod tests {
             self.host.is_listening = false;
             self.engine = self.listen();
             if self.host.unit(ENGINE_SOCKET).exists() {
-                set_mode(&self.host.usual(), BEHIND_MODE);
-                fs::rename(self.host.usual(), self.host.behind()).unwrap();
+                set_mode(&self.host.standard_socket(), BEHIND_MODE);
+                fs::rename(self.host.standard_socket(), self.host.behind()).unwrap();
             }
             self.start_daemon();
         }
 
         fn listen(&mut self) -> Option<SocketId> {
-            let path = self.host.usual();
+            let path = self.host.standard_socket();
             let _ = fs::remove_file(&path);
             self.listeners.push(UnixListener::bind(&path).unwrap());
             set_mode(&path, USUAL_MODE);
@@ -199,25 +199,26 @@ mod tests {
         /// Returns true if a process in the socket's group can reach the engine through the usual
         /// socket.
         fn reaches_engine(&self) -> bool {
-            let usual = SocketId::at(&self.host.usual());
+            let usual = SocketId::at(&self.host.standard_socket());
             let is_passed_on = self.host.is_listening
                 && usual == self.own
                 && SocketId::at(&self.host.behind()) == self.engine;
-            (usual == self.engine || is_passed_on) && mode_of(&self.host.usual()) == USUAL_MODE
+            (usual == self.engine || is_passed_on)
+                && mode_of(&self.host.standard_socket()) == USUAL_MODE
         }
 
         fn assert_attached(&self) {
-            assert_eq!(SocketId::at(&self.host.usual()), self.own);
+            assert_eq!(SocketId::at(&self.host.standard_socket()), self.own);
             assert_eq!(mode_of(&self.host.behind()), BEHIND_MODE);
-            assert!(self.daemon_runs && !is_halfway(&self.host));
+            assert!(self.daemon_runs && !is_partially_attached(&self.host));
             assert_eq!(attach(&self.host), []);
         }
 
         fn assert_detached(&self) {
-            assert_eq!(SocketId::at(&self.host.usual()), self.engine);
+            assert_eq!(SocketId::at(&self.host.standard_socket()), self.engine);
             assert!(!self.host.behind().exists());
             assert!(!self.host.unit("docker.socket.d").exists());
-            assert!(self.daemon_runs && !is_halfway(&self.host));
+            assert!(self.daemon_runs && !is_partially_attached(&self.host));
             assert_eq!(detach(&self.host, true), []);
         }
     }
@@ -286,7 +287,7 @@ mod tests {
         assert!(restarts_daemon(&steps));
         let restart = steps.iter().position(|step| *step == RESTART_DAEMON);
         machine.take(&steps[..restart.unwrap()]);
-        assert!(is_halfway(&machine.host));
+        assert!(is_partially_attached(&machine.host));
         assert!(!restarts_daemon(&detach(&machine.host, false)));
     }
 
@@ -319,6 +320,6 @@ mod tests {
         let path = machine.host.unit(OWN_SOCKET);
         fs::write(&path, "[Socket]\n").unwrap();
         assert_eq!(machine.host.foreign_unit(), Some(path));
-        assert!(!is_halfway(&machine.host));
+        assert!(!is_partially_attached(&machine.host));
     }
 }

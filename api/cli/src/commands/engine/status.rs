@@ -14,7 +14,7 @@ use super::{
 };
 use crate::{
     failure::Failure,
-    output::{self, Format, Pairs, typed},
+    output::{self, Format, Pairs, decode_response},
 };
 
 /// Timeout for listing containers. This command matters most when the engine is hung.
@@ -41,12 +41,12 @@ pub(crate) fn engine_text(engine: &HostEngine) -> String {
 pub(super) async fn run(client: &Client, args: &Args) -> Result<(), Failure> {
     // The sockets of a remote host can't be inspected.
     let host = client.is_local().then(Host::read);
-    if host.as_ref().is_some_and(plan::is_halfway) {
+    if host.as_ref().is_some_and(plan::is_partially_attached) {
         output::note(format!("warning: {HALFWAY}"));
     }
     let mut raw = client.get::<Value>("/waxseal/v1/status").await?;
     let mut raw = raw.get_mut("engine").map(Value::take).unwrap_or_default();
-    let Some(engine) = typed::<Option<HostEngine>>(raw.clone())? else {
+    let Some(engine) = decode_response::<Option<HostEngine>>(raw.clone())? else {
         return match args.format {
             Format::Json => output::json(&raw),
             Format::Table => output::line(
@@ -57,11 +57,11 @@ pub(super) async fn run(client: &Client, args: &Args) -> Result<(), Failure> {
     };
     let mut pairs = Pairs::default();
     pairs.add("Docker Engine", engine_text(&engine));
-    if let Some(host) = host.filter(|host| SocketId::at(&host.usual()).is_some()) {
+    if let Some(host) = host.filter(|host| SocketId::at(&host.standard_socket()).is_some()) {
         let to_restart = to_restart(&host, Path::new(&engine.socket)).await;
-        raw["is_attached"] = json!(host.is_in_front());
+        raw["is_attached"] = json!(host.is_engine_attached());
         raw["containers_to_restart"] = json!(to_restart.as_ref().ok());
-        let owner = if host.is_in_front() {
+        let owner = if host.is_engine_attached() {
             "served by Waxseal, in front of the engine"
         } else {
             "served by the engine itself"
@@ -83,7 +83,7 @@ pub(super) async fn run(client: &Client, args: &Args) -> Result<(), Failure> {
 
 /// Returns the containers that mount an old socket, or the reason they can't be listed.
 async fn to_restart(host: &Host, engine: &Path) -> Result<Vec<String>, &'static str> {
-    let listed = mounts::with_other_socket(engine, SocketId::at(&host.usual()));
+    let listed = mounts::with_other_socket(engine, SocketId::at(&host.standard_socket()));
     match timeout(LIST_TIMEOUT, listed).await {
         Ok(Ok(names)) => Ok(names),
         _ if !rustix::process::geteuid().is_root() => Err("only root can inspect container mounts"),

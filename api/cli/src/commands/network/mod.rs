@@ -16,7 +16,7 @@ use crate::{
     failure::Failure,
     flags::filter_query,
     objects::Labels,
-    output::{self, Format, ListFormat, Pairs, Table, typed},
+    output::{self, Format, ListFormat, Pairs, Table, decode_response},
 };
 
 const ROUTE: &str = "/networks";
@@ -220,7 +220,7 @@ async fn inspect(client: &Client, args: InspectArgs) -> Result<(), Failure> {
 }
 
 fn print(raw: Value) -> Result<(), Failure> {
-    let network: Network = typed(raw)?;
+    let network: Network = decode_response(raw)?;
     let services = network.services.iter();
     let services = services.map(|(name, service)| format!("{name}: {}", service.text()));
     let mut pairs = Pairs::default();
@@ -240,7 +240,9 @@ fn print(raw: Value) -> Result<(), Failure> {
 
 async fn show_or_set_mtu(client: &Client, mtu: Option<u32>) -> Result<(), Failure> {
     if mtu.is_some() {
-        client.post_quietly(MTU, &NetworkMtu { mtu }).await?;
+        client
+            .post_ignoring_response(MTU, &NetworkMtu { mtu })
+            .await?;
         return Ok(());
     }
     match client.get::<NetworkMtu>(MTU).await?.mtu {
@@ -257,7 +259,7 @@ mod tests {
 
     #[test]
     fn networks_are_described_in_words() {
-        let network: Network = typed(json!({
+        let network: Network = decode_response(json!({
             "Name": "front", "Ingress": false, "Attachable": true, "Options": {"encrypted": ""},
             "Labels": null, "IPAM": {"Config": [{"Subnet": "10.0.1.0/24"}, {"Subnet": "10.0.2.0/24"}]},
             "Status": {"IPAM": {"Subnets": {"10.0.1.0/24": {"DynamicIPsAvailable": 7}}}},

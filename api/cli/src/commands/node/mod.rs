@@ -15,14 +15,14 @@ use crate::{
     failure::Failure,
     flags::{filter_query, pairs},
     objects::{Node, SwarmInfo},
-    output::{self, Format, ListFormat, Pairs, Table, shown, typed},
+    output::{self, Format, ListFormat, Pairs, Table, decode_response, shown},
 };
 
 const ROUTE: &str = "/nodes";
 /// Smaller offsets are shown as `ok`, because an engine's offset can't be measured more precisely.
 const MAX_CLOCK_OFFSET_SECONDS: u64 = 10;
 /// Warning shown after a demotion, because the manager's disk and memory may have been copied.
-const FORMER_MANAGER: &str = "
+const DEMOTION_WARNING: &str = "
 a demoted manager had access to the root key, unlock key, join tokens, and secrets. If you no
 longer trust it, rotate them:
 
@@ -218,7 +218,7 @@ async fn list(client: &Client, args: ListArgs) -> Result<(), Failure> {
 }
 
 /// Resolves `self` to this node's ID.
-async fn resolved(client: &Client, node: &str) -> Result<String, Failure> {
+async fn resolve_self(client: &Client, node: &str) -> Result<String, Failure> {
     if node != "self" {
         return Ok(node.to_owned());
     }
@@ -234,13 +234,16 @@ async fn resolved(client: &Client, node: &str) -> Result<String, Failure> {
 
 async fn read<T: serde::de::DeserializeOwned>(client: &Client, node: &str) -> Result<T, Failure> {
     Ok(client
-        .get_one(ROUTE, &resolved(client, node).await?)
+        .get_one(ROUTE, &resolve_self(client, node).await?)
         .await?)
 }
 
 async fn inspect(client: &Client, args: InspectArgs) -> Result<(), Failure> {
     let read = async |node: &str| read(client, node).await;
-    inspect_each(&args.nodes, args.format, read, |node| print(&typed(node)?)).await
+    inspect_each(&args.nodes, args.format, read, |node| {
+        print(&decode_response(node)?)
+    })
+    .await
 }
 
 fn print(node: &Node) -> Result<(), Failure> {
@@ -279,13 +282,13 @@ fn print(node: &Node) -> Result<(), Failure> {
 async fn read_spec(client: &Client, node: &str) -> Result<(Node, Value), Failure> {
     let raw: Value = read(client, node).await?;
     let spec = raw.get("Spec").cloned().unwrap_or_else(|| json!({}));
-    Ok((typed(raw)?, spec))
+    Ok((decode_response(raw)?, spec))
 }
 
 async fn replace_spec(client: &Client, node: &Node, spec: &Value) -> Result<(), Failure> {
     let (id, version) = (segment(&node.id), node.version.index);
     let path = format!("{ROUTE}/{id}/update?version={version}");
-    Ok(client.post_quietly(&path, spec).await?)
+    Ok(client.post_ignoring_response(&path, spec).await?)
 }
 
 async fn update(client: &Client, args: UpdateArgs) -> Result<(), Failure> {
@@ -328,7 +331,7 @@ async fn change_roles(client: &Client, nodes: &[String], role: &str) -> Result<(
         demoted |= role == "worker";
     }
     if demoted {
-        output::line(FORMER_MANAGER)
+        output::line(DEMOTION_WARNING)
     } else {
         Ok(())
     }

@@ -52,11 +52,11 @@ impl Outcome {
     fn renewed(node: &NodeCertificate) -> Outcome {
         Outcome {
             not_after: Some(node.not_after.to_string()),
-            ..Outcome::not(node, None)
+            ..Outcome::with_reason(node, None)
         }
     }
 
-    fn not(node: &NodeCertificate, reason: Option<String>) -> Outcome {
+    fn with_reason(node: &NodeCertificate, reason: Option<String>) -> Outcome {
         Outcome {
             node_id: node.node_id.clone(),
             hostname: node.hostname.clone(),
@@ -107,9 +107,9 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
         while under_way.len() < MAX_CONCURRENT
             && let Some(node) = waiting.next()
         {
-            match ask(client, &node).await {
-                Err(failure) => told(Outcome::not(&node, Some(failure.message)))?,
-                Ok(()) if args.detach => told(Outcome::not(&node, None))?,
+            match request_node_renewal(client, &node).await {
+                Err(failure) => told(Outcome::with_reason(&node, Some(failure.message)))?,
+                Ok(()) if args.detach => told(Outcome::with_reason(&node, None))?,
                 Ok(()) => {
                     let until = Instant::now() + args.timeout;
                     under_way.insert(node.node_id.clone(), (node, until));
@@ -140,7 +140,7 @@ async fn certificates(client: &Client) -> Result<BTreeMap<String, NodeCertificat
     Ok(by_id.collect())
 }
 
-async fn ask(client: &Client, node: &NodeCertificate) -> Result<(), Failure> {
+async fn request_node_renewal(client: &Client, node: &NodeCertificate) -> Result<(), Failure> {
     let path = format!("/waxseal/v1/nodes/{}/renew", segment(&node.node_id));
     Ok(client.post_empty(&path).await?)
 }
@@ -153,13 +153,13 @@ fn outcome_of(
 ) -> Option<Outcome> {
     let Some(now) = now else {
         let reason = "the node was removed from the cluster".to_owned();
-        return Some(Outcome::not(before, Some(reason)));
+        return Some(Outcome::with_reason(before, Some(reason)));
     };
     let is_issued = now.state == "issued" && now.serial != before.serial;
     match now.state.as_str() {
         "issued" if is_issued && now.in_use != Some(false) => return Some(Outcome::renewed(now)),
         "failed" if now.serial != before.serial => {
-            return Some(Outcome::not(now, Some(now.error.clone())));
+            return Some(Outcome::with_reason(now, Some(now.error.clone())));
         }
         _ => {}
     }
@@ -176,7 +176,7 @@ fn outcome_of(
         }
         (_, true) => return None,
     };
-    Some(Outcome::not(now, Some(reason)))
+    Some(Outcome::with_reason(now, Some(reason)))
 }
 
 fn summary(outcomes: &[Outcome], format: Format) -> Result<(), Failure> {

@@ -12,7 +12,7 @@ use waxseal_cluster::counted;
 use crate::{
     commands::secret::versions::restored,
     failure::Failure,
-    output::{self, Format, Table, shown, typed},
+    output::{self, Format, Table, decode_response, shown},
 };
 
 const ROUTE: &str = "/waxseal/v1/returns";
@@ -70,7 +70,7 @@ pub(super) async fn list(client: &Client, args: ListArgs) -> Result<(), Failure>
     if args.format == Format::Json {
         return output::json(&raw);
     }
-    let returns: Returns = typed(raw)?;
+    let returns: Returns = decode_response(raw)?;
     let mut table = Table::new(&["ID", "HOSTNAME", "FROM", "LAST ASKED", "WHAT"]);
     for node in &returns.nodes {
         if let Some(waiting) = &node.waiting {
@@ -157,7 +157,7 @@ pub(super) async fn window(client: &Client, args: WindowArgs) -> Result<(), Fail
             secs: Some(span.as_secs()),
         };
         client
-            .post_quietly(&format!("{ROUTE}/window"), &body)
+            .post_ignoring_response(&format!("{ROUTE}/window"), &body)
             .await?;
     }
     let returns: Returns = client.get(ROUTE).await?;

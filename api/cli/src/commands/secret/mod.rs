@@ -17,7 +17,7 @@ use crate::{
     flags::{filter_query, pairs},
     input,
     objects::{Created, Named},
-    output::{self, Format, ListFormat, Pairs, Table, ago, typed},
+    output::{self, Format, ListFormat, Pairs, Table, ago, decode_response},
 };
 
 pub(crate) use kind::{CONFIG, Kind, SECRET};
@@ -222,7 +222,7 @@ async fn list_unused(
 fn print(raw: serde_json::Value) -> Result<(), Failure> {
     let data = raw.pointer("/Spec/Data").and_then(|data| data.as_str());
     let data = data.and_then(|data| STANDARD.decode(data).ok());
-    let object = typed::<Named>(raw)?;
+    let object = decode_response::<Named>(raw)?;
     let mut pairs = Pairs::default();
     pairs
         .add("ID", object.id)

@@ -17,7 +17,7 @@ use super::kind::Kind;
 use crate::{
     failure::Failure,
     input,
-    output::{self, Format, Table, ago, shown, typed},
+    output::{self, Format, Table, ago, decode_response, shown},
 };
 
 #[derive(Debug, clap::Args)]
@@ -84,7 +84,7 @@ pub(crate) async fn update(client: &Client, kind: Kind, args: UpdateArgs) -> Res
         });
     }
     let current = send(client, kind, updates).await?;
-    args.wait.after(client, kind, current).await
+    args.wait.print_and_wait(client, kind, current).await
 }
 
 /// Parses the arguments into pairs of name and file.
@@ -127,7 +127,7 @@ pub(crate) async fn rollback(
         ..VersionUpdate::default()
     });
     let current = send(client, kind, updates.collect()).await?;
-    args.wait.after(client, kind, current).await
+    args.wait.print_and_wait(client, kind, current).await
 }
 
 pub(crate) async fn prune(client: &Client, kind: Kind, args: PruneArgs) -> Result<(), Failure> {
@@ -138,7 +138,10 @@ pub(crate) async fn prune(client: &Client, kind: Kind, args: PruneArgs) -> Resul
     });
     for CurrentVersion { id, name, version } in send(client, kind, updates.collect()).await? {
         // Pruning has already succeeded, so on failure just skip the note.
-        let Ok(left) = read(client, kind, &id).await.and_then(typed::<Versions>) else {
+        let Ok(left) = read(client, kind, &id)
+            .await
+            .and_then(decode_response::<Versions>)
+        else {
             continue;
         };
         let held = left
@@ -177,7 +180,7 @@ pub(crate) async fn history(client: &Client, kind: Kind, args: ShowArgs) -> Resu
     if args.format == Format::Json {
         return output::json(raw.get("versions").unwrap_or(&Value::Null));
     }
-    let versions: Versions = typed(raw)?;
+    let versions: Versions = decode_response(raw)?;
     let mut table = Table::new(&["VERSION", "CREATED", "BYTES", "TASKS", "NOTE"]);
     for version in versions.versions {
         let note = match (version.version == versions.version, version.problem) {
@@ -201,7 +204,7 @@ pub(crate) async fn tasks(client: &Client, kind: Kind, args: ShowArgs) -> Result
     if args.format == Format::Json {
         return output::json(raw.get("tasks").unwrap_or(&Value::Null));
     }
-    let versions: Versions = typed(raw)?;
+    let versions: Versions = decode_response(raw)?;
     let mut table = Table::new(&["TASK", "NODE", "VERSION", "SINCE", "NOTE"]);
     let has_newer_data = versions.tasks.iter().any(|task| task.newer);
     for task in versions.tasks {
@@ -234,7 +237,7 @@ fn shown_version(task: &TaskVersion) -> String {
 
 impl WaitArgs {
     /// Prints the current versions, and waits for the tasks if `--wait` is set.
-    async fn after(
+    async fn print_and_wait(
         self,
         client: &Client,
         kind: Kind,

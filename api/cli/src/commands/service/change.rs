@@ -215,8 +215,8 @@ async fn edit(
             .for_each(|key| drop(labels.remove(key)));
         labels.extend(added);
     }
-    references(client, spec, SECRET, &args.secret_rm, &args.secret_add).await?;
-    references(client, spec, CONFIG, &args.config_rm, &args.config_add).await?;
+    update_references(client, spec, SECRET, &args.secret_rm, &args.secret_add).await?;
+    update_references(client, spec, CONFIG, &args.config_rm, &args.config_add).await?;
     if args.force {
         let count = spec
             .pointer("/TaskTemplate/ForceUpdate")
@@ -228,7 +228,7 @@ async fn edit(
 }
 
 /// Removes and adds secret or config references.
-async fn references(
+async fn update_references(
     client: &Client,
     spec: &mut Value,
     kind: Kind,

@@ -64,7 +64,7 @@ struct Entry {
 /// A credential helper's response.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Answer {
+struct HelperResponse {
     username: String,
     secret: String,
 }
@@ -132,7 +132,7 @@ impl Credentials {
     pub(crate) async fn read(image: &str) -> Result<Credentials, Failure> {
         let registry = registry_of(image);
         if let Some(text) = std::env::var_os(VARIABLE).filter(|text| !text.is_empty())
-            && let Some(found) = of_variable(text.as_encoded_bytes())?.stored(registry)?
+            && let Some(found) = parse_env_config(text.as_encoded_bytes())?.stored(registry)?
         {
             return Ok(found);
         }
@@ -142,7 +142,7 @@ impl Credentials {
         let helper = helper.unwrap_or(&config.creds_store);
         let found = match helper.as_str() {
             "" => config.stored(registry)?,
-            helper => ask(&format!("docker-credential-{helper}"), registry).await?,
+            helper => query_helper(&format!("docker-credential-{helper}"), registry).await?,
         };
         found.ok_or_else(|| {
             Failure::usage(format!(
@@ -167,7 +167,7 @@ impl Credentials {
         Ok(value)
     }
 
-    fn of(answer: Answer, registry: &str) -> Credentials {
+    fn from_helper_response(answer: HelperResponse, registry: &str) -> Credentials {
         let registry = registry.to_owned();
         match answer.username.as_str() {
             TOKEN_USER => Credentials {
@@ -251,7 +251,7 @@ fn parsed(text: &[u8]) -> Result<Config, JsonError> {
     }
 }
 
-fn of_variable(text: &[u8]) -> Result<Config, Failure> {
+fn parse_env_config(text: &[u8]) -> Result<Config, Failure> {
     parsed(text).map_err(|error| {
         Failure::usage(format!("cannot parse {VARIABLE}: {error}")).hint(
             "use the JSON format of Docker's config.json: {\"auths\": {\"REGISTRY\": {\"auth\": \
@@ -261,11 +261,11 @@ fn of_variable(text: &[u8]) -> Result<Config, Failure> {
 }
 
 /// Queries a credential helper. Returns `None` if it has no credentials for the registry.
-async fn ask(program: &str, registry: &str) -> Result<Option<Credentials>, Failure> {
-    answer_of(Command::new(program), program, registry).await
+async fn query_helper(program: &str, registry: &str) -> Result<Option<Credentials>, Failure> {
+    run_credential_helper(Command::new(program), program, registry).await
 }
 
-async fn answer_of(
+async fn run_credential_helper(
     mut helper: Command,
     program: &str,
     registry: &str,
@@ -302,7 +302,7 @@ async fn answer_of(
     if status.success() {
         let answer =
             read_json(&answer).map_err(|_| wrong("its response is malformed".to_owned()))?;
-        return Ok(Some(Credentials::of(answer, registry)));
+        return Ok(Some(Credentials::from_helper_response(answer, registry)));
     }
     // This is the only message that all helpers have in common.
     if answer.starts_with(b"credentials not found") {
@@ -409,11 +409,11 @@ mod tests {
     #[test]
     fn a_variable_that_cannot_be_read_is_named_without_its_content() {
         for text in ["secret", "{\"auths\": \"secret\"}", "[1]"] {
-            let failure = of_variable(text.as_bytes()).err().unwrap();
+            let failure = parse_env_config(text.as_bytes()).err().unwrap();
             assert!(failure.message.starts_with(VARIABLE), "{}", failure.message);
             assert!(!failure.message.contains("secret"), "{}", failure.message);
         }
-        let config = of_variable(br#"{"auths": {"r:1": {"registrytoken": "t"}}}"#).unwrap();
+        let config = parse_env_config(br#"{"auths": {"r:1": {"registrytoken": "t"}}}"#).unwrap();
         let found = config.stored("r:1").unwrap().unwrap();
         assert_eq!((&*found.registrytoken, &*found.username), ("t", ""));
         assert!(config.stored("r:2").unwrap().is_none());
@@ -423,7 +423,7 @@ mod tests {
     async fn helped(script: &str) -> Result<Option<Credentials>, String> {
         let mut helper = Command::new("sh");
         helper.args(["-c", script]);
-        let answer = answer_of(helper, "docker-credential-x", "r.example:5000").await;
+        let answer = run_credential_helper(helper, "docker-credential-x", "r.example:5000").await;
         answer.map_err(|failure| failure.message)
     }
 
@@ -443,7 +443,10 @@ mod tests {
             assert_eq!(said, Some(refused(why)), "{script}");
         }
         assert!(helped("yes").await.is_err(), "an answer without an end");
-        let missing = ask("docker-credential-nonesuch", "r").await.err().unwrap();
+        let missing = query_helper("docker-credential-nonesuch", "r")
+            .await
+            .err()
+            .unwrap();
         assert!(missing.message.contains("docker-credential-nonesuch"));
         assert!(
             missing.message.contains("No such file"),
@@ -469,7 +472,9 @@ mod tests {
 
     #[test]
     fn a_helper_gives_a_password_or_a_token() {
-        let of = |text: &str| Credentials::of(serde_json::from_str(text).unwrap(), "r");
+        let of = |text: &str| {
+            Credentials::from_helper_response(serde_json::from_str(text).unwrap(), "r")
+        };
         let password = of(r#"{"ServerURL": "r", "Username": "u", "Secret": "s"}"#);
         assert_eq!((&*password.username, &*password.password), ("u", "s"));
         let token = of(r#"{"Username": "<token>", "Secret": "s"}"#);

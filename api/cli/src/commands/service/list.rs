@@ -9,7 +9,7 @@ use crate::{
     commands::batch::inspect_each,
     failure::Failure,
     flags::filter_query,
-    output::{Format, ListFormat, Pairs, Table, ago, typed},
+    output::{Format, ListFormat, Pairs, Table, ago, decode_response},
 };
 
 /// List services
@@ -95,7 +95,10 @@ pub(super) async fn ps(client: &Client, args: PsArgs) -> Result<(), Failure> {
 
 pub(super) async fn inspect(client: &Client, args: InspectArgs) -> Result<(), Failure> {
     let read = async |name: &str| client.get_one(ROUTE, name).await;
-    inspect_each(&args.services, args.format, read, |raw| print(&typed(raw)?)).await
+    inspect_each(&args.services, args.format, read, |raw| {
+        print(&decode_response(raw)?)
+    })
+    .await
 }
 
 fn print(service: &Service) -> Result<(), Failure> {

@@ -6,7 +6,7 @@ use std::{
 };
 
 use hyper::body::Incoming;
-use waxseal_client::{Client, filters, next_part, segment};
+use waxseal_client::{Client, filters, next_body_chunk, segment};
 
 use super::{
     ROUTE, Service,
@@ -15,7 +15,7 @@ use super::{
 use crate::{failure::Failure, output};
 
 /// Size of a frame header: the stream number, three zero bytes, and a big-endian u32 length.
-const HEAD_BYTES: usize = 8;
+const FRAME_HEADER_BYTES: usize = 8;
 /// Maximum frame payload: one line, including its timestamp and details.
 const MAX_PAYLOAD_BYTES: usize = 1 << 20;
 
@@ -76,7 +76,8 @@ impl Frames {
 
     /// Returns the next line, or `None` if no complete frame is buffered.
     pub(crate) fn next(&mut self) -> Result<Option<Line>, Failure> {
-        let Some((head, rest)) = self.pending[self.consumed..].split_first_chunk::<HEAD_BYTES>()
+        let Some((head, rest)) =
+            self.pending[self.consumed..].split_first_chunk::<FRAME_HEADER_BYTES>()
         else {
             return Ok(None);
         };
@@ -94,19 +95,19 @@ impl Frames {
             return Ok(None);
         };
         if stream == SYSTEM_ERROR {
-            return Err(incomplete(data));
+            return Err(stream_failure(data));
         }
         let line = Line {
             is_stderr: stream == 2,
             data: data.to_vec(),
         };
-        self.consumed += HEAD_BYTES + length;
+        self.consumed += FRAME_HEADER_BYTES + length;
         Ok(Some(line))
     }
 }
 
 /// Converts the error that the daemon sends when a stream ends early.
-fn incomplete(text: &[u8]) -> Failure {
+fn stream_failure(text: &[u8]) -> Failure {
     let text = String::from_utf8_lossy(text);
     let text = text.trim();
     let text = text.strip_prefix("Error grabbing logs: ").unwrap_or(text);
@@ -134,7 +135,7 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
         flag(args.timestamps),
         flag(args.details || !args.raw),
     );
-    let mut prefixes = Prefixes {
+    let mut prefixes = TaskPrefixer {
         client,
         service: &service,
         names: None,
@@ -142,7 +143,7 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
     };
     let mut body = open(client, &service.id, &query).await?;
     let mut frames = Frames::default();
-    while let Some(data) = next_part(&mut body, "logs").await? {
+    while let Some(data) = next_body_chunk(&mut body, "logs").await? {
         frames.add(&data);
         // Consecutive lines of one stream are printed with a single write.
         let (mut text, mut is_stderr) = (Vec::new(), false);
@@ -176,7 +177,7 @@ fn print(is_stderr: bool, text: &[u8]) -> Result<(), Failure> {
     };
     let safe;
     let text = if is_terminal {
-        safe = without_controls(text);
+        safe = escape_control_chars(text);
         safe.as_bytes()
     } else {
         text
@@ -190,7 +191,7 @@ fn print(is_stderr: bool, text: &[u8]) -> Result<(), Failure> {
     }
 }
 
-fn without_controls(text: &[u8]) -> String {
+fn escape_control_chars(text: &[u8]) -> String {
     let mut safe = String::with_capacity(text.len());
     for character in String::from_utf8_lossy(text).chars() {
         match character {
@@ -203,14 +204,14 @@ fn without_controls(text: &[u8]) -> String {
 }
 
 /// Replaces each line's details with the task's name.
-struct Prefixes<'a> {
+struct TaskPrefixer<'a> {
     client: &'a Client,
     service: &'a Service,
     names: Option<Names>,
     tasks: HashMap<String, String>,
 }
 
-impl Prefixes<'_> {
+impl TaskPrefixer<'_> {
     async fn put(&mut self, line: &Line, args: &Args, text: &mut Vec<u8>) -> Result<(), Failure> {
         let has_time = args.timestamps;
         // The fields are separated by spaces: optional time, details, and text.
@@ -333,6 +334,6 @@ mod tests {
 
     #[test]
     fn control_characters_of_tasks_are_removed() {
-        assert_eq!(without_controls(b"a\x1b[2J\tb\n"), "a\\u{1b}[2J\tb\n");
+        assert_eq!(escape_control_chars(b"a\x1b[2J\tb\n"), "a\\u{1b}[2J\tb\n");
     }
 }

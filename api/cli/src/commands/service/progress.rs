@@ -35,9 +35,9 @@ pub(super) async fn wait(client: &Client, id: &str, args: &WaitArgs) -> Result<(
         return Ok(());
     }
     let started = Instant::now();
-    let mut printed = Printed {
+    let mut printed = ProgressPrinter {
         quiet: args.quiet,
-        ..Printed::default()
+        ..ProgressPrinter::default()
     };
     let mut steady_since: Option<Instant> = None;
     let mut ended_since: Option<Instant> = None;
@@ -78,7 +78,7 @@ pub(super) async fn wait(client: &Client, id: &str, args: &WaitArgs) -> Result<(
             // Wait briefly, because a replacement task may be about to start.
             Progress::Ended { error } => {
                 if ended_since.get_or_insert_with(Instant::now).elapsed() >= STABLE_TIME {
-                    return ended(&service, error);
+                    return ended_tasks_result(&service, error);
                 }
             }
         }
@@ -107,7 +107,7 @@ pub(super) async fn wait(client: &Client, id: &str, args: &WaitArgs) -> Result<(
     }
 }
 
-fn ended(service: &Service, error: Option<String>) -> Result<(), Failure> {
+fn ended_tasks_result(service: &Service, error: Option<String>) -> Result<(), Failure> {
     let Some(error) = error else { return Ok(()) };
     let name = shown(service.name());
     Err(
@@ -187,12 +187,12 @@ fn job_progress(completions: Option<u64>, tasks: &[Task]) -> Progress {
 
 /// Tracks printed task states so that only changes are printed.
 #[derive(Debug, Default)]
-struct Printed {
+struct ProgressPrinter {
     quiet: bool,
     states: BTreeMap<String, String>,
 }
 
-impl Printed {
+impl ProgressPrinter {
     fn tasks(&mut self, service: &Service, tasks: &[Task]) {
         for task in tasks {
             let status = &task.status;

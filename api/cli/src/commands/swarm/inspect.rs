@@ -8,7 +8,7 @@ use waxseal_client::Client;
 use super::Swarm;
 use crate::{
     failure::Failure,
-    output::{self, Format, Pairs, exact_span, typed},
+    output::{self, Format, Pairs, decode_response, format_exact_duration},
 };
 
 /// Show the cluster's settings and root certificate; JSON output also includes the join tokens
@@ -28,10 +28,10 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
         .and_then(Value::as_str)
         .unwrap_or_default()
         .to_owned();
-    let swarm: Swarm = typed(raw)?;
+    let swarm: Swarm = decode_response(raw)?;
     let span = |pointer: &str| {
         let nanoseconds = swarm.spec.pointer(pointer).and_then(Value::as_u64);
-        nanoseconds.map(|nanoseconds| exact_span(Duration::from_nanos(nanoseconds)))
+        nanoseconds.map(|nanoseconds| format_exact_duration(Duration::from_nanos(nanoseconds)))
     };
     let history = swarm
         .spec

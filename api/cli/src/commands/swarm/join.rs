@@ -51,7 +51,7 @@ pub(crate) struct Join<'a> {
 
 /// Joins a cluster. Returns once the node has its certificate.
 pub(crate) async fn enter(client: &Client, join: &Join<'_>) -> Result<(), Failure> {
-    Ok(client.post_quietly("/swarm/join", join).await?)
+    Ok(client.post_ignoring_response("/swarm/join", join).await?)
 }
 
 pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
@@ -67,7 +67,7 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
         join_token: &token,
         availability: &args.availability,
     };
-    enter(client, &join).await.map_err(explained)?;
+    enter(client, &join).await.map_err(with_join_hint)?;
     let local = SwarmInfo::read(client).await?;
     let role = if local.control_available {
         "manager"
@@ -81,7 +81,7 @@ pub(super) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
 }
 
 /// Adds a hint to a join error by matching Docker Engine's messages.
-fn explained(failure: Failure) -> Failure {
+fn with_join_hint(failure: Failure) -> Failure {
     if failure.hint.is_some() {
         return failure;
     }

@@ -46,7 +46,7 @@ pub(crate) struct UnlockKeyArgs {
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Shown {
+struct UnlockKeyReply {
     unlock_key: String,
 }
 
@@ -75,7 +75,7 @@ pub(super) async fn join_token(client: &Client, args: JoinTokenArgs) -> Result<(
     let command = match args.role {
         Role::Worker => join_commands(&token, &address),
         // A Docker Engine can only be a worker.
-        Role::Manager => own_join_command(&token, &address),
+        Role::Manager => waxseal_join_command(&token, &address),
     };
     output::line(command)
 }
@@ -84,19 +84,19 @@ pub(super) async fn join_token(client: &Client, args: JoinTokenArgs) -> Result<(
 pub(crate) fn join_commands(token: &str, address: &str) -> String {
     format!(
         "{}\n\nor, on a Docker Engine:\n\n    docker swarm join --token {} {}",
-        own_join_command(token, address),
+        waxseal_join_command(token, address),
         shown(token),
-        word(address)
+        quote_address(address)
     )
 }
 
-pub(crate) fn own_join_command(token: &str, address: &str) -> String {
-    let (token, address) = (shown(token), word(address));
+pub(crate) fn waxseal_join_command(token: &str, address: &str) -> String {
+    let (token, address) = (shown(token), quote_address(address));
     format!("    waxseal swarm join --token {token} {address}")
 }
 
 /// Quotes a bracketed address, which some shells would expand as a glob.
-fn word(address: &str) -> String {
+fn quote_address(address: &str) -> String {
     match shown(address) {
         address if address.starts_with('[') => format!("'{address}'"),
         address => address,
@@ -172,6 +172,6 @@ fn print_unlock_key(key: &str, is_new: bool) -> Result<(), Failure> {
 
 /// Returns the cluster's unlock key, which is empty while autolock is off.
 pub(crate) async fn read_unlock_key(client: &Client) -> Result<Zeroizing<String>, Failure> {
-    let shown: Shown = client.get("/swarm/unlockkey").await?;
+    let shown: UnlockKeyReply = client.get("/swarm/unlockkey").await?;
     Ok(Zeroizing::new(shown.unlock_key))
 }

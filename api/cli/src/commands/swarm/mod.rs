@@ -16,7 +16,7 @@ use crate::{commands::unlock, failure::Failure, objects::Version, output};
 
 pub(crate) use init::{Init, create, manager_address};
 pub(crate) use join::{Join, enter};
-pub(crate) use keys::{join_commands, own_join_command};
+pub(crate) use keys::{join_commands, waxseal_join_command};
 
 /// Create, join, leave, or update a cluster
 #[derive(Debug, Subcommand)]
@@ -137,5 +137,5 @@ async fn replace(client: &Client, swarm: &Swarm, rotate: Rotate) -> Result<(), F
         rotate == Rotate::ManagerToken,
         rotate == Rotate::UnlockKey,
     );
-    Ok(client.post_quietly(&path, &swarm.spec).await?)
+    Ok(client.post_ignoring_response(&path, &swarm.spec).await?)
 }

@@ -120,7 +120,7 @@ impl<'a, M: MakeWriter<'a>> MakeWriter<'a> for RateLimited<M> {
             return Line(None);
         };
         if left_out > 0 {
-            let note = note(left_out, meta.target(), self.format);
+            let note = suppression_line(left_out, meta.target(), self.format);
             // As with any log line, there is nowhere to report an error.
             let _ = self.writer.make_writer_for(meta).write_all(note.as_bytes());
         }
@@ -129,7 +129,7 @@ impl<'a, M: MakeWriter<'a>> MakeWriter<'a> for RateLimited<M> {
 }
 
 /// Formats the log line that reports the number of suppressed lines.
-fn note(left_out: u64, target: &str, format: LogFormat) -> String {
+fn suppression_line(left_out: u64, target: &str, format: LogFormat) -> String {
     let mut time = String::new();
     // Writing to a `String` can't fail.
     let _ = SystemTime.format_time(&mut format::Writer::new(&mut time));
@@ -202,7 +202,7 @@ mod tests {
         assert_eq!(limit.take(begin + REFILL_INTERVAL), Some(6));
         assert_eq!(limit.take(begin + REFILL_INTERVAL), None);
         assert_eq!(limit.take(begin + 2 * REFILL_INTERVAL), Some(1));
-        let json = note(7, "a", LogFormat::Json);
+        let json = suppression_line(7, "a", LogFormat::Json);
         let json: serde_json::Value = serde_json::from_str(&json).unwrap();
         assert!(json["fields"]["message"].as_str().unwrap().starts_with('7'));
     }

@@ -38,7 +38,7 @@ impl Trust {
         keeps_root: bool,
         now: OffsetDateTime,
     ) -> Result<Trust, AnyError> {
-        let (authority, root, root_note) = root_of(cluster, keeps_root, now)?;
+        let (authority, root, root_note) = choose_restored_root(cluster, keeps_root, now)?;
         let unlock_key = has_autolock(cluster).then(new_unlock_key).transpose()?;
         Ok(Trust {
             tokens: new_tokens(&authority)?,
@@ -76,7 +76,7 @@ const KEPT_PATH_LENGTH: &str = "your root certificate was kept, because its path
 
 /// Returns the CA that signs the new manager's certificate, the restored cluster's root, and a
 /// message for the operator if the root is kept.
-fn root_of(
+fn choose_restored_root(
     cluster: &Cluster,
     keeps_root: bool,
     now: OffsetDateTime,

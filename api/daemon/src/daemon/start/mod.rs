@@ -54,9 +54,9 @@ impl Daemon {
                 return self.release_engine();
             }
             Ok(Some(file)) => file,
-            Err(error) => return self.failed(control, &error, ""),
+            Err(error) => return self.handle_start_error(control, &error, ""),
         };
-        self.moved(LocalNodeEvent::Begin);
+        self.publish_transition(LocalNodeEvent::Begin);
         self.start_member(control, file).await;
     }
 
@@ -77,21 +77,21 @@ impl Daemon {
         let swarm = root.swarm();
         let swarm = swarm.display();
         let cause = match root.has_swarm() {
-            Ok(false) if root.was_member().is_none() => return self.release_engine(),
+            Ok(false) if root.read_role_marker().is_none() => return self.release_engine(),
             Ok(false) => format!(
                 "{swarm} is empty, but this node was part of a swarm when the daemon last ran. \
                  Mount the disk if it isn't mounted, or restore the directory and restart the \
                  daemon; {}",
-                StateCopy::on(&self.context).recovery_hint()
+                StateCopy::from_disk(&self.context).recovery_hint()
             ),
             Ok(true) => format!(
                 "{swarm} contains cluster state, but {NODE_FILE} and the key file are missing; \
                  restore them from a backup; {}",
-                StateCopy::on(&self.context).recovery_hint()
+                StateCopy::from_disk(&self.context).recovery_hint()
             ),
             Err(error) => format!("cannot read {swarm}: {error}"),
         };
-        self.failed_with(control, cause, false, "");
+        self.enter_error_state(control, cause, false, "");
         self.resume_when_repaired(false);
     }
 
@@ -99,7 +99,7 @@ impl Daemon {
     async fn start_member(self: &Arc<Daemon>, control: &mut Control, file: NodeFile) {
         let addr = host_of(&file.advertise_addr);
         match self.member_from_files(file, None).await {
-            Ok(member) => self.became_member(control, member),
+            Ok(member) => self.enter_member_state(control, member),
             Err(error) if error.needs_key() => {
                 *control = Control::Locked {
                     _tasks: self.adopt_tasks().await,
@@ -112,9 +112,9 @@ impl Daemon {
                 tracing::warn!(
                     "this manager is locked; run `docker swarm unlock` or `waxseal unlock`"
                 );
-                self.unlock_by_itself();
+                self.start_auto_unlock();
             }
-            Err(error) => self.failed(control, &error, &addr),
+            Err(error) => self.handle_start_error(control, &error, &addr),
         }
     }
 
@@ -147,13 +147,21 @@ impl Daemon {
         Member::start(LocalManager::new(&self.context, keys, trust, credentials)?).await
     }
 
-    fn failed(self: &Arc<Daemon>, control: &mut Control, error: &MemberError, addr: &str) {
+    fn handle_start_error(
+        self: &Arc<Daemon>,
+        control: &mut Control,
+        error: &MemberError,
+        addr: &str,
+    ) {
         let expired = error.is_expired();
         let mut cause = chain_text(error);
         if error.is_loss() {
-            cause = format!("{cause}; {}", StateCopy::on(&self.context).recovery_hint());
+            cause = format!(
+                "{cause}; {}",
+                StateCopy::from_disk(&self.context).recovery_hint()
+            );
         }
-        self.failed_with(control, cause, expired, addr);
+        self.enter_error_state(control, cause, expired, addr);
         if error.is_clock_error() {
             self.set_view(View {
                 clock_is_off: true,

@@ -33,7 +33,7 @@ pub(crate) fn daemon_info(
 }
 
 /// Returns a copy of `info` with the reloadable settings applied.
-pub(crate) fn with_live(info: &DaemonInfo, live: &LiveConfig) -> DaemonInfo {
+pub(crate) fn with_live_config(info: &DaemonInfo, live: &LiveConfig) -> DaemonInfo {
     DaemonInfo {
         labels: live.labels.clone(),
         generic_resources: live.generic_resources.clone(),

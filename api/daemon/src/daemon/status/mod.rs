@@ -8,7 +8,8 @@ pub(crate) mod view;
 
 use waxseal_agent::{AgentStatus, SessionStatus};
 use waxseal_api::{
-    HostEngine, LocalNode, ManagerGroup, UnlockWay, Warning, WarningCode, authorization_warning,
+    HostEngine, LocalNode, ManagerGroup, UnlockMethodInfo, Warning, WarningCode,
+    authorization_warning,
 };
 use waxseal_autolock::LocalNodeState;
 use waxseal_cluster::{
@@ -24,7 +25,7 @@ use self::{
     next_steps::StateCopy,
     view::{LEFT_BEHIND, View},
 };
-use crate::{address::host_of, daemon::Daemon, unlock::Way};
+use crate::{address::host_of, daemon::Daemon, unlock::UnlockMethod};
 
 const SET_CLOCK: &str =
     "check this host's clock and correct it if it is wrong; the node then resumes automatically";
@@ -67,7 +68,7 @@ impl Daemon {
             held_elsewhere: manager
                 .as_ref()
                 .and_then(|manager| manager.raft.held_elsewhere()),
-            clock_trouble: manager.as_ref().and_then(|manager| manager.clock_trouble()),
+            clock_trouble: manager.as_ref().and_then(|manager| manager.clock_warning()),
             refusal: refusal(manager.as_deref(), agent.as_ref()),
             came_late: view.state == LocalNodeState::Inactive
                 && self.is_settled()
@@ -102,7 +103,11 @@ impl Daemon {
         }
     }
 
-    fn host_warnings(&self, ways: &[UnlockWay], engine: Option<&HostEngine>) -> Vec<Warning> {
+    fn host_warnings(
+        &self,
+        ways: &[UnlockMethodInfo],
+        engine: Option<&HostEngine>,
+    ) -> Vec<Warning> {
         let mut warnings = Vec::new();
         if self.context.config.allow_tls12 {
             warnings.push(WarningCode::Tls12Allowed.warning("TLS 1.2 is accepted (--tls12)"));
@@ -140,7 +145,7 @@ impl Daemon {
                 &problems.held_elsewhere,
             ));
             warnings.extend(coded(WarningCode::ClockSkew, &problems.clock_trouble));
-            warnings.extend(clones(manager, &timestamp(self.now())));
+            warnings.extend(clone_warnings(manager, &timestamp(self.now())));
             let weakness = manager.read(State::vault_weakness);
             warnings.extend(coded(WarningCode::MemoryUnprotected, weakness));
             warnings.extend(raft_warnings(manager));
@@ -150,7 +155,7 @@ impl Daemon {
 
     fn data_root_warnings(&self, came_late: bool) -> Vec<Warning> {
         let mut warnings = Vec::new();
-        let aside = self.context.root.aside().into_iter();
+        let aside = self.context.root.set_aside_dirs().into_iter();
         warnings.extend(aside.map(|path| {
             WarningCode::LeftoverState.warning(format!(
                 "{} contains files and keys from a swarm that this node left after failing to \
@@ -184,7 +189,7 @@ impl Daemon {
     }
 
     /// Returns the enabled unlock methods, or an empty list if there is nothing to unlock.
-    fn unlock_ways(&self, state: LocalNodeState) -> Vec<UnlockWay> {
+    fn unlock_ways(&self, state: LocalNodeState) -> Vec<UnlockMethodInfo> {
         let states = &self.context.unlock_ways;
         let is_sealed = match state {
             LocalNodeState::Locked => true,
@@ -199,10 +204,10 @@ impl Daemon {
             LocalNodeState::Locked => self.context.has_machine_file(),
             _ => states.has_peers(),
         };
-        let peers = has_peers.then_some(Way::Peers);
+        let peers = has_peers.then_some(UnlockMethod::Peers);
         let ways = settings.ways().chain(peers).filter_map(|way| {
             let (from, protection) = settings.describe(way)?;
-            Some(UnlockWay {
+            Some(UnlockMethodInfo {
                 way: way.name(),
                 from,
                 protection,
@@ -215,8 +220,8 @@ impl Daemon {
                 Some((shares.threshold, shares.shares))
             })
         });
-        let shares = shares.map(|(threshold, shares)| UnlockWay {
-            way: Way::Shares.name(),
+        let shares = shares.map(|(threshold, shares)| UnlockMethodInfo {
+            way: UnlockMethod::Shares.name(),
             from: format!("{threshold} of {shares} shares"),
             protection: "this protects the key unless that many share holders collude",
             problem: None,
@@ -369,7 +374,7 @@ fn refusal(manager: Option<&Manager>, agent: Option<&AgentStatus>) -> Option<Str
 }
 
 /// Returns warnings for nodes whose identity is in use by a second host or an old disk copy.
-fn clones(manager: &Manager, now: &prost_types::Timestamp) -> Vec<Warning> {
+fn clone_warnings(manager: &Manager, now: &prost_types::Timestamp) -> Vec<Warning> {
     let told = |node: &Node| {
         let clone = reclaim::possible_clone(node, now);
         let from = clone.map_or_else(String::new, |clone| {
@@ -382,5 +387,5 @@ fn clones(manager: &Manager, now: &prost_types::Timestamp) -> Vec<Warning> {
             hostname(node)
         ))
     };
-    manager.read(|state| reclaim::present_clones(state, now).map(told).collect())
+    manager.read(|state| reclaim::active_clones(state, now).map(told).collect())
 }

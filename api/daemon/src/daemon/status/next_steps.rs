@@ -22,13 +22,13 @@ pub(crate) enum StateCopy {
 
 impl StateCopy {
     /// Reads `node.pb`. If that fails, looks for a Raft log or a marker left by a manager.
-    pub(crate) fn on(context: &DaemonContext) -> StateCopy {
+    pub(crate) fn from_disk(context: &DaemonContext) -> StateCopy {
         match NodeFile::read(&context.node_file_path()) {
-            Ok(Some(file)) => StateCopy::of(&file),
+            Ok(Some(file)) => StateCopy::from_node_file(&file),
             Ok(None) | Err(_) => {
                 let disk = &*context.config.disk;
                 let is_blank = waxseal_raft_store::is_blank(disk, &context.raft_dir());
-                let was_manager = context.root.was_member() == Some(true);
+                let was_manager = context.root.read_role_marker() == Some(true);
                 // An unreadable or unmounted directory may still contain a copy.
                 if is_blank.unwrap_or(false) && !was_manager {
                     StateCopy::None
@@ -39,7 +39,7 @@ impl StateCopy {
         }
     }
 
-    fn of(file: &NodeFile) -> StateCopy {
+    fn from_node_file(file: &NodeFile) -> StateCopy {
         let mut managers = file.managers.iter();
         let has_others = managers.any(|manager| manager.node_id != file.node_id);
         match (file.manager, file.phase()) {
@@ -118,7 +118,7 @@ mod tests {
     fn the_only_copy_is_never_to_be_removed() {
         for alone in [&[][..], &["own"]] {
             for phase in [Phase::Member, Phase::ForcingNewCluster] {
-                let only = StateCopy::of(&file(true, phase, alone));
+                let only = StateCopy::from_node_file(&file(true, phase, alone));
                 assert_eq!(only, StateCopy::Only, "{alone:?} {phase:?}");
             }
         }
@@ -132,10 +132,10 @@ mod tests {
 
     #[test]
     fn one_of_several_is_replaced_and_a_worker_joins_again() {
-        let several = StateCopy::of(&file(true, Phase::Member, &["own", "other"]));
+        let several = StateCopy::from_node_file(&file(true, Phase::Member, &["own", "other"]));
         assert!(several.recovery_hint().contains("docker node demote own"));
         assert!(several.next_steps()[1].contains("waxseal node demote own"));
-        let worker = StateCopy::of(&file(false, Phase::Member, &["other"]));
+        let worker = StateCopy::from_node_file(&file(false, Phase::Member, &["other"]));
         assert_eq!(worker, StateCopy::None);
         assert!(
             worker
@@ -143,7 +143,7 @@ mod tests {
                 .contains("docker swarm leave --force")
         );
         // An incomplete join leaves no copy of the state.
-        let joining = StateCopy::of(&file(true, Phase::Incomplete, &["other"]));
+        let joining = StateCopy::from_node_file(&file(true, Phase::Incomplete, &["other"]));
         assert_eq!(joining, StateCopy::None);
     }
 }

@@ -7,7 +7,7 @@ use waxseal_cluster::chain_text;
 
 use crate::{
     daemon::{Control, Daemon},
-    unlock::{UnlockSettings, Way},
+    unlock::{UnlockMethod, UnlockSettings},
 };
 
 /// Delay after the first failed round. It doubles after each further failure.
@@ -17,7 +17,7 @@ const MAX_PAUSE: Duration = Duration::from_secs(60);
 
 impl Daemon {
     /// Starts trying to fetch the unlock key in the background, once a manager is found locked.
-    pub(crate) fn unlock_by_itself(self: &Arc<Daemon>) {
+    pub(crate) fn start_auto_unlock(self: &Arc<Daemon>) {
         let daemon = Arc::downgrade(self);
         let stopped = self.stopped.clone();
         let mut live = self.context.config.live.clone();
@@ -33,7 +33,7 @@ impl Daemon {
                     if !matches!(*daemon.control.lock().await, Control::Locked { .. }) {
                         return;
                     }
-                    let round = daemon.try_all_ways(&settings);
+                    let round = daemon.try_all_methods(&settings);
                     match stopped.run_until_cancelled(round).await {
                         Some(false) => {}
                         Some(true) | None => return,
@@ -53,10 +53,13 @@ impl Daemon {
     }
 
     /// Tries each enabled method once. Returns true if the manager was unlocked.
-    async fn try_all_ways(self: &Arc<Daemon>, settings: &UnlockSettings) -> bool {
-        let peers = self.context.has_machine_file().then_some(Way::Peers);
+    async fn try_all_methods(self: &Arc<Daemon>, settings: &UnlockSettings) -> bool {
+        let peers = self
+            .context
+            .has_machine_file()
+            .then_some(UnlockMethod::Peers);
         for way in settings.ways().chain(peers) {
-            let problem = match self.try_way(settings, way).await {
+            let problem = match self.try_method(settings, way).await {
                 Ok(()) => return true,
                 Err(problem) => problem,
             };
@@ -67,13 +70,13 @@ impl Daemon {
         false
     }
 
-    async fn try_way(
+    async fn try_method(
         self: &Arc<Daemon>,
         settings: &UnlockSettings,
-        way: Way,
+        way: UnlockMethod,
     ) -> Result<(), String> {
         let keys = match way {
-            Way::Peers => {
+            UnlockMethod::Peers => {
                 let asked = self.context.ask_managers().await;
                 asked.map_err(|error| chain_text(&error))?
             }

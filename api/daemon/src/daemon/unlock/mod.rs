@@ -15,7 +15,7 @@ use crate::{
     daemon::{Control, Daemon},
     error::internal,
     files::keys::Keys,
-    unlock::Way,
+    unlock::UnlockMethod,
 };
 
 /// Delay after an incorrect unlock key.
@@ -39,7 +39,7 @@ impl Daemon {
             .open_locked(
                 &mut control,
                 key,
-                Way::Operator,
+                UnlockMethod::Operator,
                 "the unlock key".to_owned(),
             )
             .await;
@@ -68,7 +68,7 @@ impl Daemon {
     pub(crate) async fn unlock_with_saved(
         self: &Arc<Daemon>,
         keys: &[UnlockKey],
-        way: Way,
+        way: UnlockMethod,
         from: String,
     ) -> Result<(), ClusterError> {
         let mut control = self.control.lock().await;
@@ -93,7 +93,7 @@ impl Daemon {
         self: &Arc<Daemon>,
         control: &mut Control,
         key: UnlockKey,
-        way: Way,
+        way: UnlockMethod,
         from: String,
     ) -> Result<(), ClusterError> {
         let file = self
@@ -101,11 +101,11 @@ impl Daemon {
             .map_err(internal)?
             .ok_or_else(|| ClusterError::Internal("the key file is missing".to_owned()))?;
         let locked = self.view();
-        self.moved(LocalNodeEvent::Unlock);
+        self.publish_transition(LocalNodeEvent::Unlock);
         match self.member_from_files(file, Some(key)).await {
             Ok(member) => {
-                self.became_member(control, member);
-                self.note_unlock(way, from);
+                self.enter_member_state(control, member);
+                self.record_unlock(way, from);
                 Ok(())
             }
             Err(error) => {
@@ -121,7 +121,7 @@ impl Daemon {
         }
     }
     /// Logs and records that this manager was unlocked.
-    fn note_unlock(&self, way: Way, from: String) {
+    fn record_unlock(&self, way: UnlockMethod, from: String) {
         tracing::info!(way = way.name(), %from, "this manager was unlocked");
         let entry = Unlocked {
             at: self.now(),

@@ -32,7 +32,7 @@ impl Daemon {
             };
             let (names, has_peers) = manager.read(|state| {
                 (
-                    unready(state, new_manager),
+                    unready_managers(state, new_manager),
                     peer_unlock::policy(state).is_some(),
                 )
             });
@@ -69,7 +69,7 @@ impl Daemon {
 }
 
 /// Returns the names of running managers that can't be restarted safely yet.
-fn unready(state: &State, new_manager: Option<&str>) -> Vec<String> {
+fn unready_managers(state: &State, new_manager: Option<&str>) -> Vec<String> {
     let is_pending = |node: &Node| unlock_key::pending(state, node).is_some();
     let Some(id) = new_manager else {
         let reachable = unlock_key::managers(state).filter(|node| unlock_key::is_reachable(node));

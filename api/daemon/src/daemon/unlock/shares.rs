@@ -6,7 +6,7 @@ use waxseal_api::{ClusterError, ShareProgress};
 use waxseal_autolock::{Share, ShareOwner, UnlockKey};
 use zeroize::Zeroizing;
 
-use crate::{daemon::Daemon, error::internal, files::keys::Keys, unlock::Way};
+use crate::{daemon::Daemon, error::internal, files::keys::Keys, unlock::UnlockMethod};
 
 impl Daemon {
     /// Adds a share, which is kept in memory, and unlocks the manager once there are enough.
@@ -66,7 +66,7 @@ impl Daemon {
             );
         }
         let from = format!("{threshold} shares");
-        self.open_locked(&mut control, key, Way::Shares, from)
+        self.open_locked(&mut control, key, UnlockMethod::Shares, from)
             .await?;
         Ok(ShareProgress {
             number,

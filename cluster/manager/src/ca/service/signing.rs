@@ -21,14 +21,14 @@ pub(super) struct SigningNodes(Mutex<HashMap<String, bool>>);
 impl SigningNodes {
     /// Takes the signing lock for a node. If another task holds it, returns `None` and makes that
     /// task check for a new request.
-    fn take<'a>(&'a self, node_id: &'a str) -> Option<Turn<'a>> {
+    fn take<'a>(&'a self, node_id: &'a str) -> Option<SigningGuard<'a>> {
         let mut nodes = self.0.lock();
         if let Some(again) = nodes.get_mut(node_id) {
             *again = true;
             return None;
         }
         nodes.insert(node_id.to_owned(), false);
-        Some(Turn {
+        Some(SigningGuard {
             nodes: self,
             node_id,
             has_ended: false,
@@ -37,13 +37,13 @@ impl SigningNodes {
 }
 
 /// The exclusive right to sign a node's requests.
-struct Turn<'a> {
+struct SigningGuard<'a> {
     nodes: &'a SigningNodes,
     node_id: &'a str,
     has_ended: bool,
 }
 
-impl Turn<'_> {
+impl SigningGuard<'_> {
     /// Returns true if there may be a new request. Otherwise, releases the lock.
     fn continues(&mut self) -> bool {
         let mut nodes = self.nodes.0.lock();
@@ -56,7 +56,7 @@ impl Turn<'_> {
     }
 }
 
-impl Drop for Turn<'_> {
+impl Drop for SigningGuard<'_> {
     fn drop(&mut self) {
         // Once the lock is released, another task may hold it.
         if !self.has_ended {
@@ -108,7 +108,7 @@ impl Ca {
             let pending = state.nodes().filter(|node| is_pending(node));
             pending.map(|node| node.id.clone()).collect()
         });
-        let in_turn = futures::stream::iter(self.health.in_turn(pending));
+        let in_turn = futures::stream::iter(self.health.round_robin(pending));
         let sign = |node_id: String| async move { self.sign(&node_id, None).await };
         in_turn.for_each_concurrent(MAX_REQUESTS, sign).await;
         let is_left = |node_id: &str| {

@@ -13,14 +13,15 @@ use crate::{authorize, consensus::RaftId};
 
 /// Prefix of the error sent to a manager from an earlier incarnation. The text hasn't changed since
 /// the first release.
-const FORMER_REFUSAL: &str = "this manager is of the swarm as it was before";
+const OLD_INCARNATION_PREFIX: &str = "this manager is of the swarm as it was before";
 
 /// Error message sent to a demoted manager.
 const WORKER_REFUSAL: &str = "the certificate says manager, the node's record says worker";
 
 /// Returns true if a member rejected this manager for belonging to an earlier incarnation.
-pub(crate) fn is_former_refusal(status: &Status) -> bool {
-    status.code() == Code::FailedPrecondition && status.message().starts_with(FORMER_REFUSAL)
+pub(crate) fn is_old_incarnation_error(status: &Status) -> bool {
+    status.code() == Code::FailedPrecondition
+        && status.message().starts_with(OLD_INCARNATION_PREFIX)
 }
 
 /// Returns true if a member rejected this manager permanently. Rejection of a demoted manager isn't
@@ -76,7 +77,7 @@ impl RaftService {
                     .record_former_leader(&identity.node_id);
             }
             return Err(Status::failed_precondition(format!(
-                "{FORMER_REFUSAL} `docker swarm init --force-new-cluster`; run `docker swarm \
+                "{OLD_INCARNATION_PREFIX} `docker swarm init --force-new-cluster`; run `docker swarm \
                  leave --force` on it and join it again"
             )));
         }
@@ -151,7 +152,7 @@ impl RaftService {
 }
 
 /// Checks that the vote in a call from a candidate or leader names the caller itself.
-pub(super) fn check_speaker(
+pub(super) fn check_vote_sender(
     header: Option<&RaftHeader>,
     vote: Option<&RaftVote>,
 ) -> Result<(), Status> {

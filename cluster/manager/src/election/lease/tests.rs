@@ -31,7 +31,7 @@ const NONE: Vote<RaftId> = Vote {
 
 fn lease() -> (LeaderLease, Instant) {
     let lease = LeaderLease::new();
-    lease.set_former_log(FormerLog::default());
+    lease.set_former_log(PreviousLog::default());
     (lease, Instant::now() + PROMISE_DURATION)
 }
 
@@ -45,11 +45,14 @@ fn a_manager_that_hears_a_leader_helps_to_elect_no_other() {
     };
     assert!(lease.record_heartbeat(&led(4, 1), &NONE, now));
     let asks = |at| lease.would_vote(3, None, &quorum, at);
-    assert_eq!(asks(now + PROMISE_DURATION / 2), Err(NoVote::HasLeader));
+    assert_eq!(
+        asks(now + PROMISE_DURATION / 2),
+        Err(VoteRejection::HasLeader)
+    );
     assert_eq!(asks(now + PROMISE_DURATION), Ok(()));
     assert_eq!(
         lease.campaign(Vote::new(5, 2), None, false, now),
-        Err(NoVote::HasLeader)
+        Err(VoteRejection::HasLeader)
     );
     assert_eq!(lease.campaign(Vote::new(5, 2), None, true, now), Ok(()));
 }
@@ -57,14 +60,14 @@ fn a_manager_that_hears_a_leader_helps_to_elect_no_other() {
 #[test]
 fn a_promise_made_before_a_restart_is_kept() {
     let lease = LeaderLease::new();
-    lease.set_former_log(FormerLog::default());
+    lease.set_former_log(PreviousLog::default());
     let membership = membership(&[1, 2, 3]);
     let quorum = Quorum {
         membership: &membership,
         me: 2,
     };
     let asked = lease.would_vote(3, None, &quorum, Instant::now());
-    assert_eq!(asked, Err(NoVote::HasLeader));
+    assert_eq!(asked, Err(VoteRejection::HasLeader));
 }
 
 #[test]
@@ -116,7 +119,7 @@ fn a_candidate_ignores_former_leaders() {
     assert!(lease.record_heartbeat(&led(5, 3), &NONE, now));
     lease.forget_leader(&led(5, 3));
     let again = lease.campaign(Vote::new(5, 2), None, false, now);
-    assert_eq!(again, Err(NoVote::IsCandidate));
+    assert_eq!(again, Err(VoteRejection::IsCandidate));
     // The campaign doesn't time out, because Raft's disk may be slow.
     assert!(!lease.record_heartbeat(&led(4, 1), &NONE, now + PROMISE_DURATION * 5));
     lease.end_campaign(&Vote::new(4, 2));
@@ -161,7 +164,7 @@ fn a_lease_needs_recent_answers_of_a_quorum() {
     assert!(lease.has_lease(&quorum, now));
     assert!(!lease.has_lease(&quorum, now + LEASE_DURATION));
     let asks = lease.would_vote(3, None, &quorum, now);
-    assert_eq!(asks, Err(NoVote::HasLeader));
+    assert_eq!(asks, Err(VoteRejection::HasLeader));
     lease.set_transferring(true);
     assert!(!lease.has_lease(&quorum, now));
     assert!(lease.consider(&Vote::new(5, 3), None, &quorum, now).is_ok());
@@ -245,16 +248,16 @@ fn a_manager_on_an_older_disk_votes_as_if_it_had_all_entries() {
         let asked = lease.consider(&Vote::new(term, 3), last, &quorum, now);
         asked.map(drop)
     };
-    assert_eq!(asks(9, log(4, 150)), Err(NoVote::Unverified));
-    lease.set_former_log(FormerLog {
+    assert_eq!(asks(9, log(4, 150)), Err(VoteRejection::Unverified));
+    lease.set_former_log(PreviousLog {
         log: log(4, 200),
         term: 6,
     });
-    assert_eq!(asks(9, log(4, 150)), Err(NoVote::Behind));
-    assert_eq!(asks(6, log(4, 200)), Err(NoVote::Behind));
+    assert_eq!(asks(9, log(4, 150)), Err(VoteRejection::Behind));
+    assert_eq!(asks(6, log(4, 200)), Err(VoteRejection::Behind));
     assert_eq!(asks(7, log(4, 200)), Ok(()));
     assert_eq!(asks(7, log(5, 160)), Ok(()));
     let stands = |last| lease.campaign(Vote::new(7, 2), last, false, now);
-    assert_eq!(stands(log(4, 199)), Err(NoVote::Behind));
+    assert_eq!(stands(log(4, 199)), Err(VoteRejection::Behind));
     assert_eq!(stands(log(4, 200)), Ok(()));
 }

@@ -267,7 +267,7 @@ fn lines_keep_their_attributes_up_to_a_limit() {
     };
     let mut long = line("t1", "w1", 0, &"x".repeat(1 << 20));
     long.attrs = vec![attr(10), attr(200_000)];
-    bound_line(&mut long);
+    truncate_line(&mut long);
     assert_eq!(
         (long.data.len(), long.attrs),
         (MAX_LINE_BYTES, vec![attr(10)])

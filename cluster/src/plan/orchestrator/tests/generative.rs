@@ -13,7 +13,7 @@ use crate::{
         Service, ServiceSpec, Task, TaskState, UpdateConfig, UpdateService,
         command::Op,
         generic_resource::Resource,
-        generic_resources::{GenericStock, discrete, named},
+        generic_resources::{GenericResourcePool, discrete, named},
         restart_policy::Condition,
         service_spec::Mode,
         tasks::is_wanted,
@@ -471,7 +471,7 @@ fn only_running_tasks_remain_of_removed_services(world: &World) {
 /// that each task has as many as it reserves.
 fn generic_resources_are_assigned_once(world: &World) {
     for node in world.state.nodes() {
-        let mut stock = GenericStock::of(node);
+        let mut stock = GenericResourcePool::from_node(node);
         for task in world.state.tasks_of_node(&node.id) {
             if is_final(task) {
                 continue;

@@ -10,7 +10,7 @@ use super::{read, shown_version, task_note};
 use crate::{
     commands::secret::Kind,
     failure::Failure,
-    output::{self, shown, typed},
+    output::{self, decode_response, shown},
 };
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -35,7 +35,7 @@ pub(super) async fn for_tasks(
             // A request can fail while the managers elect a leader.
             match read(client, kind, &object.id)
                 .await
-                .and_then(typed::<Versions>)
+                .and_then(decode_response::<Versions>)
             {
                 Ok(versions) => {
                     print_progress(&versions.tasks, &mut printed)?;
