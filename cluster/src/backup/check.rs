@@ -92,11 +92,9 @@ fn dangling_references(state: &State) -> Vec<String> {
             }
         }
     }
+    // A task may refer to a missing service, because it is still stopping after `service rm`.
     for task in state.tasks().filter(|task| !is_final(task)) {
         let user = format!("task {}", task.id);
-        if !task.service_id.is_empty() && state.service(&task.service_id).is_none() {
-            missing(&user, "service", &task.service_id);
-        }
         if !task.node_id.is_empty() && state.node(&task.node_id).is_none() {
             missing(&user, "node", &task.node_id);
         }
@@ -143,7 +141,7 @@ mod tests {
 
     use super::*;
     use crate::{
-        objects::{RootCa, UpdateCluster, command::Op},
+        objects::{RemoveService, RootCa, UpdateCluster, command::Op},
         testing::{bootstrapped, run, with_running_service},
     };
 
@@ -160,6 +158,16 @@ mod tests {
         let found = inspect(&state, OffsetDateTime::UNIX_EPOCH);
         let is_told = |text: &String| text.contains("uses secret s1, which is not there");
         assert!(found.problems.iter().any(is_told), "{found:?}");
+    }
+
+    #[test]
+    fn a_task_may_outlive_its_service() {
+        let mut state = with_running_service();
+        let service_id = state.services().next().unwrap().id.clone();
+        run(&mut state, Op::RemoveService(RemoveService { service_id })).unwrap();
+        assert!(state.tasks().any(|task| !is_final(task)));
+        let problems = inspect(&state, OffsetDateTime::UNIX_EPOCH).problems;
+        assert!(!problems.iter().any(|text| text.starts_with("task ")));
     }
 
     #[test]
