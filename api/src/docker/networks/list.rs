@@ -171,7 +171,9 @@ pub(super) async fn prune(
 /// Parses a time given as a duration before now (`24h`), a date, or Unix seconds.
 fn parse_until(text: &str, now: OffsetDateTime) -> Result<OffsetDateTime, ApiError> {
     if let Ok(ago) = humantime::parse_duration(text) {
-        return Ok(now - ago);
+        let time = ago.try_into().ok().and_then(|ago| now.checked_sub(ago));
+        return time
+            .ok_or_else(|| ApiError::bad_request("the until filter is too far in the past"));
     }
     if let Ok(date) = OffsetDateTime::parse(text, &Rfc3339) {
         return Ok(date);
@@ -234,6 +236,13 @@ mod tests {
             error(r#"{"bogus":["x"]}"#, old),
             ApiError::bad_request("Invalid filter 'bogus'")
         );
+    }
+
+    #[test]
+    fn an_until_filter_out_of_range_is_rejected() {
+        let now = OffsetDateTime::UNIX_EPOCH;
+        assert!(parse_until("100000y", now).is_err());
+        assert_eq!(parse_until("1s", now).unwrap().unix_timestamp(), -1);
     }
 
     #[test]

@@ -32,21 +32,13 @@ pub fn signal_number(text: &str) -> Option<i32> {
 }
 
 fn real_time(name: &str) -> Option<i32> {
-    let number = if let Some(offset) = name.strip_prefix("RTMIN") {
-        RT_MIN
-            + if offset.is_empty() {
-                0
-            } else {
-                offset.strip_prefix('+')?.parse().ok()?
-            }
-    } else {
-        let offset = name.strip_prefix("RTMAX")?;
-        RT_MAX
-            - if offset.is_empty() {
-                0
-            } else {
-                offset.strip_prefix('-')?.parse::<u8>().ok()? as i32
-            }
+    let offset = |text: &str, sign: char| match text {
+        "" => Some(0),
+        _ => text.strip_prefix(sign)?.parse::<u8>().ok().map(i32::from),
+    };
+    let number = match name.strip_prefix("RTMIN") {
+        Some(text) => RT_MIN + offset(text, '+')?,
+        None => RT_MAX - offset(name.strip_prefix("RTMAX")?, '-')?,
     };
     (RT_MIN..=RT_MAX).contains(&number).then_some(number)
 }
@@ -58,7 +50,16 @@ mod tests {
     #[test]
     fn other_words_are_refused() {
         for text in [
-            "", "0", "65", "-1", "SIG", "SIGFOO", "RTMIN+31", "RTMIN3", "RTMAX-31",
+            "",
+            "0",
+            "65",
+            "-1",
+            "SIG",
+            "SIGFOO",
+            "RTMIN+31",
+            "RTMIN3",
+            "RTMAX-31",
+            "RTMIN+2147483647",
         ] {
             assert_eq!(signal_number(text), None, "{text}");
         }
