@@ -89,7 +89,11 @@ impl FakeEngine {
         let task = self.task.take().unwrap();
         task.abort();
         assert!(task.await.unwrap_err().is_cancelled());
-        std::fs::remove_dir_all(&self.directory).unwrap();
+        // The server may still be saving the version file here, so move the directory away first.
+        let stopped = self.directory.with_extension("stopped");
+        let _ = std::fs::remove_dir_all(&stopped);
+        std::fs::rename(&self.directory, &stopped).unwrap();
+        let _ = std::fs::remove_dir_all(&stopped);
     }
 }
 
