@@ -150,10 +150,12 @@ pub(crate) fn from_status_and_body(status: StatusCode, content: &[u8]) -> Regist
         StatusCode::TOO_MANY_REQUESTS => RegistryError::TooManyRequests(or("toomanyrequests")),
         other => {
             let unexpected = format!("received unexpected HTTP status: {other}");
-            RegistryError::Failed(match said.is_empty() {
-                false if other.is_client_error() => said,
-                false => format!("{unexpected}: {said}"),
-                true => unexpected,
+            RegistryError::Failed(if said.is_empty() {
+                unexpected
+            } else if other.is_client_error() {
+                said
+            } else {
+                format!("{unexpected}: {said}")
             })
         }
     }

@@ -183,11 +183,13 @@ impl Client {
                     let ours = version.parse().ok().and_then(|v| self.versions.get(&v));
                     let of_cluster =
                         is_current && ours.is_none() && path.ends_with("/swarm/update");
-                    let ours = match of_cluster {
-                        true => self.get("/swarm").await.json()["Version"]["Index"].to_string(),
+                    let ours = if of_cluster {
+                        self.get("/swarm").await.json()["Version"]["Index"].to_string()
+                    } else if ours.is_none() && version.parse::<u64>().is_ok() {
                         // Older than any version that a client could have read.
-                        false if ours.is_none() && version.parse::<u64>().is_ok() => "0".to_owned(),
-                        false => ours.map_or(version.to_owned(), u64::to_string),
+                        "0".to_owned()
+                    } else {
+                        ours.map_or(version.to_owned(), u64::to_string)
                     };
                     format!("version={ours}")
                 }

@@ -70,7 +70,7 @@ pub(super) fn trim_history(tasks: &[&Task], retention: u64, changes: &mut Change
         let never_began = !is_wanted(task) && observed_state(task) < TaskState::Assigned;
         is_final(task) || never_began
     };
-    let last_to_end = if tasks.iter().all(|task| is_reservation_expired(task)) {
+    let last_to_end = if tasks.iter().all(|task| is_over(task)) {
         tasks.iter().max_by_key(|task| status_time(task))
     } else {
         None
@@ -80,7 +80,7 @@ pub(super) fn trim_history(tasks: &[&Task], retention: u64, changes: &mut Change
         .iter()
         .skip(1)
         .rev()
-        .filter(|task| is_reservation_expired(task) && !is_last(task))
+        .filter(|task| is_over(task) && !is_last(task))
         .take(tasks.len() - kept);
     for task in surplus {
         if !changes.has_capacity() {

@@ -239,11 +239,7 @@ pub fn close_issuers(
         return None;
     }
     let mut new = cluster.clone();
-    for past in new
-        .past_issuers
-        .iter_mut()
-        .filter(|past| is_reservation_expired(past))
-    {
+    for past in new.past_issuers.iter_mut().filter(|past| is_over(past)) {
         past.closed = true;
     }
     Some(new)
@@ -371,11 +367,7 @@ pub fn prune_cross_signed(cluster: &Cluster, now: OffsetDateTime) -> Option<Clus
         return None;
     }
     let mut new = cluster.clone();
-    for past in new
-        .past_roots
-        .iter_mut()
-        .filter(|past| is_reservation_expired(past))
-    {
+    for past in new.past_roots.iter_mut().filter(|past| is_over(past)) {
         past.cross_signed.clear();
     }
     Some(new)

@@ -44,11 +44,11 @@ impl Member {
     /// Starts the agent. On a manager node, also starts the manager unless it is already running.
     pub(crate) async fn start(local_manager: Arc<LocalManager>) -> Result<Member, MemberError> {
         let context = &local_manager.context;
-        match local_manager.is_manager() {
-            // The supervisor keeps trying to join the Raft group in the background.
-            true if context.node_file()?.phase() == Phase::JoiningRaft => {}
-            true => local_manager.start().await?,
-            false => local_manager.clear_former_log().await?,
+        if !local_manager.is_manager() {
+            local_manager.clear_former_log().await?;
+        } else if context.node_file()?.phase() != Phase::JoiningRaft {
+            // While the node is joining, the supervisor starts the manager in the background.
+            local_manager.start().await?;
         }
         // Starting the manager may have changed the file.
         let node_file = context.node_file()?;

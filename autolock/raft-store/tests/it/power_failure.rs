@@ -189,7 +189,7 @@ async fn perform(
             .await
             .map_err(|err| err.to_string()),
         Operation::Vote(term, committed) => {
-            let vote = if committed {
+            let vote = if *committed {
                 Vote::new_committed(*term, 7)
             } else {
                 Vote::new(*term, 7)

@@ -359,11 +359,13 @@ async fn reclaim(
     context: &AgentContext,
     prepared: &mut Option<PreparedRequest>,
 ) -> Result<Outcome, RenewError> {
-    let reason = match context.is_out_of_validity() {
-        true => "its certificate is not valid according to this host's clock",
+    let reason = if context.is_out_of_validity() {
+        "its certificate is not valid according to this host's clock"
+    } else if context.has_session() {
         // The problem has been resolved.
-        false if context.has_session() => return Ok(Outcome::StillAccepted),
-        false => "the managers do not accept its certificate, or it does not trust theirs",
+        return Ok(Outcome::StillAccepted);
+    } else {
+        "the managers do not accept its certificate, or it does not trust theirs"
     };
     context
         .status

@@ -268,9 +268,11 @@ fn renewed(progress: &[Progress]) -> Renewed {
         )
     };
     let is_done = |is: &Progress| *is == Progress::Done;
-    match progress.iter().all(is_done) {
-        true => Renewed::All,
-        false if progress.iter().filter(is_there).all(is_done) => Renewed::Present,
-        false => Renewed::Some,
+    if progress.iter().all(is_done) {
+        Renewed::All
+    } else if progress.iter().filter(is_there).all(is_done) {
+        Renewed::Present
+    } else {
+        Renewed::Some
     }
 }
