@@ -104,6 +104,8 @@ fn cargo<'a>(arguments: impl IntoIterator<Item = &'a str>) -> Result<String> {
         .current_dir(root())
         .args(arguments)
         .args(["--locked", "--offline"]);
+    // Unifying features across the workspace would hide what each package needs.
+    command.env_remove("CARGO_RESOLVER_FEATURE_UNIFICATION");
     let output = run(&mut command, LIMIT)?;
     ensure!(output.code == 0, "{command:?}: {}", output.err());
     Ok(output.out())

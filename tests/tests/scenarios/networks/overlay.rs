@@ -1,7 +1,7 @@
 //! Overlay networks between unmodified Docker Engines.
 //!
 //! The kernel of the machine may lack IP_VS, so virtual IPs and the routing mesh are in
-//! `networks_mesh`, which has a kernel of its own.
+//! `mesh`, which has a kernel of its own.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
