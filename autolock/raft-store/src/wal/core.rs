@@ -236,6 +236,12 @@ impl Core {
         })
     }
 
+    /// Returns the ID of the last entry if all entries have been purged.
+    pub(crate) fn fully_purged(&self) -> Option<LogId<u64>> {
+        let state = self.lock();
+        state.index.purged().filter(|_| state.index.len() == 0)
+    }
+
     fn save_leaders(&self, state: &State) -> Result<(), StoreError> {
         let leaders = state.leaders.iter().map(Into::into);
         self.send(Op::Leaders(leaders.collect()))

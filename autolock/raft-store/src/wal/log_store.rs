@@ -159,7 +159,13 @@ impl<C: StoreConfig> LogStore<C> {
         while self.core.spare.is_preparing() {
             tokio::time::sleep(SPARE_POLL_INTERVAL).await;
         }
-        self.wait(|done| self.core.rotate_dek(new, done)).await
+        self.wait(|done| self.core.rotate_dek(new, done)).await?;
+        // Raft doesn't purge the same entry twice. If the log is already empty, the previous
+        // segment would keep its key in use until the next write.
+        if let Some(purged) = self.core.fully_purged() {
+            self.wait(|done| self.core.purge(purged, done)).await?;
+        }
+        Ok(())
     }
 
     /// Continues in a new segment, so that a purge of all entries can also remove the current one.

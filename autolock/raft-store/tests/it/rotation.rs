@@ -53,6 +53,24 @@ fn after_a_rotation_no_file_needs_the_old_key() {
     assert_eq!(run(read(&mut opened.log, ..)).len(), 4);
 }
 
+/// openraft ignores a request to purge entries that are already purged.
+#[test]
+fn a_rotation_of_an_empty_log_needs_no_further_purge() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut opened = open::<TypeConfig>(options(dir.path(), 1, &[])).unwrap();
+    run(append(&mut opened.log, 1..5, 100)).unwrap();
+    snapshot(&opened, 4);
+    run(opened.log.purge(log_id(1, 4))).unwrap();
+    run(opened.log.rotate_dek(dek(2))).unwrap();
+    opened.snapshots.reseal().unwrap();
+    assert_eq!(opened.log.retired_in_use(), []);
+    opened.log.forget_retired();
+    drop(opened);
+    let mut opened = open::<TypeConfig>(options(dir.path(), 2, &[])).unwrap();
+    run(append(&mut opened.log, 5..6, 100)).unwrap();
+    assert_eq!(run(read(&mut opened.log, ..)).len(), 1);
+}
+
 /// The manager may repeat a rotation to the same key after a restart.
 #[test]
 fn a_rotation_can_be_repeated() {
