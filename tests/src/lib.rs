@@ -1,12 +1,12 @@
 //! Harness of the scenarios: real daemons, real Docker Engines, the stock `docker` CLI.
 //!
-//! A scenario runs in a [`Scene`]: a scratch directory, a loopback address of its own and the
+//! A scenario runs in a `Scene`: a scratch directory, a loopback address of its own and the
 //! processes that it started. When it passes, nothing is left; when it fails, the directory with all
 //! state and logs stays and its path is printed. What a scenario needs and the machine does not have
 //! is a failure that says what is missing, never a skip. Nothing leaves 127.0.0.0/8 and unix sockets.
 //!
-//! There are two kinds of scenarios. A [`local_scenario`] needs only the `waxseal` binary, so any
-//! user can run it with `cargo test`. A [`scenario`] needs root and Docker, so it is marked
+//! There are two kinds of scenarios. A `local_scenario` needs only the `waxseal` binary, so any
+//! user can run it with `cargo test`. A `scenario` needs root and Docker, so it is marked
 //! `#[ignore]` and `tests/run` runs it.
 
 #![cfg(feature = "harness")]

@@ -329,8 +329,8 @@ fn a_snapshot_waits_for_room_and_names_a_broken_disk() -> Result<()> {
         forgotten(&file, &held)?;
         ensure!(snapshots(&node)?.len() == 1, "{:?}", snapshots(&node)?);
         // 2. A disk that fails meanwhile stops the manager, whose next start goes on with it.
-        // The delay gives the client time to fetch the new key.
-        fault.delay("raft/snapshot-", Op::Allocate, Duration::from_secs(5))?;
+        // The delay gives the client time to fetch the new key. It applies to four allocations.
+        fault.delay("raft/snapshot-", Op::Allocate, Duration::from_secs(2))?;
         fault.broken("raft/snapshot-", Op::Sync)?;
         let key = node.cli.ok(&rotate)?;
         node.reaches("error")?;
@@ -356,8 +356,7 @@ fn a_snapshot_waits_for_room_and_names_a_broken_disk() -> Result<()> {
         );
         fault.clear()?;
         node.unlock(&key)?;
-        let mut names = node.secret_names()?;
-        names.sort();
+        let names = node.secret_names()?;
         ensure!(names == ["before", "meanwhile"], "{names:?}");
         eventually("a snapshot under the new key", SOON, || {
             ensure!(snapshots(&node)? != former, "{former:?}");
@@ -404,8 +403,7 @@ fn rotations_that_overtake_each_other_lose_no_key() -> Result<()> {
         node.restart()?;
         node.reaches("locked")?;
         node.unlock(&key)?;
-        let mut names = node.secret_names()?;
-        names.sort();
+        let names = node.secret_names()?;
         ensure!(names == ["after", "before"], "{names:?}");
         node.cli.ok(&["swarm", "leave", "--force"])?;
         Ok(())
