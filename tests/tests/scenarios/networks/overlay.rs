@@ -1,7 +1,7 @@
 //! Tests overlay networks between stock Docker Engines.
 //!
-//! This machine's kernel may lack IP_VS, so virtual IPs and the routing mesh are tested in
-//! `networks_mesh`, which runs under its own kernel.
+//! This machine's kernel may lack IP_VS, so virtual IPs and the routing mesh are tested in `mesh`,
+//! which runs under its own kernel.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
