@@ -16,6 +16,7 @@ const DEFAULT_TCP_HOST: &str = "localhost";
 /// An Engine API address.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Socket {
+    /// The path of a Unix socket.
     Unix(PathBuf),
     /// TCP with mutual TLS.
     Tcp(TcpAddress),

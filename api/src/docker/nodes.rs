@@ -83,7 +83,7 @@ fn certificate_message(
     node: &objects::Node,
     now: &prost_types::Timestamp,
 ) -> Option<String> {
-    reclaim::certificate_message(node, state.cluster()?, now)
+    reclaim::standing(node, state.cluster()?, now)
 }
 
 /// Rejects invalid `role` and `membership` filter values.

@@ -61,7 +61,7 @@ async fn list(State(api): State<Shared>) -> Result<Response, Problem> {
     };
     // Without a leader, the state may be stale and a read would only time out.
     let known = match &group.leader {
-        Some(_) => api.read(known).await.unwrap_or_default(),
+        Some(_) => api.read(recorded_managers).await.unwrap_or_default(),
         None => RecordedManagers::new(),
     };
     let own_id = api.node.local().node_id;

@@ -79,10 +79,7 @@ impl Statuses {
                 !before.is_some_and(|before| before.tasks.contains_key(id))
             };
             let is_ours = |id: &str| assigned.tasks.contains_key(id);
-            for (id, status) in last
-                .iter()
-                .filter(|(id, _)| is_waxseal_node(id) && is_new(id))
-            {
+            for (id, status) in last.iter().filter(|(id, _)| is_ours(id) && is_new(id)) {
                 receiver.report(id, status.clone());
             }
             let former = before.iter().flat_map(|before| before.tasks.keys());

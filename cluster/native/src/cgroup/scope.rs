@@ -171,8 +171,8 @@ mod tests {
         let scope = slice.join("waxseal-t1.scope");
         let (systemd, serving) = answering(dir, None, move |message| {
             let has = |part: &[u8]| message.windows(part.len()).any(|window| window == part);
-            assert!(has_controller(b"StartTransientUnit") && has_controller(b"waxseal-t1.scope"));
-            assert!(has_controller(&pid.to_le_bytes()));
+            assert!(has(b"StartTransientUnit") && has(b"waxseal-t1.scope"));
+            assert!(has(&pid.to_le_bytes()));
             fs::create_dir_all(&scope).unwrap();
             fs::write(scope.join("cgroup.procs"), format!("{pid}\n")).unwrap();
         });
