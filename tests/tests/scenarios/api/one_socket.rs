@@ -240,7 +240,7 @@ fn a_swarm_and_an_engine_share_one_socket() -> Result<()> {
         docker.ok(&["secret", "inspect", "key"])?;
         let refused = docker.fails(&["ps"])?;
         ensure!(
-            refused.contains("the Docker Engine of this host does not answer"),
+            refused.contains("this host's Docker Engine is not responding"),
             "{refused}"
         );
         pair.engine.up()?;

@@ -168,7 +168,7 @@ fn is_shown_down(manager: &Waxseal, down: bool) -> Result<()> {
     eventually(format!("the CA is shown as down: {down}"), SOON, || {
         let info = manager.engine.get("/info")?;
         let text = info["Warnings"].to_string();
-        let warns = text.contains("no certificates are signed since");
+        let warns = text.contains("no certificates have been signed since");
         ensure!(warns == down, "{text}");
         let swarm = manager.engine.get("/swarm")?;
         ensure!(swarm["SignerTrouble"].is_null() != down, "{swarm}");
@@ -427,7 +427,7 @@ fn an_intermediate_signs_and_others_below_its_root_make_no_members() -> Result<(
         // The cluster can't cross-sign a new root, but another CA under the same root can take
         // over.
         let refused = manager.docker.fails(&["swarm", "ca", "--rotate"])?;
-        ensure!(refused.contains("below the same root"), "{refused}");
+        ensure!(refused.contains("under the same root"), "{refused}");
         let (next, key) = (directory.join("next-chain.pem"), directory.join("next.key"));
         let (next, key) = (next.display().to_string(), key.display().to_string());
         let before = fs::read(&chains[2])?;

@@ -82,7 +82,7 @@ fn joins_are_refused_with_their_reason() -> Result<()> {
             .docker
             .fails(&[&words[..], &[&token, &remote]].concat())?;
         ensure!(
-            said.contains("run `waxseal engine attach`, or leave the address out"),
+            said.contains("run `waxseal engine attach`, or omit the address"),
             "{said}"
         );
         // The valid token works, and the Waxseal CLI confirms it.

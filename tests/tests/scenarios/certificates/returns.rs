@@ -132,7 +132,7 @@ fn a_worker_whose_certificate_expired_returns_once_and_not_for_ever() -> Result<
         );
         let other = ["node", "approve", &id, "--key", "00ff00ff"];
         let refused = manager.cli.fails(&other)?;
-        ensure!(refused.contains("waits with key"), "{refused}");
+        ensure!(refused.contains("is waiting with key"), "{refused}");
         manager.cli.ok(&["node", "approve", &id])?;
         is_ready(&manager, &id)?;
 
@@ -176,9 +176,9 @@ fn clone_is_refused(
     })?;
     eventually("it is shown", SOON, || {
         let listed = manager.cli.ok(&["node", "ls"])?;
-        ensure!(listed.contains("may have been copied"), "{listed}");
+        ensure!(listed.contains("may have been cloned"), "{listed}");
         let returns = manager.cli.ok(&["node", "returns"])?;
-        ensure!(returns.contains("may have been copied"), "{returns}");
+        ensure!(returns.contains("may have been cloned"), "{returns}");
         Ok(())
     })?;
     copy.kill()?;

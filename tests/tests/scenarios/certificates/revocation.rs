@@ -142,7 +142,7 @@ fn certificates_are_on_record_and_are_revoked_everywhere() -> Result<()> {
             .cli
             .ok(&["cert", "revoke", &serial, "--reason", "stolen host"])?;
         ensure!(
-            said.contains("cut off") && said.contains("swarm leave"),
+            said.contains("has lost access to the cluster") && said.contains("swarm leave"),
             "{said}"
         );
         eventually("the worker is told", AT_ONCE, || {
@@ -192,7 +192,7 @@ fn a_revoked_manager_is_told_to_join_again_and_nothing_else() -> Result<()> {
         eventually("it is told to join again", SOON, || {
             let said = revoked.cli.ok(&["status"])?;
             ensure!(
-                said.contains("  waxseal swarm leave --force, here"),
+                said.contains("  run waxseal swarm leave --force on this node"),
                 "{said}"
             );
             Ok(())

@@ -253,7 +253,7 @@ fn a_deadline_ends_it_without_those_who_are_away() -> Result<()> {
         let old_root = trust_root(&manager.engine)?;
         eventually("it is known to be away", SOON, || {
             let plan = manager.cli.ok(&["ca", "rotate", "--plan"])?;
-            ensure!(plan.contains("1 of them cannot now"), "{plan}");
+            ensure!(plan.contains("1 of them can't right now"), "{plan}");
             Ok(())
         })?;
         let contradiction =
@@ -261,7 +261,7 @@ fn a_deadline_ends_it_without_those_who_are_away() -> Result<()> {
                 .cli
                 .fails(&["ca", "rotate", "--laggards", "wait", "--deadline", "5s"])?;
         ensure!(
-            contradiction.contains("a deadline ends nothing"),
+            contradiction.contains("a deadline has no effect"),
             "{contradiction}"
         );
 

@@ -30,10 +30,13 @@ fn tokens_that_are_not_made() -> Result<()> {
         let manager = scene.waxseal("manager")?;
         manager.init(&[])?;
         for (words, text) in [
-            (&["--ttl", "0s"][..], "lives at least a second"),
-            (&["--ttl", "400days"], "at most a year"),
-            (&["--uses", "0"], "1 to 10000 uses"),
-            (&["--cidr", "10.0.0.0/33"], "10.0.0.0/33 is no network"),
+            (&["--ttl", "0s"][..], "between one second and one year"),
+            (&["--ttl", "400days"], "between one second and one year"),
+            (&["--uses", "0"], "between 1 and 10000 uses"),
+            (
+                &["--cidr", "10.0.0.0/33"],
+                "10.0.0.0/33 is not a valid network",
+            ),
         ] {
             let mut all = vec!["join-token", "create"];
             all.extend(words);
@@ -64,14 +67,14 @@ fn joins_are_refused_for_what_limits_their_token() -> Result<()> {
         // 1. A token is rejected after it expires, from other networks, or after it is revoked.
         let short = create(&manager, "short", &["--ttl", "1s"])?;
         sleep(Duration::from_secs(2));
-        refused(&short, "has expired\nhint: make another")?;
+        refused(&short, "has expired\nhint: create a new token")?;
         let far = create(&manager, "far", &["--cidr", "192.0.2.0/24"])?;
-        refused(&far, "does not admit joins from 127.")?;
+        refused(&far, "does not allow joins from 127.")?;
         let revoked = create(&manager, "revoked", &[])?;
         let id = token(&manager, "revoked")?["id"].clone();
         let id = id.as_str().context("no id")?;
         manager.cli.ok(&["join-token", "revoke", &id[..12]])?;
-        refused(&revoked, "was revoked\nhint: make another")?;
+        refused(&revoked, "was revoked\nhint: create a new token")?;
         // 2. A single use admits one node, and the stored record doesn't contain the token.
         let once = create(&manager, "once", &["--cidr", "127.0.0.0/8"])?;
         worker.join(&once, &manager.remote())?;
@@ -82,7 +85,7 @@ fn joins_are_refused_for_what_limits_their_token() -> Result<()> {
         let table = manager.cli.ok(&["join-token", "ls"])?;
         ensure!(table.contains("spent") && table.contains("1/1"), "{table}");
         worker.cli.ok(&["swarm", "leave"])?;
-        refused(&once, "is spent: 1 of 1 nodes joined")?;
+        refused(&once, "has no uses left (1 of 1 used)")?;
         // 3. The cluster's regular join tokens have no limits.
         worker.join(&manager.worker_token()?, &manager.remote())?;
         worker.cli.ok(&["swarm", "leave"])?;
@@ -102,7 +105,7 @@ fn a_stock_engine_joins_over_a_limited_token() -> Result<()> {
         let words = engine.join_words(&far, &manager.remote());
         let words: Vec<&str> = words.iter().map(String::as_str).collect();
         let said = engine.docker.fails(&words)?;
-        ensure!(said.contains("does not admit joins from 127."), "{said}");
+        ensure!(said.contains("does not allow joins from 127."), "{said}");
         engine.docker.run(&["swarm", "leave", "--force"])?;
         let once = create(&manager, "once", &[])?;
         engine.join(&once, &manager.remote())?;

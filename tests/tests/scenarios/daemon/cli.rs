@@ -152,7 +152,7 @@ fn join(manager: &Waxseal, worker: &Waxseal) -> Result<()> {
     let said = worker.cli.ok_with_input(&words, token.as_bytes())?;
     ensure!(said.contains("has joined as a worker"), "{said}");
     refused(worker, &["node", "ls"], "this node is a worker")?;
-    refused(worker, &["swarm", "init"], "in a cluster already")?;
+    refused(worker, &["swarm", "init"], "already part of a cluster")?;
     ensure!(json(worker, &["status"])?["role"] == "worker");
     Ok(())
 }
@@ -221,10 +221,10 @@ fn managers(manager: &Waxseal, worker: &Waxseal) -> Result<()> {
     refused(worker, &["manager", "peer", &nobody], "connection refused")?;
     refused(manager, &["node", "demote", "self"], "last manager")?;
     let said = manager.cli.ok(&["node", "promote", "self"])?;
-    ensure!(said.contains("is a manager already"), "{said}");
+    ensure!(said.contains("is already a manager"), "{said}");
     let said = manager.cli.ok(&["node", "demote", &worker_id(manager)?])?;
     ensure!(
-        said.contains("is a worker already") && !said.contains("rotate"),
+        said.contains("is already a worker") && !said.contains("rotate"),
         "{said}"
     );
     Ok(())
@@ -285,18 +285,22 @@ fn join_tokens(scene: &Scene, manager: &Waxseal) -> Result<()> {
 
 fn roots(manager: &Waxseal) -> Result<()> {
     let said = manager.cli.ok(&["ca", "status"])?;
-    for part in ["Root: sha256:", "Signer: root", "No rotation runs"] {
+    for part in [
+        "Root: sha256:",
+        "Signer: root",
+        "No rotation is in progress",
+    ] {
         ensure!(said.contains(part), "no {part}: {said}");
     }
     ensure!(json(manager, &["ca", "status"])?["rotating"] == false);
     let plan = manager.cli.ok(&["ca", "rotate", "--plan"])?;
-    ensure!(plan.contains("would renew"), "{plan}");
+    ensure!(plan.contains("would need to renew"), "{plan}");
     let none = ["ca", "rotate", "--running", "--deadline", "1m"];
-    refused(manager, &none, "no rotation of the root runs")?;
+    refused(manager, &none, "no root rotation is in progress")?;
     refused(
         manager,
         &["ca", "rotate", "--abort"],
-        "no rotation of the root runs",
+        "no root rotation is in progress",
     )?;
     manager.cli.ok(&["node", "return-window", "7d"])?;
     manager.cli.ok(&["node", "returns"])?;

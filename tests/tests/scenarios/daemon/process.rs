@@ -50,7 +50,7 @@ fn a_manager_survives_signals_and_reads_its_configuration_again() -> Result<()> 
         ] {
             fs::write(&file, broken)?;
             send(&node, Signal::HUP)?;
-            logs(&node, "the configuration stays as it is")?;
+            logs(&node, "failed to reload the configuration")?;
             ensure!(labels(&node)? == "[rack=1]");
         }
         // 2. Reloadable settings are applied, and the others are named in the log.
@@ -58,7 +58,7 @@ fn a_manager_survives_signals_and_reads_its_configuration_again() -> Result<()> 
         send(&node, Signal::HUP)?;
         logs(
             &node,
-            "tls12 changed in the configuration, which counts from the next start",
+            "changes to tls12 take effect after the daemon restarts",
         )?;
         ensure!(labels(&node)? == "[rack=2]");
         eventually("managers know the label", SOON, || {
@@ -68,7 +68,7 @@ fn a_manager_survives_signals_and_reads_its_configuration_again() -> Result<()> 
         })?;
         // 3. Other signals do no harm.
         send(&node, Signal::USR1)?;
-        logs(&node, "its agent")?;
+        logs(&node, "agent status")?;
         for signal in [Signal::USR2, Signal::ALARM, Signal::PIPE, Signal::XFSZ] {
             send(&node, signal)?;
         }

@@ -86,7 +86,7 @@ fn an_engine_pulls_with_the_credentials_of_the_service() -> Result<()> {
         let update = ["service", "update", "-d", "--with-registry-auth", "--image"];
         let update = [&update[..], &[&three, "web"]].concat();
         let said = manager.cli.run(&update)?;
-        let none = format!("there are no credentials for {} in", registry.host);
+        let none = format!("no credentials for {} were found in", registry.host);
         ensure!(said.code == 2 && said.err().contains(&none), "{said:?}");
         manager.cli.with_config(second.as_ref()).ok(&update)?;
         runs(&manager, &three)?;

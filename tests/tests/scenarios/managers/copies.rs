@@ -52,7 +52,7 @@ fn a_copied_manager_takes_the_first_ones_place_only_when_that_has_left() -> Resu
             let said = status(&copy)?;
             ensure!(
                 said.contains("may be a copy")
-                    && said.contains("waxseal swarm leave --force, here"),
+                    && said.contains("run waxseal swarm leave --force on this "),
                 "{said}"
             );
             Ok(())
@@ -61,7 +61,7 @@ fn a_copied_manager_takes_the_first_ones_place_only_when_that_has_left() -> Resu
             let said = status(&group.nodes[first])?;
             let at = switch.address(3).to_string();
             ensure!(
-                said.contains("may have been copied") && said.contains(&at),
+                said.contains("may have been cloned") && said.contains(&at),
                 "{said}"
             );
             Ok(())

@@ -35,7 +35,7 @@ fn former_managers_begin_no_second_swarm() -> Result<()> {
         let forced = &group.nodes[1];
         forced.docker.ok(&FORCE)?;
         // 1. The status doesn't advise starting the old managers as they are.
-        says(forced, "of another swarm since --force-new-cluster")?;
+        says(forced, "in a different swarm since --force-new-cluster")?;
         let said = forced.cli.ok(&["status"])?;
         ensure!(!said.contains("  start "), "{said}");
         // 2. Two of the three come back. They form a quorum of the old swarm, but they stop. The
@@ -45,13 +45,16 @@ fn former_managers_begin_no_second_swarm() -> Result<()> {
                 group.nodes[index].up()?;
             }
             for index in former {
-                says(&group.nodes[index], "goes on without this manager")?;
+                says(
+                    &group.nodes[index],
+                    "this manager is no longer part of the swarm",
+                )?;
             }
             sleep(ELECTION);
             for index in former {
                 let refused = group.nodes[index].docker.fails(&["secret", "ls"])?;
                 ensure!(
-                    refused.contains("goes on without this manager"),
+                    refused.contains("this manager is no longer part of the swarm"),
                     "{refused}"
                 );
                 group.nodes[index].kill()?;

@@ -78,7 +78,8 @@ fn managers_of_two_levels_serve_until_all_have_the_newer() -> Result<()> {
         group.nodes[old].reaches("error")?;
         let error = group.nodes[old].engine.get("/info")?["Swarm"]["Error"].to_string();
         let words = format!(
-            "the cluster has feature level {NEXT} and this binary reads up to {FEATURE_LEVEL}"
+            "the cluster is at feature level {NEXT}, but this binary only supports up to \
+             {FEATURE_LEVEL}"
         );
         ensure!(error.contains(&words), "{error}");
         ensure!(error.contains("start the version"), "{error}");
@@ -98,7 +99,7 @@ fn managers_of_two_levels_serve_until_all_have_the_newer() -> Result<()> {
             &token,
             &asked.remote(),
         ])?;
-        let needed = format!("feature level {FEATURE_LEVEL}, the swarm needs {NEXT}");
+        let needed = format!("feature level {FEATURE_LEVEL}, but the swarm requires {NEXT}");
         ensure!(said.contains(&needed), "{said}");
         // 4. Its disk is unchanged.
         replaced(&mut group.nodes[old], NEXT)?;

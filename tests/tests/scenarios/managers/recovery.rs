@@ -100,7 +100,10 @@ fn a_forced_new_cluster_that_is_cut_short_is_one_or_none() -> Result<()> {
                 // 3. A removed member can't undo the writes that the manager acknowledged alone.
                 eventually("the other is told what to do", SOON, || {
                     let said = two.cli.ok(&["status"])?;
-                    ensure!(said.contains("goes on without this manager"), "{said}");
+                    ensure!(
+                        said.contains("this manager is no longer part of the swarm"),
+                        "{said}"
+                    );
                     Ok(())
                 })?;
                 next_write(&one.engine, &format!("still{round}"), FAILOVER)?;

@@ -140,7 +140,10 @@ fn a_missing_log_is_damage_and_such_a_manager_does_not_vote() -> Result<()> {
         group.nodes[lost].reaches("error")?;
         let id = node_id_of_stopped(&group.nodes[lost])?;
         let said = group.nodes[lost].cli.run(&["status"])?.out();
-        for part in ["is its disk mounted?", &format!("node demote {id}")] {
+        for part in [
+            "Make sure that the disk is mounted",
+            &format!("node demote {id}"),
+        ] {
             ensure!(said.contains(part), "no {part:?} in {said}");
         }
         let refused = group.nodes[1].cli.fails(&["secret", "ls"])?;

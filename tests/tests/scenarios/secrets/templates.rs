@@ -154,7 +154,10 @@ fn faults(docker: &Cli) -> Result<()> {
         "-",
     ];
     let said = docker.fails_with_input(&words, b"hunter2\n{{ range .Service.Labels }}{{ end }}")?;
-    ensure!(said.contains("line 2: `range` is not offered"), "{said}");
+    ensure!(
+        said.contains("line 2: templates don't support `range`"),
+        "{said}"
+    );
     ensure!(!said.contains("hunter2"), "{said}");
     let said = docker.fails(&[
         "service",
@@ -165,7 +168,10 @@ fn faults(docker: &Cli) -> Result<()> {
         "host",
         "true",
     ])?;
-    ensure!(said.contains("works in secrets and configs only"), "{said}");
+    ensure!(
+        said.contains("is available only in secrets and configs"),
+        "{said}"
+    );
     ensure!(!said.contains("hunter2"), "{said}");
     let late = b"hunter2 {{ secret \"elsewhere\" }}";
     docker.ok_with_input(

@@ -118,7 +118,7 @@ fn all_managers_are_lost_and_nobody_comes_back_unseen() -> Result<()> {
         // 2. Restore at a different address. Old certificates and tokens grant no access.
         let (new, said) = restore(scene, "new", &backup, &[])?;
         ensure!(
-            said.contains("2 workers wait") && said.contains("SWMKEY-1-"),
+            said.contains("2 workers are waiting") && said.contains("SWMKEY-1-"),
             "{said}"
         );
         for worker in [&kept, &removed, &newer] {
@@ -134,7 +134,8 @@ fn all_managers_are_lost_and_nobody_comes_back_unseen() -> Result<()> {
         eventually("a node that is newer than the backup is told", SOON, || {
             let status = newer.cli.ok(&["status"])?;
             ensure!(
-                status.contains("no record of node") && status.contains("leave --force, here"),
+                status.contains("no record of node")
+                    && status.contains("leave --force on this node"),
                 "{status}"
             );
             Ok(())
@@ -200,7 +201,7 @@ fn a_backup_proves_itself_and_is_refused_where_it_must_not_run() -> Result<()> {
         // 1. Invalid requests are rejected.
         let create = |words: &[&str]| manager.cli.fails(&[&["backup", "create"], words].concat());
         let sealed = ["--passphrase-file", pass.as_str()];
-        ensure!(create(&[&sealed[..], &["x"]].concat())?.contains("no cluster"));
+        ensure!(create(&[&sealed[..], &["x"]].concat())?.contains("not part of a cluster"));
         manager.init(&[])?;
         let said = create(&["x"])?;
         ensure!(said.contains("no unlock key"), "{said}");
@@ -212,7 +213,7 @@ fn a_backup_proves_itself_and_is_refused_where_it_must_not_run() -> Result<()> {
         );
         let missing = format!("{folder}/missing/x");
         let said = create(&[&sealed[..], &[&missing]].concat())?;
-        ensure!(said.contains("cannot be written"), "{said}");
+        ensure!(said.contains(&format!("cannot write {missing}")), "{said}");
         let status = manager.cli.ok(&["status"])?;
         ensure!(status.contains("none recorded"), "{status}");
         // The restore at the end must not turn autolock back on.
@@ -245,7 +246,7 @@ fn a_backup_proves_itself_and_is_refused_where_it_must_not_run() -> Result<()> {
         let verify = ["backup", "verify", "--identity", key.as_str()];
         let said = manager.cli.ok(&[&verify[..], &[&backup]].concat())?;
         ensure!(
-            said.contains("1 network") && said.contains("whole"),
+            said.contains("1 network") && said.contains("the backup is intact"),
             "{said}"
         );
         let opened = run(Command::new("age").args(["-d", "-i", &key, &backup]), SOON)?;
@@ -258,10 +259,14 @@ fn a_backup_proves_itself_and_is_refused_where_it_must_not_run() -> Result<()> {
             (
                 "cut",
                 whole[..whole.len() - 9].to_vec(),
-                "damaged between bytes",
+                "corrupt between bytes",
             ),
-            ("head", whole[..99].to_vec(), "ends within its header"),
-            ("other", b"hello".to_vec(), "no backup of waxseal"),
+            (
+                "head",
+                whole[..99].to_vec(),
+                "ends in the middle of its header",
+            ),
+            ("other", b"hello".to_vec(), "not a Waxseal backup"),
         ] {
             let path = path(scene, name);
             fs::write(&path, bytes)?;
@@ -278,7 +283,7 @@ fn a_backup_proves_itself_and_is_refused_where_it_must_not_run() -> Result<()> {
             backup.as_str(),
         ];
         let said = manager.cli.fails(&restore)?;
-        ensure!(said.contains("in a cluster already"), "{said}");
+        ensure!(said.contains("already part of a cluster"), "{said}");
         let clock = waxseal_tests::DaemonClock::new(scene, "past", -time::Duration::DAY)?;
         let past = Waxseal::start(scene, "past", &clock.options())?;
         let own = past.remote();
@@ -307,7 +312,7 @@ fn a_backup_of_version_1_is_restored() -> Result<()> {
         let (new, said) = restore(scene, "new", &backup, &[])?;
         ensure!(said.contains("only manager"), "{said}");
         let status = new.cli.ok(&["status"])?;
-        ensure!(status.contains("from a backup made"), "{status}");
+        ensure!(status.contains("from a backup created"), "{status}");
         // A task receives the secret from the backup.
         let print = [
             "service",

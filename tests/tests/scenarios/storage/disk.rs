@@ -189,7 +189,7 @@ fn under_load(node: &Waxseal, fault: &Fault, rule: &Rule, number: usize) -> Resu
 fn stopped(node: &Waxseal, fault: &Fault) -> Result<()> {
     node.reaches("error")?;
     let error = node.engine.get("/info")?["Swarm"]["Error"].to_string();
-    for part in ["raft/log-", "check the disk", "start again"] {
+    for part in ["raft/log-", "check the disk", "restart the daemon"] {
         ensure!(error.contains(part), "no {part:?} in {error}");
     }
     fault.clear()?;
@@ -252,7 +252,7 @@ fn a_key_file_is_replaced_whole_or_not_at_all() -> Result<()> {
         let open = fs::read(&file)?;
         fault.full("swarm-node.key", Op::Sync)?;
         let said = node.cli.fails(&["swarm", "update", "--autolock=true"])?;
-        for part in ["swarm-node.key", "o space left", "it is tried again"] {
+        for part in ["swarm-node.key", "o space left", "the daemon will retry"] {
             ensure!(said.contains(part), "no {part:?} in {said}");
         }
         let key = node.unlock_key()?;
@@ -423,7 +423,7 @@ fn a_forced_cluster_that_is_cut_short_can_be_left() -> Result<()> {
         let force = ["swarm", "init", "--force-new-cluster"];
         let said = node.cli.fails(&force)?;
         // The manager may already have stopped because one of its own writes failed first.
-        let is_told = ["could not be started", "does not run"];
+        let is_told = ["could not be started", "the node is not running"];
         ensure!(is_told.iter().any(|text| said.contains(text)), "{said}");
         // 2. Leaving abandons the unfinished cluster.
         node.cli.ok(&["swarm", "leave", "--force"])?;

@@ -133,7 +133,7 @@ fn commands_of_version_1_are_read() -> Result<()> {
         .context("a newer command was read")?
         .to_string();
     ensure!(
-        error.contains("format 2") && error.contains("up to 1"),
+        error.contains("format 2") && error.contains("up to format 1"),
         "{error}"
     );
     Ok(())
@@ -156,7 +156,7 @@ fn batches_of_version_1_are_read() -> Result<()> {
         .context("a newer batch was read")?
         .to_string();
     ensure!(
-        error.contains("format 2") && error.contains("up to 1"),
+        error.contains("format 2") && error.contains("up to format 1"),
         "{error}"
     );
     Ok(())
@@ -192,7 +192,7 @@ fn snapshots_of_version_1_are_read() -> Result<()> {
         .context("read")?
         .to_string();
     ensure!(
-        error.contains("format 2") && error.contains("up to 1"),
+        error.contains("format 2") && error.contains("up to format 1"),
         "{error}"
     );
     Ok(())
@@ -405,7 +405,11 @@ fn a_state_directory_of_a_newer_version_is_refused_and_kept() -> Result<()> {
                 let answer = node.engine.call("POST", "/swarm/unlock", Some(&body))?;
                 answer.expect(500)?.message()?
             };
-            for part in [name, "format 99", "start the newer"] {
+            let parts = match name {
+                "node.pb" => [name, "format 99", "run the newer binary"],
+                _ => [name, "format version 99", "run a newer version"],
+            };
+            for part in parts {
                 ensure!(said.contains(part), "no {part:?} in {said}");
             }
             node.stop()?;

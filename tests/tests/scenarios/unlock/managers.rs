@@ -80,7 +80,10 @@ fn what_is_left_of_a_cluster_goes_on_alone() -> Result<()> {
         ensure!(one.docker.ok(&["secret", "ls", "-q"])?.lines().count() == 2);
         eventually("it is told what to do", SOON, || {
             let said = two.cli.ok(&["status"])?;
-            ensure!(said.contains("goes on without this manager"), "{said}");
+            ensure!(
+                said.contains("this manager is no longer part of the swarm"),
+                "{said}"
+            );
             Ok(())
         })?;
         two.docker.ok(&["swarm", "leave", "--force"])?;

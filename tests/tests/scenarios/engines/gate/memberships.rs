@@ -146,7 +146,7 @@ fn an_engine_that_is_a_node_moves_to_its_hosts_node_with_its_containers() -> Res
         // 4. The host's address changes, and the engine follows as if it had always been behind the
         //    daemon.
         swarm.switch.renumber(1, 77)?;
-        warns(&swarm.managers.nodes[1], &["uses the former address"])?;
+        warns(&swarm.managers.nodes[1], &["will use the previous address"])?;
         swarm.engines[1].stop()?;
         swarm.engines[1].up()?;
         has_address(&swarm, 1)?;

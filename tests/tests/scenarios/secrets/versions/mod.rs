@@ -196,7 +196,7 @@ fn pinned_and_rolling(node: &Waxseal) -> Result<()> {
     let tasks = node.cli.ok(&["secret", "ps", "key"])?;
     let kept = tasks.lines().find(|row| row.starts_with("pin."));
     ensure!(
-        kept.is_some_and(|row| row.contains("keeps the versions")),
+        kept.is_some_and(|row| row.contains("keeps each task on the versions")),
         "{tasks}"
     );
     Ok(())
@@ -228,7 +228,10 @@ fn bad_data_is_rolled_back(node: &Waxseal) -> Result<()> {
         current.is_some_and(|row| row.starts_with("1 ")),
         "{history}"
     );
-    ensure!(history.matches("failed with it").count() == 2, "{history}");
+    ensure!(
+        history.matches("failed with this version").count() == 2,
+        "{history}"
+    );
     Ok(())
 }
 

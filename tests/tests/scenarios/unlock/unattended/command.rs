@@ -100,7 +100,7 @@ fn a_shared_store_holds_exactly_the_keys_that_managers_need() -> Result<()> {
         group.nodes[2].up()?;
         group.nodes[2].reaches("locked")?;
         group.nodes[2].unlock(&first)?;
-        warns(&group.nodes[2], "leaves the stored key unchanged")?;
+        warns(&group.nodes[2], "the stored key won't be updated")?;
         ensure!(fs::read_to_string(&vault)? == current);
         // 3. Once it has caught up, the earlier keys are removed.
         fs::write(&vault, &keys)?;

@@ -17,10 +17,10 @@ fn a_manager_unlocks_itself_with_a_file() -> Result<()> {
         let first = node.unlock_key()?;
         // 1. A missing file causes a warning both before and after a restart. A manual unlock still
         //    works.
-        warns(&node, "unlock key is missing")?;
+        warns(&node, "unlock key does not exist")?;
         node.restart()?;
         node.reaches("locked")?;
-        warns(&node, "unlock key is missing")?;
+        warns(&node, "unlock key does not exist")?;
         let said = node.cli.run(&["status"])?.out();
         ensure!(said.contains("Opens with"), "{said}");
         node.unlock(&first)?;
@@ -52,10 +52,10 @@ fn a_manager_unlocks_itself_with_a_file() -> Result<()> {
         works(&node)?;
         node.cli.ok(&["swarm", "unlock-key", "--rotate"])?;
         let third = node.unlock_key()?;
-        warns(&node, "is not the present unlock key")?;
+        warns(&node, "is not the current unlock key")?;
         node.restart()?;
         node.reaches("locked")?;
-        warns(&node, "as after a rotation")?;
+        warns(&node, "possibly because the unlock key was rotated")?;
         node.unlock(&third)?;
         write(&file, &third, 0o600)?;
         works(&node)?;
@@ -88,7 +88,8 @@ fn a_manager_unlocks_itself_with_a_credential() -> Result<()> {
         let mut node = Waxseal::start(scene, "node", &with)?;
         node.init(&["--autolock"])?;
         let key = node.unlock_key()?;
-        warns(&node, "cannot be used: it is empty")?;
+        let empty = format!("invalid key file {}: it is empty", credential.display());
+        warns(&node, &empty)?;
         // Only root could overwrite the read-only file.
         fs::remove_file(&credential)?;
         write(&credential, &key, 0o440)?;

@@ -128,13 +128,13 @@ fn a_copied_disk_stays_shut_and_a_full_outage_needs_somebody() -> Result<()> {
         ensure!(copying.code == 0, "cp: {}", copying.err());
         copy.up()?;
         copy.reaches("locked")?;
-        warns(&copy, "is not an address from which it is unlocked")?;
+        warns(&copy, "are not allowed for this manager")?;
         // 2. The original manager starts again, and is distinguished from its copy.
         group.nodes[2].up()?;
         unlocks_itself(&group.nodes[2])?;
         copy.restart()?;
         copy.reaches("locked")?;
-        warns(&copy, "runs elsewhere")?;
+        warns(&copy, "is running elsewhere")?;
         copy.kill()?;
         // 3. If all managers are down, none unlocks automatically until a majority is unlocked.
         for node in &mut group.nodes {
@@ -144,7 +144,7 @@ fn a_copied_disk_stays_shut_and_a_full_outage_needs_somebody() -> Result<()> {
             node.up()?;
             node.reaches("locked")?;
         }
-        warns(&group.nodes[0], "no other manager answers")?;
+        warns(&group.nodes[0], "no other manager is reachable")?;
         group.nodes[0].unlock(&key)?;
         group.nodes[1].unlock(&key)?;
         unlocks_itself(&group.nodes[2])?;
@@ -163,7 +163,7 @@ fn a_disk_in_other_hardware_stays_shut() -> Result<()> {
         fs::write(&id, "4c4c4544-0043\n")?;
         group.nodes[2].up()?;
         group.nodes[2].reaches("locked")?;
-        warns(&group.nodes[2], "this is other hardware")?;
+        warns(&group.nodes[2], "this hardware differs")?;
         // Move the disk back to its own hardware.
         group.nodes[2].stop()?;
         fs::write(&id, "4c4c4544-0042\n")?;

@@ -44,12 +44,12 @@ fn shares_unlock_a_manager_together_until_the_key_is_rotated() -> Result<()> {
         let mut node = Waxseal::start(scene, "node", &options(&[]))?;
         node.init(&[])?;
         let said = node.cli.fails(&["unlock-key", "split"])?;
-        ensure!(said.contains("autolock is off"), "{said}");
+        ensure!(said.contains("autolock is disabled"), "{said}");
         node.cli.ok(&["swarm", "update", "--autolock=true"])?;
         let said = node
             .cli
             .fails(&["unlock-key", "split", "--threshold", "1"])?;
-        ensure!(said.contains("1 of 5 is not possible"), "{said}");
+        ensure!(said.contains("cannot require 1 of 5 shares"), "{said}");
         let old = split(&node)?;
         ensure!(node.cli.ok(&["status"])?.contains("3 of 5 shares"));
         // Enough shares also open a backup.
@@ -74,14 +74,14 @@ fn shares_unlock_a_manager_together_until_the_key_is_rotated() -> Result<()> {
         ensure!(new.len() == 5 && new != other, "{} shares", new.len());
         node.restart()?;
         node.reaches("locked")?;
-        refused(&node, "", "copy the whole share")?;
-        refused(&node, &old[0], "share 1 is void")?;
+        refused(&node, "", "copy the entire share")?;
+        refused(&node, &old[0], "share 1 is no longer valid")?;
         let typo = if new[0].ends_with('7') {
             format!("{}8", &new[0][..new[0].len() - 1])
         } else {
             format!("{}7", &new[0][..new[0].len() - 1])
         };
-        refused(&node, &typo, "typing error")?;
+        refused(&node, &typo, "contains a typo")?;
         ensure!(enter(&node, &new[4].to_lowercase())?.contains("2 more are needed"));
         ensure!(enter(&node, &new[4])?.contains("2 more are needed"));
         ensure!(enter(&node, &other[0])?.contains("2 more are needed"));
