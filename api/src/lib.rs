@@ -1,17 +1,15 @@
-//! The swarm part of the Docker Engine HTTP API, over a [`Cluster`].
+//! The swarm endpoints of the Docker Engine HTTP API, backed by a [`Cluster`].
 //!
-//! A request enters through [`Server`] (transport, version prefix, headers) and is routed to a
-//! module by subject: `docker` and `services` for the Engine API, `waxseal` for Waxseal's own
-//! routes. With a Docker Engine on the same host, `engine` comes before them: it serves the whole
-//! Engine API and passes on what is not the swarm's. `json` converts it to objects of
-//! `waxseal_cluster::objects`, and it reaches the [`Cluster`], which the daemon provides, as an
-//! `Op`.
+//! [`Server`] handles the transport, version prefix, and headers. It routes Engine API requests to
+//! `docker` and `services`, and Waxseal's own to `waxseal`. If the host has a Docker Engine,
+//! `engine` sees each request first and forwards those that aren't about the swarm. `json` converts
+//! request bodies to `waxseal_cluster::objects`, and changes are sent to the daemon's [`Cluster`]
+//! as an `Op`.
 //!
-//! A route module has `pub(crate) fn routes() -> Routes`, merged in `http::server`; `http::routes`
-//! also passes the descriptions to `http::openapi`. Handlers are `async fn` that take
-//! `State<Shared>` and the extractors of `http::extract` (`Id`, `Params`, `Caller`, `ApiVersion`,
-//! `Json<T>` for a body). Docker's routes return `Result<Response, ApiError>`, Waxseal's
-//! `Result<Response, Problem>`.
+//! Each route module defines `routes()`, and `http::server` merges the results. `http::routes` also
+//! passes their descriptions to `http::openapi`. Handlers are async functions that take
+//! `State<Shared>` and the extractors in `http::extract` (`Id`, `Params`, `Caller`, `ApiVersion`,
+//! and `Json<T>`). Docker's routes fail with an `ApiError`, and Waxseal's with a `Problem`.
 
 mod cluster;
 mod docker;

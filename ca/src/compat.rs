@@ -41,10 +41,10 @@ pub mod rotation {
     #[deprecated(since = "0.2.0", note = "renamed to `MAX_WINDOW`")]
     pub const MOST_AT_ONCE: usize = MAX_WINDOW;
     /// How long a rotation waits for a member to react before it moves on to others.
-    #[deprecated(since = "0.2.0", note = "an internal timeout that may change")]
+    #[deprecated(since = "0.2.0", note = "this timeout is internal and may change")]
     pub const STALLED: time::Duration = STALL_TIMEOUT;
     /// How long a member has to renew its certificate.
-    #[deprecated(since = "0.2.0", note = "an internal timeout that may change")]
+    #[deprecated(since = "0.2.0", note = "this timeout is internal and may change")]
     pub const ANSWER: time::Duration = RENEWAL_TIMEOUT;
 }
 

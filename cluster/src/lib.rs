@@ -1,9 +1,9 @@
 //! The replicated state of a cluster, the commands that change it, and the plans that decide which
 //! commands come next.
 //!
-//! Everything here is pure: no clock, no randomness, no I/O. [`State::apply`]
-//! is deterministic; the leader puts time, ids, serials and random bytes into
-//! the [`Command`](objects::Command) before it proposes it.
+//! This crate doesn't use clocks, randomness, or I/O, so [`State::apply`] is deterministic. The
+//! leader adds the time, IDs, serial numbers, and random bytes to a [`Command`](objects::Command)
+//! before proposing it.
 //!
 //! The modules form layers, and each imports only from earlier ones: `objects`, then `state`, then
 //! the rules (`networks`, `trust`, and `versions`), then `plan`, `validate`, and `apply`.
@@ -13,7 +13,7 @@ pub mod backup;
 pub mod events;
 pub mod networks;
 #[expect(missing_docs, reason = "the fields are documented in proto/")]
-#[allow(clippy::all, reason = "generated")]
+#[allow(clippy::all, reason = "generated code")]
 pub mod objects;
 pub mod plan;
 mod refusal;

@@ -2,7 +2,7 @@
 //! all related task data, and the CPU time to plan the tasks, apply them, and encode them for their
 //! nodes.
 
-#![expect(clippy::unwrap_used, reason = "a test that fails says where")]
+#![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::{
     alloc::{GlobalAlloc, Layout, System},
@@ -192,10 +192,7 @@ struct Meter;
 #[global_allocator]
 static METER: Meter = Meter;
 
-#[expect(
-    unsafe_code,
-    reason = "an allocator is unsafe to be; it hands everything on"
-)]
+#[expect(unsafe_code, reason = "implementing an allocator requires it")]
 // SAFETY: every call is forwarded to the system allocator with its arguments unchanged.
 unsafe impl GlobalAlloc for Meter {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {

@@ -1,6 +1,6 @@
 //! Measures the memory used by 100,000 certificate records.
 
-#![expect(clippy::unwrap_used, reason = "a test that fails says where")]
+#![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::sync::Arc;
 

@@ -3,17 +3,17 @@
 //! `cargo test` checks each target's seeds. To mutate them, as `tests/run` does, run
 //! `cargo test --test fuzz -- --ignored [TARGET]`.
 //!
-//! Inputs are mutations of the seeds in `corpus/TARGET` and of those that the targets make
-//! themselves; one that has an outcome not seen before joins them. There is no coverage feedback,
-//! which stable Rust does not offer. A run is bounded by time and repeats with its seed.
+//! Inputs are mutations of the seeds in `corpus/TARGET` and of seeds that the targets generate. An
+//! input with a new outcome becomes a seed. There is no coverage feedback, because stable Rust
+//! doesn't support it. Each run has a time limit and can be reproduced from its random seed.
 //!
 //! | Variable | Meaning |
 //! |---|---|
-//! | `WAXSEAL_FUZZ_SECONDS` | time for each target; 2, or 60 with `WAXSEAL_LONG=1` |
-//! | `WAXSEAL_FUZZ_SEED` | of an earlier run, to repeat it |
+//! | `WAXSEAL_FUZZ_SECONDS` | Seconds per target: 2, or 60 with `WAXSEAL_LONG=1` |
+//! | `WAXSEAL_FUZZ_SEED` | Random seed of an earlier run to reproduce |
 //!
-//! An input that fails a target is stored and its path printed; `-- --replay TARGET FILE` runs it
-//! again. One that is worth keeping goes to the corpus.
+//! A failing input is saved and its path is printed. Use `-- --replay TARGET FILE` to run it again,
+//! and add it to the corpus if it is worth keeping.
 
 mod backup;
 mod cfssl;

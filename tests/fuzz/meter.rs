@@ -16,10 +16,7 @@ struct Meter;
 #[global_allocator]
 static METER: Meter = Meter;
 
-#[expect(
-    unsafe_code,
-    reason = "an allocator is unsafe to be; it hands everything on"
-)]
+#[expect(unsafe_code, reason = "implementing an allocator requires it")]
 // SAFETY: every call is forwarded to the system allocator with its arguments unchanged. The
 // counters are plain cells without destructors, so they never allocate.
 unsafe impl GlobalAlloc for Meter {

@@ -47,8 +47,8 @@ pub fn local_scenario(name: &str, play: impl FnOnce(&Scene) -> Result<()>) -> Re
 /// `#[ignore = "needs root and Docker Engine; run tests/run"]`.
 ///
 /// # Errors
-/// What `play` returns, or that it left processes or mounts behind; the scratch directory
-/// is kept then, and named.
+/// Returns the error from `play`, or an error if processes or mounts were left behind. In both
+/// cases, the scratch directory is kept and its path is reported.
 pub fn scenario(name: &str, play: impl FnOnce(&Scene) -> Result<()>) -> Result<()> {
     play_on(Machine::privileged()?, name, play)
 }

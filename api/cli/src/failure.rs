@@ -337,7 +337,7 @@ mod tests {
         let plain = Failure::from(timeout());
         assert_eq!(
             plain.message,
-            "the daemon on unix:///s did not answer within 5 s"
+            "the daemon on unix:///s did not respond within 5 s"
         );
         let after = Failure::from(Error::AfterChange(Box::new(timeout())));
         assert!(after.message.starts_with(&plain.message) && after.message.contains("took effect"));
@@ -387,6 +387,6 @@ mod tests {
     #[test]
     fn an_answer_without_a_text_names_its_status() {
         let failure = failure_from_response(StatusCode::BAD_GATEWAY, "");
-        assert_eq!(failure.message, "the daemon answered 502 Bad Gateway");
+        assert_eq!(failure.message, "the daemon responded with 502 Bad Gateway");
     }
 }

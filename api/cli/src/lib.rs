@@ -1,10 +1,9 @@
-//! The `waxseal` command: the daemon, a client of its API, and a demonstration of both.
+//! The `waxseal` command, which includes the daemon, its command-line client, and a demo.
 //!
-//! Each verb has a module in `commands`. This crate makes no decisions: the daemon is
-//! `waxseal_daemon`, the process that holds a task is `waxseal_native`, and the API answers the
-//! verbs.
+//! Each subcommand has a module in `commands`. The logic is in other crates: `waxseal_daemon` runs
+//! the daemon, `waxseal_native` runs the shim for each task, and the API handles the requests.
 //!
-//! It is a library so that a test can run the same command on another [`Underlay`].
+//! This crate is a library so that tests can run the same command on a different [`Underlay`].
 
 // `println!` and `eprintln!` panic if the output is full or closed. Use `output` instead.
 #![deny(clippy::print_stdout, clippy::print_stderr)]

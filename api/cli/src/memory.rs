@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    #[expect(unsafe_code, reason = "an allocator is")]
+    #[expect(unsafe_code, reason = "calls the allocator directly")]
     fn reserved_buffers_occupy_no_page_before_a_write() {
         let layout = Layout::from_size_align(WRITE_BUFFER_BYTES, 1).unwrap();
         // SAFETY: each block is freed exactly once, with the allocator and layout that allocated

@@ -139,10 +139,7 @@ fn a_daemon_serves_while_its_log_cannot_be_written() {
     }
 }
 
-#[expect(
-    clippy::unwrap_used,
-    reason = "a case that cannot be run is a failed test"
-)]
+#[expect(clippy::unwrap_used, reason = "tests fail by panicking")]
 impl Case {
     fn run(&self) -> Vec<String> {
         let dir = tempfile::tempdir().unwrap();

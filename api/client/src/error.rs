@@ -1,4 +1,4 @@
-//! The ways in which a request can fail.
+//! Request errors.
 
 use std::{io, time::Duration};
 
@@ -6,7 +6,7 @@ use http::StatusCode;
 
 use crate::socket::{Socket, TcpAddress};
 
-/// A request that failed.
+/// An error from a request to the daemon.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The daemon responded with an error.
@@ -21,10 +21,10 @@ pub enum Error {
     #[error("{0} is a Docker Engine socket, not a Waxseal daemon socket")]
     PlainEngine(Socket),
     /// Connecting to a unix socket failed.
-    #[error("{0} cannot be opened")]
+    #[error("cannot connect to {0}")]
     Connect(Socket, #[source] io::Error),
     /// Connecting over TCP, or the TLS handshake, failed.
-    #[error("the daemon on tcp://{0} cannot be reached")]
+    #[error("cannot connect to the daemon on tcp://{0}")]
     ConnectTls(TcpAddress, #[source] io::Error),
     /// The address is a TCP address, but TLS isn't enabled.
     #[error("connecting over TCP requires mutual TLS, but DOCKER_TLS_VERIFY is not set")]
@@ -33,10 +33,10 @@ pub enum Error {
     #[error("{0}")]
     TlsFiles(String),
     /// The daemon didn't accept the connection or respond in time.
-    #[error("the daemon on {0} did not answer within {seconds} s", seconds = .1.as_secs())]
+    #[error("the daemon on {0} did not respond within {seconds} s", seconds = .1.as_secs())]
     Timeout(Socket, Duration),
     /// The connection was lost during a request.
-    #[error("the connection to the daemon on {0} broke")]
+    #[error("lost the connection to the daemon on {0}")]
     Disconnected(Socket, #[source] Box<dyn std::error::Error + Send + Sync>),
     /// The connection was lost while the named stream was being read.
     #[error("lost the connection while streaming {0}: {1}")]
@@ -45,7 +45,7 @@ pub enum Error {
     #[error("{0}")]
     InvalidRequest(String),
     /// The response from this path doesn't have the expected shape.
-    #[error("the answer to {0} is not understood")]
+    #[error("cannot parse the response from {0}")]
     InvalidResponse(String, #[source] serde_json::Error),
     /// A read failed after the daemon had accepted a change from the same client.
     #[error("a request failed, but the changes before it took effect")]

@@ -45,7 +45,7 @@ impl fmt::Display for TcpAddress {
 #[derive(Debug, thiserror::Error)]
 #[error("{problem}")]
 pub struct AddressError {
-    /// What is wrong with the text.
+    /// The reason that the address is invalid.
     pub problem: String,
     /// How to write the address instead.
     pub hint: String,
@@ -59,7 +59,7 @@ impl AddressError {
 }
 
 impl Socket {
-    /// The unix socket at this path.
+    /// Returns the Unix socket at this path.
     pub fn at(path: impl Into<PathBuf>) -> Socket {
         Socket::Unix(path.into())
     }

@@ -155,8 +155,8 @@ async fn serve(
     Ok(())
 }
 
-/// Starts the executors. The node's labels and resources follow the configuration until the second
-/// value is dropped.
+/// Starts the executors. The node's labels and resources track configuration changes until the
+/// second return value is dropped.
 fn start_executors(
     config: DaemonConfig,
     root: DataRoot,

@@ -1,5 +1,5 @@
-//! What the API asks of registries of images: what a name stands for, and whether
-//! credentials are accepted. The daemon answers through [`Registry`].
+//! Image registry operations that the API needs: resolving image names and checking credentials.
+//! The daemon provides them by implementing [`Registry`].
 
 use async_trait::async_trait;
 use base64::{

@@ -137,7 +137,7 @@ struct Component<'a> {
 #[derive(Serialize, JsonSchema)]
 #[serde(rename_all = "PascalCase")]
 #[schemars(rename = "ComponentDetails")]
-// A Docker Engine's components have other details.
+// A Docker Engine's components have different detail fields.
 #[schemars(extend("additionalProperties" = {"type": "string"}))]
 struct Details<'a> {
     api_version: String,

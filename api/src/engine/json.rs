@@ -35,7 +35,7 @@ impl BufferedJson {
     }
 }
 
-/// The items of a JSON array. Anything else has none.
+/// Returns the items of a JSON array, or no items for any other value.
 pub(super) fn list_of(value: Value) -> Vec<Value> {
     match value {
         Value::Array(items) => items,

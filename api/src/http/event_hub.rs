@@ -22,7 +22,7 @@ use crate::{
 /// The number of events buffered for `since`, the same as in Docker Engine.
 const MAX_RECENT_EVENTS: usize = 256;
 /// The final line sent to a reader whose queue is full, in Docker Engine's stream error format.
-const TOO_SLOW: &[u8] = b"{\"errorDetail\":{\"message\":\"events came faster than they were read; ask again with since\"},\"error\":\"events came faster than they were read; ask again with since\"}\n";
+const TOO_SLOW: &[u8] = b"{\"errorDetail\":{\"message\":\"events arrived faster than they were read; reconnect with the since parameter\"},\"error\":\"events arrived faster than they were read; reconnect with the since parameter\"}\n";
 /// Delay before resubscribing after the cluster's change stream closes.
 const FOLLOW_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Filter keys that match a prefix of an object's ID or name. As in Docker Engine, the object's

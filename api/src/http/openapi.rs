@@ -1,4 +1,4 @@
-//! `GET /waxseal/v1/openapi.json`: the OpenAPI document, made from the table of routes.
+//! `GET /waxseal/v1/openapi.json`: the OpenAPI document, generated from the route table.
 //!
 //! The schemas are derived from the request and response types, and tests compare every response
 //! with them.

@@ -55,8 +55,8 @@ pub(crate) fn empty(status: StatusCode) -> Response {
 #[derive(Clone, Copy)]
 pub(crate) struct Streamed;
 
-/// 200 with a chunked body. Each item is flushed by itself. The caller must end `chunks` when the
-/// server stops.
+/// Returns a 200 response with a chunked body, flushing after each item. The caller must end
+/// `chunks` when the server stops.
 pub(crate) fn stream(
     content_type: Option<HeaderValue>,
     chunks: impl Stream<Item = Result<Bytes, std::io::Error>> + Send + 'static,

@@ -23,7 +23,7 @@ use crate::http::{
     version::ApiVersion,
 };
 
-/// Returns the schema of a type, and adds the types that it refers to to the generator.
+/// Returns a type's schema, and registers any referenced types with the generator.
 pub(crate) type DeriveSchema = fn(&mut SchemaGenerator) -> Schema;
 
 /// Routes with their descriptions.

@@ -1,4 +1,4 @@
-//! A [`Cluster`](crate::Cluster) of one state behind a mutex; commands apply at once.
+//! An in-memory [`Cluster`](crate::Cluster) that applies commands immediately.
 
 use std::sync::Arc;
 

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Concealed, DateTime};
 
-/// Who can decrypt a new backup.
+/// The recipients that can decrypt a new backup.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct BackupRequest {

@@ -26,7 +26,7 @@ pub struct RootStatus {
     pub started_at: Option<DateTime>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub deadline: Option<DateTime>,
-    /// What happens to nodes that miss the deadline: `wait`, `quarantine`, or `evict`.
+    /// The policy for nodes that miss the deadline: `wait`, `quarantine`, or `evict`.
     pub laggards: String,
     /// Maximum number of concurrent renewals. Omitted if the leader chooses the pace.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -98,7 +98,7 @@ pub struct NodeProgress {
     /// `done`, `queued`, `asked`, `renewing`, `silent`, `failed`, `away`, `never seen`, or
     /// `quarantined`.
     pub progress: String,
-    /// Why the node hasn't renewed its certificate.
+    /// The reason that the node hasn't renewed its certificate.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub reason: String,
     #[serde(skip_serializing_if = "Option::is_none")]

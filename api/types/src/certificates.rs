@@ -30,13 +30,13 @@ pub struct Certificate {
     pub requested_at: Option<DateTime>,
     pub not_before: Option<DateTime>,
     pub not_after: Option<DateTime>,
-    /// When the node first opened a session with it.
+    /// When the node first opened a session with this certificate.
     pub used_at: Option<DateTime>,
     pub superseded_at: Option<DateTime>,
     pub revoked: Option<Revoked>,
 }
 
-/// When a certificate was revoked, by whom, and why.
+/// The time, author, and reason of a certificate's revocation.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct Revoked {
@@ -61,7 +61,7 @@ pub struct RevokeRequest {
     pub serials: Vec<String>,
     pub node: String,
     pub reason: String,
-    /// Also revokes a manager's newest certificate.
+    /// Whether to allow revoking a manager's newest certificate.
     pub force: bool,
 }
 

@@ -41,6 +41,6 @@ pub struct ProblemDetails {
     pub title: String,
     /// HTTP status code.
     pub status: u16,
-    /// What went wrong, often followed by the fix.
+    /// A description of the error, often followed by the fix.
     pub detail: String,
 }

@@ -37,7 +37,7 @@ pub struct NodeStatus {
     pub warnings: Vec<String>,
     /// The same warnings, each with a stable code.
     pub warning_details: Vec<Warning>,
-    /// What to do next, most urgent first.
+    /// Recommended next steps, most urgent first.
     pub next: Vec<String>,
     /// The steps in `next` that address a problem in the cluster, each with a stable code. Only a
     /// manager that has a leader reports them.
@@ -117,7 +117,7 @@ pub struct ManagerAddress {
 pub struct Health {
     /// `healthy`, `starting`, `inactive`, `locked`, `no-leader`, `no-session`, or `error`.
     pub state: String,
-    /// Why the node is unhealthy.
+    /// The reason that the node is unhealthy.
     pub detail: String,
     pub warnings: Vec<String>,
     /// The same warnings, each with a stable code.

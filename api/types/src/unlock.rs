@@ -75,7 +75,7 @@ pub struct EnrolledManager {
     pub unlocks: Vec<PeerUnlocked>,
 }
 
-/// A time when the other managers unlocked a manager.
+/// A record of a manager being unlocked by its peers.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct PeerUnlocked {
@@ -90,8 +90,8 @@ pub struct PeerUnlockRequest {
     pub enabled: bool,
     /// How long a manager can be offline and still be unlocked.
     pub max_absence_secs: i64,
-    /// Maximum number of times that a manager is unlocked in 24 hours.
+    /// Maximum number of times that a manager can be unlocked in 24 hours.
     pub per_day: u32,
-    /// Networks in which a manager is unlocked. An empty list allows only its previous address.
+    /// Networks where a manager can be unlocked. If empty, only its previous address is allowed.
     pub networks: Vec<String>,
 }

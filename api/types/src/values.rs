@@ -20,7 +20,7 @@ impl Deref for DateTime {
     }
 }
 
-/// The characters of line ends.
+/// Line break characters.
 pub const LINE_ENDS: [char; 2] = ['\r', '\n'];
 
 /// Bytes that are sent as standard padded base64. Decoded in one allocation and wiped on drop.
@@ -29,7 +29,7 @@ pub const LINE_ENDS: [char; 2] = ['\r', '\n'];
 pub struct Base64(#[schemars(with = "String")] pub Zeroizing<Vec<u8>>);
 
 impl Base64 {
-    /// The bytes.
+    /// Returns the bytes.
     pub fn into_vec(mut self) -> Vec<u8> {
         std::mem::take(&mut *self.0)
     }

@@ -108,7 +108,7 @@ pub struct RestoredTask {
     pub approved: bool,
 }
 
-/// A secret or config that nobody uses.
+/// A secret or config that is not in use.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct Unused {

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 #[serde(default)]
 pub struct Warning {
     pub code: WarningCode,
-    /// An explanation for people. Its wording can change, so programs should use the code.
+    /// A human-readable explanation. The wording can change, so programs should use the code.
     pub message: String,
 }
 
@@ -44,9 +44,9 @@ pub enum WarningCode {
     RenewalFailed,
     /// This node's certificate is no longer accepted, and it is trying to rejoin with its old key.
     RejoinPending,
-    /// This node ignored settings from its manager that it can't use.
+    /// This node ignored unusable settings from its manager.
     InstructionIgnored,
-    /// This node is a manager, but its manager isn't running.
+    /// This node has the manager role, but the manager component isn't running.
     ManagerNotRunning,
     /// The cluster was re-created without this manager.
     ManagerLeftBehind,
@@ -60,7 +60,7 @@ pub enum WarningCode {
     RaftDiskFull,
     /// A manager's Raft log is unwritable, damaged, or missing entries.
     RaftLogProblem,
-    /// A cluster that was forced from a single manager and the original cluster are both running.
+    /// The original cluster and a cluster created with `--force-new-cluster` are both running.
     SplitCluster,
     /// A Docker Engine can't be reached on the ports that overlay networks need.
     OverlayPortsClosed,

@@ -1,8 +1,8 @@
-//! How a locked manager proves to the others that it runs on its own machine.
+//! Lets a locked manager prove to the other managers that it is running on its original machine.
 //!
-//! The key of its certificate is sealed, so its machine has another key, which the managers have on
-//! record. It signs a statement that is only valid on this connection and at this time, as that of
-//! a [reclaim](crate::node::reclaim).
+//! The certificate's key is sealed, so the machine has a separate key that the managers have
+//! recorded. As in a [reclaim](crate::node::reclaim), that key signs a statement that is valid only
+//! for the current connection and time.
 
 use time::OffsetDateTime;
 use webpki::ring as algorithms;

@@ -1,7 +1,7 @@
 //! Tests that only the engine that this daemon told to join can use the gate, not other local
 //! users.
 
-#![expect(clippy::unwrap_used, reason = "a fixture that fails is a failed test")]
+#![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::{
     io,

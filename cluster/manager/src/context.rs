@@ -28,7 +28,7 @@ pub(crate) struct Core {
     pub(crate) leader_client: Arc<LeaderClient>,
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) timings: Arc<Timings>,
-    /// Names of engines whose port is closed.
+    /// Names of the Docker Engines whose gossip port is unreachable.
     pub(crate) closed_ports: Mutex<BTreeSet<String>>,
     pub(crate) unknown_nodes: UnknownNodes,
 }

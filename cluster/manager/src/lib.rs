@@ -1,8 +1,7 @@
-//! The manager: Raft node, CA and Dispatcher services, control loops.
+//! The manager, which runs the Raft node, the CA and dispatcher services, and the control loops.
 //!
-//! Decisions are made in `waxseal-ca` and `waxseal-cluster`; this crate connects them to the log,
-//! the clock and the network. All traffic between hosts arrives at one TLS port, and every write
-//! goes through one proposer.
+//! The decision logic is in `waxseal-ca` and `waxseal-cluster`. This crate connects it to the Raft
+//! log, clock, and network. Traffic between hosts uses one TLS port, and writes use one proposer.
 //!
 //! Large public operations return boxed futures. The body of an `async fn` is compiled again in
 //! every crate that awaits it, along with all the openraft and tonic code that it calls.

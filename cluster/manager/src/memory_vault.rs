@@ -127,7 +127,7 @@ const PAGE_BYTES: usize = 4096;
 impl LockedPage {
     fn with_key(key: &[u8; KEY_BYTES]) -> Result<LockedPage, VaultError> {
         let lock_error = |error: rustix::io::Errno| VaultError::Lock(error.into());
-        #[expect(unsafe_code, reason = "a private anonymous mapping of one page")]
+        #[expect(unsafe_code, reason = "maps one private anonymous page")]
         // SAFETY: the kernel chooses the address, and the length is not zero.
         let base = unsafe {
             rustix::mm::mmap_anonymous(
@@ -173,7 +173,7 @@ impl LockedPage {
 impl Drop for LockedPage {
     fn drop(&mut self) {
         self.as_mut_slice().zeroize();
-        #[expect(unsafe_code, reason = "unmaps what this value owns")]
+        #[expect(unsafe_code, reason = "unmaps the page that this value owns")]
         // SAFETY: this value created the mapping, and no references to it remain.
         unsafe {
             let _ = rustix::mm::munmap(self.base.as_ptr().cast(), PAGE_BYTES);

@@ -1,6 +1,6 @@
 //! The kinds of warnings that a manager reports.
 
-/// What a manager's warning is about.
+/// The category of a manager's warning.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WarningKind {
     /// The disk that holds a manager's Raft log is full.

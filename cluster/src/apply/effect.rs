@@ -1,4 +1,4 @@
-//! What a command changed.
+//! The changes that a command made.
 
 use crate::Change;
 

@@ -93,7 +93,7 @@ pub fn valid_shares(cluster: &Cluster) -> Option<&UnlockShares> {
     })
 }
 
-/// What a warning about unlocking is about.
+/// The category of an unlock warning.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WarningKind {
     /// The shares belong to a previous unlock key.

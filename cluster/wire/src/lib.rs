@@ -3,7 +3,7 @@
 
 /// swarmkit's services and messages. They use the same object types as the cluster state.
 #[expect(missing_docs, reason = "the fields are documented in proto/")]
-#[allow(clippy::all, unreachable_pub, reason = "generated")]
+#[allow(clippy::all, unreachable_pub, reason = "generated code")]
 pub mod swarmkit {
     pub use crate::grpc::updates::UpdateTaskStatusRequest;
 
@@ -15,7 +15,7 @@ pub mod waxseal {
     pub use v1::*;
 
     #[expect(missing_docs, reason = "the fields are documented in proto/")]
-    #[allow(clippy::all, unreachable_pub, reason = "generated")]
+    #[allow(clippy::all, unreachable_pub, reason = "generated code")]
     mod v1 {
         include!(concat!(env!("OUT_DIR"), "/waxseal.v1.rs"));
     }

@@ -1,6 +1,6 @@
 //! Tests that a reload signal reaches every program that expects it, and no other program.
 
-#![expect(clippy::unwrap_used, reason = "a test")]
+#![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::io::{BufRead, BufReader, Lines};
 use std::os::unix::process::CommandExt;

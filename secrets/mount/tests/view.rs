@@ -2,7 +2,7 @@
 //! namespaces, first as root and then as an unprivileged user in a user namespace. Forking requires
 //! a single-threaded process, so this binary has its own `main`.
 
-#![expect(clippy::unwrap_used, reason = "a test")]
+#![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::fs;
 use std::io::{self, Read, Write};

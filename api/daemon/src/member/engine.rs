@@ -1,4 +1,4 @@
-//! Keeps this host's Docker Engine on an address that the host has.
+//! Updates the address of this host's Docker Engine when the host's address changes.
 
 use std::{
     net::{IpAddr, SocketAddr},

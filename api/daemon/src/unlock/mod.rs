@@ -1,8 +1,8 @@
-//! Unlocking this manager without a human, in the ways that its operator allowed.
+//! Unlocks this manager automatically, using the methods that the operator enabled.
 //!
-//! While the manager is locked, `daemon::unlock` fetches the key from each way in turn. While it
-//! runs, [`keeper`] checks that each method has the current key, [`stores`] saves the key where it
-//! can, and [`enrollment`] lets the other managers unlock this one.
+//! While the manager is locked, `daemon::unlock` tries each method in turn to get the key. Once it
+//! is running, [`keeper`] checks that each method has the current key, [`stores`] saves the key
+//! where possible, and [`enrollment`] lets the other managers unlock this one.
 
 pub(crate) mod cluster_key;
 mod command;

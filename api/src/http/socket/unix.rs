@@ -63,7 +63,7 @@ pub(crate) fn second_descriptor(
     register(Arc::new(socket.as_fd().try_clone_to_owned()?), interest)
 }
 
-#[expect(unsafe_code, reason = "the descriptor has to stay open")]
+#[expect(unsafe_code, reason = "the descriptor must stay open")]
 fn register<S: AsRawFd + Into<OwnedFd>>(
     socket: Arc<S>,
     interest: Interest,

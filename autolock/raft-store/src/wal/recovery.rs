@@ -33,8 +33,8 @@ pub struct Recovery {
     /// The last intact entry, if later entries are missing. This happens when the directory was
     /// copied while in use or when the operator requested recovery.
     pub cut_after: Option<u64>,
-    /// This manager may have acknowledged entries that are missing: the directory is a copy, or was
-    /// truncated. It must not vote until it knows what they were, and then calls
+    /// True if acknowledged entries may be missing because the directory was copied or truncated.
+    /// The manager must not vote until it has caught up and called
     /// [`LogStore::trust`](crate::LogStore::trust).
     pub doubted: bool,
 }

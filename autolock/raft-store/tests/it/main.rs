@@ -2,7 +2,7 @@
 
 #![expect(
     clippy::unwrap_used,
-    reason = "a test fails by panicking, in its short cuts too"
+    reason = "tests and their helpers fail by panicking"
 )]
 
 mod conformance;

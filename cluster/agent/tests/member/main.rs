@@ -1,6 +1,6 @@
 //! Tests the agent against an in-process manager, over real connections.
 
-#![expect(clippy::unwrap_used, reason = "a fixture that fails is a failed test")]
+#![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 mod host;
 mod joining;

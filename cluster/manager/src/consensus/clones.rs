@@ -125,7 +125,7 @@ impl RaftNode {
     /// `None` if the member isn't there.
     ///
     /// # Errors
-    /// Returns `Unavailable` if a host with this identity connects but doesn't answer the probe.
+    /// Returns `Unavailable` if a host with this identity connects but ignores the probe.
     async fn process_at(&self, raft_id: RaftId, member: &Member) -> Result<Option<u64>, Status> {
         let Ok(channel) = self.peers.dial(&member.addr).await else {
             return Ok(None);

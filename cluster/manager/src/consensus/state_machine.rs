@@ -514,7 +514,7 @@ mod tests {
         let mut machine = opened(&disk, &monitor);
         // Apply a batch in a newer format.
         assert!(machine.apply([entry(5, vec![2, 0, 0])]).await.is_err());
-        let failure = monitor.failure("the engine's words");
+        let failure = monitor.failure("an error from openraft");
         assert!(matches!(
             failure,
             Failure::Entry {

@@ -1,4 +1,4 @@
-//! Histograms of how long the operations of a manager take.
+//! Latency histograms for manager operations.
 
 use waxseal_cluster::{Change, ChangeRecord, date_time, objects::TaskState};
 use waxseal_raft_store::DurationHistogram;

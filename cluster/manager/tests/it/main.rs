@@ -1,6 +1,6 @@
 //! Tests a complete in-process manager with nodes that call it.
 
-#![expect(clippy::unwrap_used, reason = "a test that fails says where")]
+#![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 mod calls;
 mod clones;

@@ -106,7 +106,7 @@ fn reset_inherited_state() -> io::Result<()> {
     signals::block_all()?;
     #[expect(
         unsafe_code,
-        reason = "only at the start of main is it certain that no descriptor is owned"
+        reason = "runs at the start of main, before any descriptor is owned"
     )]
     // SAFETY: this runs at the start of `main`, so nothing owns a descriptor above 2 yet.
     unsafe {

@@ -4,7 +4,7 @@
 //! The test binary also acts as the shim, as a daemon that gets killed, and as another user's
 //! process, so it has its own `main`. Command-line arguments select cases by name.
 
-#![expect(clippy::unwrap_used, reason = "a test")]
+#![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 mod basics;
 mod covers;

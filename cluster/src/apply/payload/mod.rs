@@ -1,7 +1,7 @@
-//! Secrets are sealed when they are created, and can be removed only when nothing uses them. An
-//! update changes only the labels, unless it carries a changed file of the secret's stack.
+//! Commands for secrets and configs, which can be removed only when nothing uses them. An update
+//! changes only the labels, unless it includes a changed file from the object's stack.
 //!
-//! Configs: like secrets, but their data is not sealed and can be read.
+//! Secrets are sealed when they are created. Config data isn't sealed and can be read back.
 
 #[cfg(test)]
 mod config_tests;

@@ -344,7 +344,7 @@ fn decisive_failure<'a>(
         .iter()
         .filter_map(|one| first_failure(view, service, &one.slot, update))
         .collect();
-    #[expect(clippy::cast_precision_loss, reason = "far fewer slots than 2^24")]
+    #[expect(clippy::cast_precision_loss, reason = "slot counts are far below 2^24")]
     let ratio = failures.len() as f32 / settled.len() as f32;
     let latest = failures.into_iter().max_by_key(|task| status_time(task));
     latest.filter(|_| ratio > update.rules.max_failure_ratio)

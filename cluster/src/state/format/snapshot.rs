@@ -376,7 +376,7 @@ fn malformed(part: &'static str) -> Refusal {
     Refusal::invalid(format!("malformed snapshot: {part}"))
 }
 
-/// Lazily encodes each object as a snapshot of its own, which `add` puts it into.
+/// Lazily encodes each object as a separate snapshot, using `add` to insert the object.
 fn parts<T>(
     objects: impl IntoIterator<Item = T>,
     add: impl Fn(&mut StateSnapshot, T),

@@ -1,7 +1,7 @@
 //! Tests changing the files of running processes. Starting those processes requires a fork from a
 //! single-threaded process, so this binary has its own `main`.
 
-#![expect(clippy::unwrap_used, reason = "a test")]
+#![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 mod containers;
 mod readers;

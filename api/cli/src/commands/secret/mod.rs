@@ -55,9 +55,9 @@ pub(crate) fn config_help(command: clap::Command) -> clap::Command {
             .about("Create a config from standard input or a file")
             .after_help("Example: waxseal config create nginx.conf ./nginx.conf"),
         "ls" => command.about("List configs"),
-        "inspect" => command.about("Show configs with their data"),
-        "rm" => command.about("Remove configs that no service refers to"),
-        "update" => command.about("Give configs new data; running tasks get it without a restart"),
+        "inspect" => command.about("Show config details, including the data"),
+        "rm" => command.about("Remove configs that aren't used by any service"),
+        "update" => command.about("Update the data of configs without restarting tasks"),
         "history" => command.about("List the versions of a config"),
         _ => command,
     }

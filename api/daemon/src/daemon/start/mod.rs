@@ -140,7 +140,7 @@ impl Daemon {
             public => public?,
         };
         if let Some(addresses) = restart_addresses(&self.context, &file) {
-            tracing::info!(advertise = %addresses.advertise, former = %file.advertise_addr, "the host's address has changed; the manager will advertise the new address");
+            tracing::info!(advertise = %addresses.advertise, previous = %file.advertise_addr, "the host's address has changed; the manager will advertise the new address");
             addresses.record(&mut file);
             self.context.write_node_file(&file)?;
         }

@@ -96,7 +96,7 @@ impl RaftService {
                 "the call is for a previous Raft membership of this manager",
             ));
         }
-        // 5. The Raft id must belong to the caller's node.
+        // 5. The Raft ID must belong to the caller's node.
         self.check_membership(header.from, &identity.node_id, call)?;
         Ok(identity)
     }
