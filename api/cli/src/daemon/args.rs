@@ -49,7 +49,7 @@ pub(crate) struct Args {
     #[arg(long = "node-generic-resource", value_name = "KIND=NUMBER|KIND=NAME")]
     pub(super) generic_resources: Vec<String>,
     /// Enable debug logging; same as -l debug
-    #[arg(short = 'D', long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
+    #[arg(short = 'D', long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = parse_bool_flag, value_name = "BOOL")]
     pub(super) debug: Option<bool>,
     /// Log level [default: info]
     #[arg(short, long, value_enum, ignore_case = true, value_name = "LEVEL")]
@@ -97,13 +97,13 @@ pub(crate) struct Args {
     #[arg(long, value_name = "COMMAND")]
     pub(super) unlock_key_save_command: Option<String>,
     /// Accept TLS 1.2 from older Docker Engines and TCP clients; `docker info` shows a warning
-    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
+    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = parse_bool_flag, value_name = "BOOL")]
     pub(super) tls12: Option<bool>,
     /// Must be false unless --tlsverify is set, because TLS alone would accept any client
-    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
+    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = parse_bool_flag, value_name = "BOOL")]
     pub(super) tls: Option<bool>,
     /// Serve tcp:// addresses, and require a client certificate signed by a CA in --tlscacert
-    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
+    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = parse_bool_flag, value_name = "BOOL")]
     pub(super) tlsverify: Option<bool>,
     /// CA certificates for verifying clients; anyone with a certificate from these CAs has root
     /// access to the cluster
@@ -117,10 +117,10 @@ pub(crate) struct Args {
     pub(super) tlskey: Option<String>,
     /// Start from the intact part of a damaged Raft log. Later entries are lost, and the daemon
     /// logs the last entry that it kept. Use this flag for one start only
-    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
+    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = parse_bool_flag, value_name = "BOOL")]
     pub(super) recover_log: Option<bool>,
     /// Validate the configuration and exit
-    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
+    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = parse_bool_flag, value_name = "BOOL")]
     pub(super) validate: Option<bool>,
 }
 
@@ -150,9 +150,9 @@ impl Args {
             ("node-generic-resources", list(&self.generic_resources)),
             ("insecure-registries", list(&self.insecure_registries)),
             ("registry-mirrors", list(&self.registry_mirrors)),
-            ("debug", parse_bool_flag(self.debug)),
-            ("log-level", self.log_level.map(word)),
-            ("log-format", self.log_format.map(word)),
+            ("debug", switch(self.debug)),
+            ("log-level", self.log_level.map(flag_value_name)),
+            ("log-format", self.log_format.map(flag_value_name)),
             (
                 "swarm-default-advertise-addr",
                 text(&self.swarm_default_advertise_addr),
@@ -161,8 +161,8 @@ impl Args {
                 "shutdown-timeout",
                 self.shutdown_timeout.map(|seconds| seconds.to_string()),
             ),
-            ("native-tasks", self.native_tasks.map(word)),
-            ("orphan-tasks", self.orphan_tasks.map(word)),
+            ("native-tasks", self.native_tasks.map(flag_value_name)),
+            ("orphan-tasks", self.orphan_tasks.map(flag_value_name)),
             ("metrics-addr", text(&self.metrics_addr)),
             ("unlock-key-file", text(&self.unlock_key_file)),
             ("unlock-key-command", text(&self.unlock_key_command)),
@@ -170,9 +170,9 @@ impl Args {
                 "unlock-key-save-command",
                 text(&self.unlock_key_save_command),
             ),
-            ("tls12", parse_bool_flag(self.tls12)),
-            ("tls", parse_bool_flag(self.tls)),
-            ("tlsverify", parse_bool_flag(self.tlsverify)),
+            ("tls12", switch(self.tls12)),
+            ("tls", switch(self.tls)),
+            ("tlsverify", switch(self.tlsverify)),
             ("tlscacert", text(&self.tlscacert)),
             ("tlscert", text(&self.tlscert)),
             ("tlskey", text(&self.tlskey)),
