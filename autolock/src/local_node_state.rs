@@ -138,38 +138,38 @@ mod tests {
             table,
             "inactive | begin | pending
 inactive | become ready | -
-inactive | need a key | -
+inactive | become locked | -
 inactive | fail | -
 inactive | be unlocked | -
-inactive | be given up | -
+inactive | be aborted | -
 inactive | leave | -
 pending | begin | -
 pending | become ready | active
-pending | need a key | locked
+pending | become locked | locked
 pending | fail | error
 pending | be unlocked | -
-pending | be given up | inactive
+pending | be aborted | inactive
 pending | leave | inactive
 active | begin | -
 active | become ready | -
-active | need a key | locked
+active | become locked | locked
 active | fail | error
 active | be unlocked | -
-active | be given up | -
+active | be aborted | -
 active | leave | inactive
 locked | begin | -
 locked | become ready | -
-locked | need a key | -
+locked | become locked | -
 locked | fail | error
 locked | be unlocked | pending
-locked | be given up | -
+locked | be aborted | -
 locked | leave | inactive
 error | begin | pending
 error | become ready | -
-error | need a key | locked
+error | become locked | locked
 error | fail | error
 error | be unlocked | -
-error | be given up | -
+error | be aborted | -
 error | leave | inactive
 "
         );

@@ -149,7 +149,7 @@ mod tests {
         assert_eq!(describe_set_back(NOW, NOW + BACKDATE), None);
         let said = describe_set_back(NOW, NOW + Duration::days(3)).unwrap();
         assert!(said.contains("3 d 0 h behind"), "{said}");
-        assert!(said.contains("2026-11-23T07:00:00Z there"), "{said}");
+        assert!(said.contains("2026-11-23T07:00:00Z recorded"), "{said}");
     }
 
     #[test]

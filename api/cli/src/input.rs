@@ -200,12 +200,15 @@ mod tests {
         let (cert, key) = (dir.path().join("cert.pem"), dir.path().join("key.pem"));
         let pair = || signing_pair(("--ca-cert", &cert), ("--ca-key", &key));
         let missing = pair().err().unwrap().message;
-        assert!(missing.starts_with(&format!("--ca-cert {}: it cannot be read", cert.display())));
+        assert!(missing.starts_with(&format!(
+            "--ca-cert {}: cannot read the file",
+            cert.display()
+        )));
         let root = RootAuthority::generate(SystemClock.now()).unwrap();
         std::fs::write(&cert, root.cert_pem()).unwrap();
         std::fs::write(&key, root.cert_pem()).unwrap();
         let swapped = pair().err().unwrap().message;
-        let refused = format!("--ca-key {}: it holds a certificate", key.display());
+        let refused = format!("--ca-key {}: it contains a certificate", key.display());
         assert!(swapped.starts_with(&refused), "{swapped}");
         std::fs::write(&key, &*root.key_pem()).unwrap();
         assert_eq!(pair().unwrap().cert_pem, root.cert_pem());
@@ -237,7 +240,7 @@ mod tests {
         assert_eq!(*key_file(&saved).join_token().unwrap(), "SWMTKN-1-a-b");
         let both = key_file(&format!("SWMTKN-1-a-manager\n{saved}"));
         let message = both.join_token().unwrap_err().message;
-        assert_eq!(message, "keys: it has 2 different join tokens");
+        assert_eq!(message, "keys: found 2 different join tokens");
     }
 
     #[test]

@@ -126,12 +126,8 @@ mod tests {
             (&b"x"[..], CA_KEY, "client.cert: it is not in PEM format"),
             (CA, b"x", "client.key: it is not in PEM format"),
             (CA, ENCRYPTED, "client.key: the private key is encrypted"),
-            (
-                CA,
-                RSA_KEY,
-                "client.key: the private key does not belong to",
-            ),
-            (P521, P521, "client.key: the private key is of a kind"),
+            (CA, RSA_KEY, "client.key: the private key does not match"),
+            (P521, P521, "client.key: this type of private key"),
         ] {
             let refused = files(&[("client.cert", certificate), ("client.key", key)]);
             let refused = refused.err().unwrap();

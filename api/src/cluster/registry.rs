@@ -256,7 +256,7 @@ mod tests {
         };
         assert_eq!(refused(" \n"), "it is empty");
         for text in ["\nsecret", "\n{\"auth\": secret", "\n{\"auth\": \"secret"] {
-            assert_eq!(refused(text), "line 2 is no JSON");
+            assert_eq!(refused(text), "invalid JSON on line 2");
         }
         for text in [
             "\"secret\"",

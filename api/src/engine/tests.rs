@@ -167,7 +167,7 @@ async fn versions_and_facts_are_the_engines_with_the_state_of_the_swarm() {
     assert_eq!(info["Swarm"]["ControlAvailable"], true);
     let warnings = info["Warnings"].to_string();
     assert!(
-        warnings.contains("does not answer on unix://"),
+        warnings.contains("is not responding on unix://"),
         "{warnings}"
     );
     server.stop().await;
@@ -470,7 +470,7 @@ async fn only_routes_of_the_engine_need_it() {
         assert!(head.starts_with("http/1.1 503"), "{head}");
         let text = answer["message"].as_str().unwrap();
         assert!(
-            text.starts_with("the Docker Engine of this host does not answer"),
+            text.starts_with("this host's Docker Engine is not responding"),
             "{text}"
         );
     }

@@ -80,7 +80,10 @@ async fn a_stalled_body_times_out() {
     for stream in &mut idle {
         let answer = exchange(stream, "").await;
         assert!(answer.starts_with("HTTP/1.1 408"), "{answer}");
-        assert!(answer.contains("did not come in time"), "{answer}");
+        assert!(
+            answer.contains("timed out waiting for the request body"),
+            "{answer}"
+        );
     }
     let mut late = server.connect().await;
     let body = format!("{{\"Name\":\"s\",\"Data\":\"{}\"}}", "eA==".repeat(25_000));

@@ -234,13 +234,13 @@ mod tests {
         for (code, warning, step) in [
             (
                 WarningCode::LowDiskSpace,
-                "the disk of /var/lib/waxseal is full or nearly so, with 4 KiB left",
-                "free space",
+                "the disk of /var/lib/waxseal is full or almost full (4 KiB left)",
+                "free up space",
             ),
             (
                 WarningCode::RaftDiskFull,
-                "the disk of this manager's Raft log is full: nothing can be changed",
-                "free space",
+                "the disk of this manager's Raft log is full: you cannot make changes",
+                "free up space",
             ),
             (
                 WarningCode::SplitCluster,

@@ -271,23 +271,23 @@ mod tests {
             let error = open(bytes).unwrap_err();
             assert!(error.contains(text), "{error}");
         };
-        fails(&sealed[..7], "ends early, after 7 bytes");
-        fails(&sealed[..16], "ends early, after 16 bytes");
-        fails(&sealed[..16 + chunk], "ends early, after 65568 bytes");
-        fails(&sealed[..16 + chunk + 9], "ends early, after 65577 bytes");
-        fails(&sealed[..sealed.len() - 1], "damaged between bytes 131120");
+        fails(&sealed[..7], "truncated: it ends 7 bytes");
+        fails(&sealed[..16], "truncated: it ends 16 bytes");
+        fails(&sealed[..16 + chunk], "truncated: it ends 65568 bytes");
+        fails(&sealed[..16 + chunk + 9], "truncated: it ends 65577 bytes");
+        fails(&sealed[..sealed.len() - 1], "corrupt between bytes 131120");
         let joined = [&sealed[..], &sealed[..]].concat();
-        fails(&joined, "damaged between bytes 131120");
+        fails(&joined, "corrupt between bytes 131120");
         let full = seal(&vec![1; CHUNK_BYTES]);
-        fails(&[&full[..], b"x"].concat(), "more bytes behind its end");
+        fails(&[&full[..], b"x"].concat(), "extra data at the end");
         for place in [0, 15, 16, 16 + chunk, sealed.len() - 1] {
             let mut changed = sealed.clone();
             changed[place] ^= 0x80;
-            fails(&changed, "damaged between bytes");
+            fails(&changed, "corrupt between bytes");
         }
         let mut swapped = sealed.clone();
         swapped[16..16 + 2 * chunk].rotate_left(chunk);
-        fails(&swapped, "damaged between bytes 16 and");
+        fails(&swapped, "corrupt between bytes 16 and");
     }
 
     #[test]

@@ -178,8 +178,9 @@ fn a_certificate_of_another_issuer_key_or_time_is_refused() {
     let early = judge(|params| params.not_before = NOW + time::Duration::MINUTE).unwrap_err();
     assert_eq!(
         early.to_string(),
-        "the external CA's certificate is valid from 2026-11-20T07:01:00Z to \
-         2026-11-21T07:00:00Z, and it is 2026-11-20T07:00:00Z here; compare the clocks of the hosts"
+        "the certificate from the external CA is valid from 2026-11-20T07:01:00Z to \
+         2026-11-21T07:00:00Z, but the time on this host is 2026-11-20T07:00:00Z; check the \
+          clocks on both hosts"
     );
 }
 

@@ -383,7 +383,7 @@ fn the_token_decides_the_role_of_a_new_node() {
     assert!(
         refusal
             .to_string()
-            .contains("managers of this cluster run waxseal")
+            .contains("managers in this cluster must run Waxseal")
     );
     // An existing manager can still renew.
     let node = case.node("", Some(&identity("m", Role::Manager)));

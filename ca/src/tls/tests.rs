@@ -158,7 +158,7 @@ fn an_expired_client_certificate_is_refused_with_advice() {
         Err(Error::AlertReceived(AlertDescription::CertificateExpired))
     );
     let advice = describe_handshake_failure(&outcome.client.unwrap_err()).unwrap();
-    assert!(advice.contains("not valid at this time"), "{advice}");
+    assert!(advice.contains("expired or not yet valid"), "{advice}");
 }
 
 #[test]
@@ -214,7 +214,7 @@ fn a_manager_of_another_cluster_is_refused() {
     assert!(
         describe_handshake_failure(&error)
             .unwrap()
-            .contains("token of this cluster")
+            .contains("token from this cluster")
     );
 }
 
@@ -304,7 +304,10 @@ fn advice_about_clocks_has_the_direction() {
     late_clock.set(NOW + time::Duration::days(200));
     let error = world.call(&worker).client.unwrap_err();
     let advice = describe_handshake_failure(&error).unwrap();
-    assert!(advice.contains("ago by this host's clock"), "{advice}");
+    assert!(
+        advice.contains("ago according to this host's clock"),
+        "{advice}"
+    );
 }
 
 #[test]

@@ -64,13 +64,13 @@ fn chains_are_refused_for_the_expected_reason() {
     for (id, part) in [
         (
             "path::same-name",
-            "a signature in the certificate chain is wrong",
+            "the certificate chain has an invalid signature",
         ),
         ("path::other-name", "was not issued by this cluster"),
         ("path::five", "has more than 4"),
         (
             "rotation::back",
-            "a signature in the certificate chain is wrong",
+            "the certificate chain has an invalid signature",
         ),
         ("validity::before", "is not valid before"),
         ("validity::after", "is not valid after"),
@@ -83,10 +83,10 @@ fn chains_are_refused_for_the_expected_reason() {
         ("keys::ed25519-sha256", "is signed with Ed25519"),
         ("constraints::intermediate-as-root", "is not self-signed"),
         ("constraints::root-no-basic", "is not a CA certificate"),
-        ("constraints::no-sign", "may not sign others"),
+        ("constraints::no-sign", "is not allowed to sign other"),
         ("constraints::path-0-exceeded", "PathLenConstraintViolated"),
-        ("purpose::server-client", "must not be used for this side"),
-        ("purpose::client-server", "must not be used for this side"),
+        ("purpose::server-client", "is not valid for this side"),
+        ("purpose::client-server", "is not valid for this side"),
         ("identity::two-units", "OU"),
         ("identity::path", "CN"),
     ] {

@@ -355,7 +355,7 @@ mod tests {
     fn old_engines_connect_hosts_over_ipv4_only() {
         let (old, new) = (IpAddr::from([192, 0, 2, 1]), "2001:db8::1".parse().unwrap());
         let limit = version_limitation("20.10.24+dfsg1", new).unwrap();
-        assert!(limit.contains("Docker Engine 29 or newer"), "{limit}");
+        assert!(limit.contains("Docker Engine 29 or later"), "{limit}");
         for (version, address) in [("20.10.24", old), ("29.0.0", new), ("dev", new)] {
             assert_eq!(
                 version_limitation(version, address),

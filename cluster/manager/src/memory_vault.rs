@@ -199,7 +199,7 @@ mod tests {
     use super::*;
 
     #[test]
-    #[should_panic(expected = "only what this vault sealed")]
+    #[should_panic(expected = "only holds data that this vault sealed")]
     fn another_vaults_payload_is_not_opened() {
         let sealed = PageVault::new().unwrap().seal(b"db_password");
         PageVault::new().unwrap().open(&sealed);

@@ -253,7 +253,10 @@ mod tests {
             read_record::<ExitRecord>(&path).unwrap_err().to_string(),
             read_record::<Meta>(&path).unwrap_err().to_string(),
         ] {
-            assert!(said.contains("format 2, this program reads 1"), "{said}");
+            assert!(
+                said.contains("format 2, but this binary reads format 1"),
+                "{said}"
+            );
         }
     }
 

@@ -359,7 +359,7 @@ mod tests {
             reserved.generic = vec![discrete("gpu", 1)];
             spec
         };
-        let behind = "a reservation of generic resources needs feature level 5";
+        let behind = "reserving generic resources requires feature level 5";
         let created = run(&mut state, create_service("svc2", reserving("gpus"))).unwrap_err();
         assert!(created.to_string().contains(behind), "{created}");
         let updated = refused(&mut state, update(Some(reserving("web")), 0));

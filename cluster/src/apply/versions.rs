@@ -380,7 +380,7 @@ mod tests {
                 vec![data("s1", 512_000)],
                 "secret data must be larger than 0",
             ),
-            (vec![data("s1", 1), data("s1", 2)], "is named twice"),
+            (vec![data("s1", 1), data("s1", 2)], "is listed twice"),
             (vec![data("s1", 1), data("c1", 0)], "config data must be"),
             (vec![stale], "update out of sequence"),
             (vec![change("s1", Wanted::Rollback(0))], "no such version"),
@@ -394,7 +394,7 @@ mod tests {
         cluster.feature_level = VERSIONS_LEVEL - 1;
         state.set_cluster(cluster);
         let refusal = update(&mut state, "s1", b"x").unwrap_err().to_string();
-        assert!(refusal.contains("needs feature level 9"), "{refusal}");
+        assert!(refusal.contains("requires feature level 9"), "{refusal}");
     }
 
     #[test]

@@ -156,7 +156,7 @@ mod tests {
         let mut state = with_running_service();
         state.remove_secret_object("s1");
         let found = inspect(&state, OffsetDateTime::UNIX_EPOCH);
-        let is_told = |text: &String| text.contains("uses secret s1, which is not there");
+        let is_told = |text: &String| text.contains("uses secret s1, which does not exist");
         assert!(found.problems.iter().any(is_told), "{found:?}");
     }
 

@@ -203,12 +203,12 @@ fn requests_that_cannot_work_are_refused() {
         ),
         (
             network("a", "10.9.0.128/25"),
-            "subnet 10.9.0.128/25 overlaps with that of network front",
+            "subnet 10.9.0.128/25 overlaps with a subnet of network front",
         ),
         (network("a", "10.9.0.0/8"), "subnet 10.9.0.0/8 overlaps"),
         (
             network("a", "10.8.0.0/31"),
-            "has no room for a gateway and a task",
+            "is too small for a gateway and a task",
         ),
         (
             network("a", "fd00::/64"),
@@ -247,11 +247,11 @@ fn requests_that_cannot_work_are_refused() {
         ),
         (
             with(|spec| spec.ipv6_enabled = true),
-            "overlay networks have no IPv6",
+            "overlay networks don't support IPv6",
         ),
-        (vxlan("4097"), "VXLAN id 4097 is in use by another network"),
-        (vxlan("x"), "must name one VXLAN id"),
-        (vxlan("5000,5001"), "must name one VXLAN id"),
+        (vxlan("4097"), "VXLAN ID 4097 is in use by another network"),
+        (vxlan("x"), "must list one VXLAN ID"),
+        (vxlan("5000,5001"), "must list one VXLAN ID"),
     ];
     for (network, text) in cases {
         let refusal = refusal(&mut state, network);
@@ -300,7 +300,10 @@ fn free_subnets_are_found_between_nested_ones() {
     let ipam = narrow.spec.as_mut().unwrap().ipam.as_mut().unwrap();
     ipam.configs[0].range = "10.8.0.0/31".into();
     let refusal = create(&mut state, narrow).unwrap_err().to_string();
-    assert_eq!(refusal, "subnet 10.8.0.0/24 leaves no address for a task");
+    assert_eq!(
+        refusal,
+        "subnet 10.8.0.0/24 has no address available for a task"
+    );
 }
 
 #[test]
@@ -345,7 +348,7 @@ fn a_pool_is_used_up_and_begun_again_and_hosts_are_left_out() {
         .unwrap_err()
         .to_string();
     assert!(
-        full.contains("all subnets of the address pool 10.20.0.0/24, 10.30.0.0/26"),
+        full.contains("all subnets in the address pool 10.20.0.0/24, 10.30.0.0/26"),
         "{full}"
     );
     let remove = Op::RemoveNetwork(RemoveNetwork {
@@ -373,7 +376,8 @@ fn a_full_network_runs_what_fits_and_says_why_the_rest_waits() {
         let status = task.status.as_ref().unwrap();
         assert_eq!(
             status.err,
-            "network small is full: 10.9.0.0/29 has 5 addresses for tasks, virtual IPs and nodes"
+            "network small is full: all 5 addresses in 10.9.0.0/29 for tasks, virtual IPs, and nodes \
+             are in use"
         );
     }
 }
@@ -393,7 +397,10 @@ fn a_container_for_managers_waits_with_a_reason_that_says_so() {
     settle(&mut state);
     let task = state.tasks().next().unwrap();
     let said = &task.status.as_ref().unwrap().err;
-    assert!(said.contains("no manager runs containers"), "{said}");
+    assert!(
+        said.contains("none of the managers can run containers"),
+        "{said}"
+    );
 }
 
 #[test]

@@ -406,10 +406,10 @@ fn engines_silent_nodes_and_old_ones_are_not_promoted() {
     let mut silent = native_node("silent");
     silent.description = None;
     group.world.add_node(silent);
-    let old = format!("has feature level 1 and the managers of this cluster have {LEVEL}");
+    let old = format!("supports feature level 1, but this cluster's managers require {LEVEL}");
     for (node, reason) in [
-        ("engine", "is a Docker Engine"),
-        ("silent", "has not said yet"),
+        ("engine", "is a stock Docker Engine"),
+        ("silent", "has not reported its capabilities yet"),
         ("old", &old),
     ] {
         let before = group.world.state.node(node).cloned();

@@ -256,13 +256,16 @@ mod tests {
     fn engines_have_to_join_again_and_waxseal_nodes_rejoin() {
         for (trust, not_after, why) in [
             (&b"present"[..], 10, "expired on 1970-01-01"),
-            (b"former", 2_000, "away when the root was rotated"),
+            (b"former", 2_000, "offline when the root was rotated"),
         ] {
             let engine = message(&down(&[("Network", "host")], trust, not_after));
             assert!(engine.contains(why), "{engine}");
             assert!(engine.contains("docker swarm leave"), "{engine}");
             let ours = message(&down(&[("Waxseal", "host")], trust, not_after));
-            assert!(ours.contains(why) && ours.contains("its key"), "{ours}");
+            assert!(
+                ours.contains(why) && ours.contains("its existing key"),
+                "{ours}"
+            );
             assert!(!ours.contains("leave"), "{ours}");
         }
     }

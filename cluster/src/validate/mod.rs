@@ -115,7 +115,10 @@ mod tests {
         };
         assert!(refused("a", "jinja").contains("driver jinja is not available"));
         let text = refused("hunter2\n{{ range .Service.Labels }}{{ end }}", "golang");
-        assert!(text.contains("line 2: `range` is not offered"), "{text}");
+        assert!(
+            text.contains("line 2: templates don't support `range`"),
+            "{text}"
+        );
         let mut secret = SecretSpec {
             annotations: annotations("db"),
             data: b"hunter2 {{ hunter2 }}".to_vec(),
@@ -123,7 +126,7 @@ mod tests {
             ..SecretSpec::default()
         };
         let text = validate_secret_spec(&secret).unwrap_err().to_string();
-        assert!(text.contains("line 1: no such function"), "{text}");
+        assert!(text.contains("line 1: unknown function"), "{text}");
         assert!(!text.contains("hunter2"), "{text}");
         // Newer versions may support more syntax, so a template that was accepted is always
         // applied.

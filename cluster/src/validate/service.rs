@@ -486,7 +486,10 @@ mod tests {
         let many = refused_container(|container| {
             container.secrets = vec![container.secrets[0].clone(); MAX_REFERENCES + 1];
         });
-        assert!(many.starts_with("501 secret references"), "{many}");
+        assert!(
+            many.starts_with("too many secret references (501)"),
+            "{many}"
+        );
     }
 
     #[test]
@@ -516,13 +519,13 @@ mod tests {
         let env =
             refused_container(|c| c.env = vec!["A={{.Task.ID}}".into(), "PW={{hunter2}}".into()]);
         assert!(
-            env.starts_with("environment variable PW is no template that can be expanded: line 1"),
+            env.starts_with("environment variable PW is not a valid template: line 1"),
             "{env}"
         );
         assert!(!env.contains("hunter2"));
         let hostname = refused_container(|c| c.hostname = "{{secret \"pw\"}}".into());
         assert!(
-            hostname.ends_with("function `secret` works in secrets and configs only"),
+            hostname.ends_with("function `secret` is available only in secrets and configs"),
             "{hostname}"
         );
         let with = |change: fn(&mut Mount)| {
@@ -536,14 +539,17 @@ mod tests {
             }
         };
         let source = refused_container(with(|mount| mount.source = "/{{.Task}}".into()));
-        assert!(source.starts_with("mount /t is no template"), "{source}");
+        assert!(
+            source.starts_with("mount /t is not a valid template"),
+            "{source}"
+        );
         let label = refused_container(with(|mount| {
             mount.volume_options = Some(mount::VolumeOptions {
                 labels: [("k".to_owned(), "{{with 1}}".to_owned())].into(),
                 ..Default::default()
             });
         }));
-        assert!(label.contains("`with` is not offered"), "{label}");
+        assert!(label.contains("templates don't support `with`"), "{label}");
     }
 
     #[test]
@@ -687,7 +693,7 @@ mod tests {
             }))
         };
         for (mode, said) in [
-            (job(u64::MAX, 1), "18446744073709551615 tasks at a time"),
+            (job(u64::MAX, 1), "18446744073709551615 concurrent tasks"),
             (job(1, u64::MAX), "18446744073709551615 completions"),
         ] {
             let text = refused(|spec| spec.mode = mode);

@@ -212,7 +212,7 @@ fn unsupported_constructs_are_refused_by_name() {
             "a\nb{{{{ {construct} .Service.Labels }}}}{{{{end}}}}"
         ));
         assert!(
-            text.starts_with(&format!("line 2: `{construct}` is not offered")),
+            text.starts_with(&format!("line 2: templates don't support `{construct}`")),
             "{text}"
         );
         let nested = fault(&format!("{{{{ print ({construct} 1) }}}}"));
@@ -221,7 +221,7 @@ fn unsupported_constructs_are_refused_by_name() {
     for (text, named) in [
         ("{{$x := 1}}", "variables"),
         ("{{$}}", "variables"),
-        ("{{.}}", ". alone"),
+        ("{{.}}", "a bare dot"),
         ("{{'a'}}", "character constants"),
         ("{{1.5}}", "decimal integers"),
         ("{{0x10}}", "decimal integers"),
@@ -234,15 +234,18 @@ fn unsupported_constructs_are_refused_by_name() {
         ("{{printf \"%q\" 1}}", "verbs"),
         ("{{printf \"%5d\" 1}}", "verbs"),
         ("{{printf \"%\"}}", "verbs"),
-        ("{{printf \"%s\"}}", "as many values"),
-        ("{{printf \"\" 1}}", "as many values"),
-        ("{{printf .Task.ID 1}}", "its format"),
+        ("{{printf \"%s\"}}", "exactly one value"),
+        ("{{printf \"\" 1}}", "exactly one value"),
+        (
+            "{{printf .Task.ID 1}}",
+            "string literal as its first argument",
+        ),
         ("{{index .Task.ID 0}}", ".Service.Labels"),
-        ("{{.Service}}", "no such field"),
-        ("{{.Service.Foo}}", "no such field"),
-        ("{{.Service.Labels.a.b}}", "no such field"),
-        ("{{.Node.Labels}}", "no such field"),
-        ("{{toUpper \"x\"}}", "no such function"),
+        ("{{.Service}}", "unknown field"),
+        ("{{.Service.Foo}}", "unknown field"),
+        ("{{.Service.Labels.a.b}}", "unknown field"),
+        ("{{.Node.Labels}}", "unknown field"),
+        ("{{toUpper \"x\"}}", "unknown function"),
     ] {
         let text = fault(text);
         assert!(text.contains(named), "{text}");
@@ -327,10 +330,10 @@ fn wrong_arguments_are_refused() {
 fn missing_files_and_labels_are_errors() {
     assert_eq!(
         fault("\n{{secret \"nosuch\"}}"),
-        "line 2: secret target `nosuch` not found; name the file that the service gives it"
+        "line 2: secret target `nosuch` not found; use the target file name from the service's spec"
     );
     assert!(fault("{{config \"pw\"}}").contains("config target `pw` not found"));
-    assert!(fault("{{.Service.Labels.none}}").contains("no label `none`"));
+    assert!(fault("{{.Service.Labels.none}}").contains("label `none` not found"));
     // The error doesn't reveal a target computed from a secret, or the surrounding text.
     let text = fault("hunter2{{/* hunter2 */}}{{secret (secret \"pw\")}}");
     assert!(text.contains("secret target not found"), "{text}");
@@ -372,11 +375,11 @@ fn sizes_depth_and_work_are_limited() {
         )
     };
     assert!(expand(nested(MAX_TEMPLATE_DEPTH).as_bytes(), 10).is_ok());
-    assert!(fault(&nested(MAX_TEMPLATE_DEPTH + 1)).contains("nested too deep"));
-    assert!(fault(&nested(100_000)).contains("nested too deep"));
+    assert!(fault(&nested(MAX_TEMPLATE_DEPTH + 1)).contains("too many levels of nesting"));
+    assert!(fault(&nested(100_000)).contains("too many levels of nesting"));
     let branches = |depth: usize| "{{if 1}}".repeat(depth) + &"{{end}}".repeat(depth);
     assert!(expand(branches(MAX_TEMPLATE_DEPTH).as_bytes(), 10).is_ok());
-    assert!(fault(&branches(100_000)).contains("nested too deep"));
+    assert!(fault(&branches(100_000)).contains("too many levels of nesting"));
     // An `else if` chain does not count as nesting.
     let chain = format!("{{{{if 0}}}}{}{{{{end}}}}", "{{else if 0}}".repeat(1_000));
     assert_eq!(expand(chain.as_bytes(), 10).unwrap(), b"");

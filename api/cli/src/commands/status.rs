@@ -194,7 +194,7 @@ mod tests {
             role: Some("worker".to_owned()),
             ..NodeStatus::default()
         };
-        assert!(suggested_steps(&status)[0].starts_with("commands about"));
+        assert!(suggested_steps(&status)[0].starts_with("run cluster commands"));
         assert_eq!(suggested_steps(&status)[1], ATTACH);
         let warning = "no session with a manager: the managers refuse this node";
         status.warnings = vec![warning.to_owned()];

@@ -98,14 +98,14 @@ mod tests {
     #[test]
     fn keys_relative_paths_and_shell_text_are_refused() {
         for (file, command, save, why) in [
-            ("SWMKEY-1-abc", "", "", "this is a key"),
-            ("key", "", "", "no full path"),
-            ("credential:a/b", "", "", "no name"),
-            ("credential:", "", "", "no name"),
-            ("", "vault get", "", "full path of a program"),
+            ("SWMKEY-1-abc", "", "", "is an unlock key"),
+            ("key", "", "", "not an absolute path"),
+            ("credential:a/b", "", "", "not a valid systemd credential"),
+            ("credential:", "", "", "not a valid systemd credential"),
+            ("", "vault get", "", "absolute path of a program"),
             ("", "/bin/cat /k | tail", "", "script"),
-            ("", "", "/bin/store", "neither is given"),
-            ("/k", "", "/bin/store", "neither is given"),
+            ("", "", "/bin/store", "requires --unlock-key-command"),
+            ("/k", "", "/bin/store", "requires --unlock-key-command"),
         ] {
             let failure = read(file, command, save).unwrap_err();
             assert!(failure.message.contains(why), "{}", failure.message);

@@ -366,7 +366,7 @@ mod tests {
         let both = format!("{}{client}", root.cert_pem());
         for (pem, position) in [(client.as_str(), 1), (both.as_str(), 2)] {
             let refused = refused(pem, now);
-            let said = format!("certificate {position} is not a CA's");
+            let said = format!("certificate {position} is not a CA certificate");
             assert!(refused.contains(&said), "{refused}");
         }
         for at in [-2, 30 * 365] {
@@ -457,6 +457,10 @@ mod tests {
             ..files(dir.path(), cert, cert, key)
         };
         let refused = missing.load(clock, false).unwrap_err().to_string();
-        assert!(refused.contains("nosuch cannot be read"), "{refused}");
+        let expected = format!(
+            "cannot read --tlscacert {}",
+            dir.path().join("nosuch").display()
+        );
+        assert!(refused.contains(&expected), "{refused}");
     }
 }

@@ -157,11 +157,11 @@ mod tests {
                 "subnet size is out of range: 33",
             ),
             (pool(&["10.0.0.0/33"], 24), 500, "invalid base pool"),
-            (pool(&["10.0.0.0/8"], 31), 400, "have no room for a gateway"),
+            (pool(&["10.0.0.0/8"], 31), 400, "is too small for a gateway"),
             (
                 pool(&["fd00::/16"], 24),
                 400,
-                "overlay networks have IPv4 only",
+                "overlay networks support only IPv4",
             ),
             (pool(&["10.0.0.0/8", "10.1.0.0/16"], 24), 400, "overlap"),
         ];

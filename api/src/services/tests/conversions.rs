@@ -159,12 +159,12 @@ fn unsupported_options_are_refused_by_name() {
         (
             container(json!({"Privileges": {"CredentialSpec": {"Config": "c"}}})),
             501,
-            "(ContainerSpec.Privileges.CredentialSpec): leave --credential-spec out",
+            "(ContainerSpec.Privileges.CredentialSpec): remove --credential-spec",
         ),
         (
             container(json!({"Configs": [{"ConfigID": "c", "ConfigName": "n", "Runtime": {}}]})),
             501,
-            "configs for the runtime",
+            "runtime configs",
         ),
         (
             container(json!({"Mounts": [{"Type": "cluster", "Target": "/v"}]})),
@@ -206,7 +206,7 @@ fn unsupported_options_are_refused_by_name() {
         (
             host(container(json!({"TTY": true, "Sysctls": {"a": "b"}}))),
             501,
-            "do not take ContainerSpec.TTY (--tty), ContainerSpec.Sysctls (--sysctl):",
+            "don't support ContainerSpec.TTY (--tty), ContainerSpec.Sysctls (--sysctl):",
         ),
         (
             host(container(json!({"Healthcheck": {"Test": ["CMD", "true"]}}))),
@@ -237,12 +237,12 @@ fn unsupported_options_are_refused_by_name() {
                 json!({"TaskTemplate": {"LogDriver": {"Name": "json-file", "Options": {"max-size": "1m"}}}}),
             ),
             501,
-            "do not take LogDriver.Options (--log-opt):",
+            "don't support LogDriver.Options (--log-opt):",
         ),
         (
             host(json!({"EndpointSpec": {"Mode": "dnsrr"}})),
             501,
-            "do not take EndpointSpec.Mode (--endpoint-mode) dnsrr:",
+            "don't support EndpointSpec.Mode (--endpoint-mode) set to dnsrr:",
         ),
         (
             host(json!({"TaskTemplate": {"Networks": [{"Target": "bridge"}]}})),
@@ -253,17 +253,17 @@ fn unsupported_options_are_refused_by_name() {
             host(json!({"EndpointSpec": {"Ports": [
                 {"TargetPort": 80, "PublishedPort": 8080, "PublishMode": "host"}]}})),
             501,
-            "EndpointSpec.Ports (--publish) that map a port to another:",
+            "EndpointSpec.Ports (--publish) with different published and target ports:",
         ),
         (
             host(json!({"EndpointSpec": {"Ports": [{"TargetPort": 80, "PublishMode": "host"}]}})),
             501,
-            "do not take EndpointSpec.Ports (--publish) without a published port",
+            "don't support EndpointSpec.Ports (--publish) without a published port",
         ),
         (
             container(json!({"Image": "host:latest"})),
             400,
-            "has no command of its own",
+            "has no default command",
         ),
     ];
     for (part, status, needle) in cases {

@@ -265,7 +265,8 @@ async fn a_follower_that_does_not_read_live_lines_is_disconnected() {
     let all = rest(body).await;
     let last = frame(
         3,
-        b"Error grabbing logs: lines came faster than they were read, and none was read for 10 s; ask again with since\n",
+        b"Error grabbing logs: log lines arrived faster than they were read, and the client read \
+         nothing for 10 s; reconnect with the since parameter\n",
     );
     assert!(all.ends_with(&last));
     let waited = all.len() - last.len();

@@ -110,7 +110,7 @@ async fn networks_of_the_engine_are_there() {
     let mut spec = json!({"Name": "web", "TaskTemplate": {"ContainerSpec": {"Image": "bb:1"}}});
     spec["TaskTemplate"]["Networks"] = json!([{"Target": "host"}, {"Target": "none"}]);
     let (status, answer) = client.post("/services/create", &spec).await;
-    let text = "tasks on network host can be on no other network";
+    let text = "network host cannot be combined with other networks";
     assert!(
         status == 400 && answer["message"].as_str().unwrap().contains(text),
         "{answer}"
@@ -179,7 +179,7 @@ async fn networks_are_refused_once_the_pools_are_used_up() {
     let client = Client::of(&cluster);
     create(&client, &overlay("first")).await;
     let refused = client.post("/networks/create", &overlay("second")).await;
-    let text = "all subnets of the address pool 10.90.0.0/27 are in use";
+    let text = "all subnets in the address pool 10.90.0.0/27 are in use";
     assert!(refused.0 == 400 && message(&refused).contains(text));
     assert_eq!(client.get("/networks/second").await.0, 404);
     assert_eq!(client.delete("/networks/first").await.0, 204);
@@ -233,7 +233,7 @@ async fn keys_change_again_when_all_engines_have_the_last_ones() {
     cluster.add_worker("engine", false);
     let (status, answer) = client.post(path, &Value::Null).await;
     let detail = answer["detail"].as_str().unwrap();
-    assert!(status == 400 && detail.contains("did not confirm the last ones yet"));
+    assert!(status == 400 && detail.contains("previous rotation has not been confirmed"));
     let newest = confirm_keys(&cluster);
     assert_eq!(client.post(path, &Value::Null).await.0, 200);
     assert!(newest_key(&cluster) > newest);

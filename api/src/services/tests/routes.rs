@@ -236,7 +236,7 @@ async fn more_secrets_than_a_native_task_may_have_are_refused() {
     assert_eq!(refused.0, 400, "{refused:?}");
     let text = refused.1["message"].as_str().unwrap();
     assert!(
-        text.contains("67108864") && text.contains("these 135 have 67499730"),
+        text.contains("67108864") && text.contains("135 secrets and configs total 67499730"),
         "{text}"
     );
     client.create(&service("engine", "bb:1", 135)).await;
@@ -420,7 +420,7 @@ async fn a_service_that_no_node_can_run_is_accepted_with_a_warning() {
         warnings[0]
             .as_str()
             .unwrap()
-            .starts_with("no node can run native tasks")
+            .starts_with("no node can currently run native tasks")
     );
     assert_eq!(create("b", "bb:1", json!([])).await, Vec::<Value>::new());
     assert_eq!(
@@ -440,14 +440,14 @@ async fn a_service_that_no_node_can_run_is_accepted_with_a_warning() {
     spec["TaskTemplate"]["Resources"] = reserved;
     let answer = client.post("/services/create", &spec).await.1;
     let text = answer["Warnings"][0].as_str().unwrap();
-    assert!(text.contains("so its tasks wait: ") && text.contains("insufficient resources on"));
+    assert!(text.contains("will stay pending: ") && text.contains("insufficient resources on"));
     let mut named = service("named");
     named["TaskTemplate"]["Resources"] = json!({"Reservations": {"GenericResources": [
         {"NamedResourceSpec": {"Kind": "gpu", "Value": "a"}}]}});
     let answer = client.post("/services/create", &named).await;
     let text = answer.1["Warnings"][0].as_str().unwrap();
     assert!(
-        answer.0 == 201 && text.contains("by the name \"a\""),
+        answer.0 == 201 && text.contains("by name (\"a\")"),
         "{text}"
     );
     spec["Name"] = json!("none");
@@ -510,7 +510,7 @@ async fn placing_secrets_by_self_reported_facts_causes_a_warning() {
     };
     let secrets = json!([{"SecretID": id, "SecretName": "s",
         "File": {"Name": "s", "UID": "0", "GID": "0", "Mode": 292}}]);
-    let text = "what nodes say of themselves";
+    let text = "values that nodes report themselves";
     for (name, constraint) in [
         ("a", "node.hostname == vm"),
         ("b", "engine.labels.x!=1"),

@@ -137,7 +137,7 @@ async fn the_number_of_event_readers_is_limited() {
     assert!(
         refused
             .message()
-            .starts_with("256 clients read events or logs already")
+            .starts_with("256 clients are already reading events or logs")
     );
     // Log readers count toward the same limit.
     let body = json!({

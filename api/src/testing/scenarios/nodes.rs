@@ -133,7 +133,7 @@ async fn nodes_change_within_their_rules() {
     );
     let (status, text) = update(&engine, None, "manager", "active").await;
     assert_eq!(status, 400);
-    assert!(text.contains("is a Docker Engine"), "{text}");
+    assert!(text.contains("is a stock Docker Engine"), "{text}");
     // Only a Waxseal node can become a manager.
     assert_eq!(update(&ours, None, "manager", "active").await.0, 200);
     assert_eq!(update(&ours, None, "worker", "active").await.0, 200);

@@ -562,7 +562,8 @@ async fn managers_too_old_for_rotations_are_named() {
     let before = root_of(&cluster);
     let (status, text) = change_ca(&client, json!({"ForceRotate": 1})).await;
     assert_eq!(status, 400);
-    let refusal = "are at feature level 2 and a rotation of the root needs 3; update waxseal on ";
+    let refusal = "rotating the root CA requires feature level 3, but the managers are at level 2; \
+     upgrade waxseal on ";
     assert!(text.contains(refusal), "{text}");
     let answer = client.post("/waxseal/v1/ca/rotate", &json!({})).await;
     assert_eq!(answer.status, 400);

@@ -338,7 +338,7 @@ async fn info_contains_warnings() {
         .iter()
         .map(|w| w.as_str().unwrap())
         .collect();
-    assert!(warnings[0].contains("socket is root on this host"));
+    assert!(warnings[0].contains("socket has root access to this host"));
     assert_eq!(warnings[1], "WARNING: TLS 1.2 is accepted");
     assert!(info["Swarm"]["Cluster"].get("JoinTokens").is_none());
 }

@@ -256,7 +256,8 @@ mod tests {
     async fn a_node_that_is_down_is_started_or_removed() {
         assert!(next(|_, _| {}).await.is_empty());
         let worker = next(|node, _| goes_down(node)).await;
-        let removed = "start w1, which is down; if it is gone for good: waxseal node rm w1-id";
+        let removed =
+            "start w1, which is down; if it is permanently gone, run waxseal node rm w1-id";
         assert_eq!(worker, [removed]);
         let many = next(|node, others| {
             goes_down(node);
@@ -284,8 +285,8 @@ mod tests {
         assert_eq!(
             silent.await,
             [
-                "start w1, which does not answer, or run waxseal unlock where a manager is locked; if \
-              it is gone for good: waxseal node demote w1-id, then waxseal node rm w1-id"
+                "start w1, which is not responding, or run waxseal unlock on any locked manager; if \
+                 it is permanently gone, run waxseal node demote w1-id, then waxseal node rm w1-id"
             ]
         );
     }
@@ -302,8 +303,8 @@ mod tests {
                 goes_down(node);
             })
         };
-        let removed = "waxseal node rm w1-id, to take out the old record of w1, which joined again \
-                       under another id";
+        let removed = "run waxseal node rm w1-id to remove the old record for w1, which joined \
+         again with a new ID";
         assert_eq!(back(1_010).await, [removed]);
         // The other node joined earlier, so it's a second daemon on the same host.
         assert!(back(500).await[0].starts_with("start w1, which is down"));
@@ -317,9 +318,9 @@ mod tests {
             goes_down(node);
         });
         let parted = parted.await.remove(0);
-        let join = "waxseal swarm leave --force on w1, which is of another swarm since \
-                    --force-new-cluster, then join it to this one; if it is gone for good: waxseal \
-                    node demote w1-id";
+        let join = "run waxseal swarm leave --force on w1, which has been in a different swarm \
+         since --force-new-cluster, then join it to this swarm; if it is permanently gone, run \
+         waxseal node demote w1-id";
         assert!(parted.starts_with(join), "{parted}");
     }
 }

@@ -169,7 +169,7 @@ fn a_too_large_command_is_refused() {
     run(append(&mut log, [1], 8_192)).unwrap();
     let err = run(append(&mut log, [2], 8_193)).unwrap_err();
     assert!(
-        text(&err).contains("8193 bytes is larger than the 8192"),
+        text(&err).contains("8193 bytes, which exceeds the Raft log's limit of 8192"),
         "{}",
         text(&err)
     );
@@ -184,7 +184,7 @@ fn a_gap_in_the_log_is_refused() {
     run(append(&mut log, [1, 2], 10)).unwrap();
     for index in [1, 2, 4] {
         let err = run(append(&mut log, [index], 10)).unwrap_err();
-        assert!(text(&err).contains("hole"));
+        assert!(text(&err).contains("gap in the log"));
     }
     run(append(&mut log, [3], 10)).unwrap();
 }

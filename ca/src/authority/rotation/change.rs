@@ -578,13 +578,13 @@ mod tests {
         assert_eq!(
             present.refusal(&key, cert),
             "invalid root certificates: {\"code\":1003,\"message\":\"Failed to parse certificate\"}; \
-             it holds a private key where a certificate belongs; give the file with the certificate"
+             it contains a private key instead of a certificate; provide the certificate file"
         );
         assert_eq!(
             present.refusal("x", ""),
-            "could not parse the desired CA certificate; it is not in PEM format; convert it with \
-             `openssl pkcs12 -nodes -in FILE -out NEW` if it is PKCS#12 (.pfx, .p12), else with \
-             `openssl x509` or `openssl pkey`"
+            "could not parse the desired CA certificate; it is not in PEM format; convert a PKCS#12 \
+             file (.pfx, .p12) with `openssl pkcs12 -nodes -in FILE -out NEW`, or any other \
+             format with `openssl x509` or `openssl pkey`"
         );
         assert_eq!(
             present.refusal(&format!("{cert}{}", other.cert_pem()), &key),
@@ -604,8 +604,8 @@ mod tests {
         assert_eq!(
             present.refusal(cert, encrypted),
             "malformed private key: {\"code\":2100,\"message\":\"Private key is encrypted.\"}; the \
-             private key is encrypted; write it without its passphrase with `openssl pkey -in FILE \
-             -out NEW`, give that file, and delete it afterwards"
+             private key is encrypted; create an unencrypted copy with `openssl pkey -in FILE \
+              -out NEW`, use that copy, and delete it afterward"
         );
     }
 

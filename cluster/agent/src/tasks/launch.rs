@@ -320,7 +320,7 @@ mod tests {
 
     #[test]
     fn unsupported_specs_are_rejected_with_a_hint() {
-        assert!(rejected(&Task::default()).contains("no container part"));
+        assert!(rejected(&Task::default()).contains("no container spec"));
         let other = rejected(&task(|container| container.image = "nginx".to_owned()));
         assert!(other.contains("--constraint-add node.id!=node"), "{other}");
         let mut logged = task(|_| {});
@@ -333,13 +333,13 @@ mod tests {
             name: "json-file".to_owned(),
             options: [("max-size".to_owned(), "1m".to_owned())].into(),
         });
-        assert!(rejected(&logged).contains("take no `--log-opt`"));
+        assert!(rejected(&logged).contains("do not support `--log-opt`"));
         let mut overlay = task(|_| {});
         overlay.networks = vec![attachment("overlay")];
         assert!(rejected(&overlay).contains("--network-add host"));
         let mut both = task(|_| {});
         both.networks = vec![attachment("host"), attachment("none")];
-        assert!(rejected(&both).contains("at once"));
+        assert!(rejected(&both).contains("cannot use both"));
     }
 
     #[test]

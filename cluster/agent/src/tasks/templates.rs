@@ -312,11 +312,11 @@ mod tests {
             env.starts_with("expanding env failed: PW: line 1: "),
             "{env}"
         );
-        assert!(env.contains("no label `a`") && !env.contains("hunter2"));
+        assert!(env.contains("label `a` not found") && !env.contains("hunter2"));
         let hostname = rejected(&|spec| spec.hostname = "{{secret \"pw\"}}".to_owned());
         assert!(hostname.starts_with("expanding hostname failed: "));
         let bytes = rejected(&|spec| spec.hostname = "{{\"\\xff\"}}".to_owned());
-        assert!(bytes.contains("not UTF-8"), "{bytes}");
+        assert!(bytes.contains("not valid UTF-8"), "{bytes}");
         let mount = rejected(&|spec| {
             spec.mounts.push(Mount {
                 source: "{{".to_owned(),

@@ -164,7 +164,11 @@ async fn tasks_seen_running_or_ended_are_not_started_again() {
     let status = manager
         .wait_for_state("ran", TaskState::Failed.into())
         .await;
-    assert!(status.err.contains("process is gone"), "{}", status.err);
+    assert!(
+        status.err.contains("process no longer exists"),
+        "{}",
+        status.err
+    );
     assert!(host.with(|kept| kept.launched.is_empty()));
     assert!(manager.with(|behaviour| behaviour.statuses.iter().all(|(id, _)| id != "ended")));
 }

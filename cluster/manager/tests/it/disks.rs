@@ -126,7 +126,7 @@ async fn acknowledged_entries_are_kept_if_the_others_continued_without_them() {
     group.start(lagging, Start::Resume).await.unwrap();
     group.write("later").await;
     group.start(leader, Start::Resume).await.unwrap();
-    warns(&group, leader, Some("this manager still has them")).await;
+    warns(&group, leader, Some("this manager still has those entries")).await;
     for site in [set_back, lagging] {
         warns(&group, site, Some("acknowledged changes were lost here")).await;
     }
@@ -140,7 +140,7 @@ async fn acknowledged_entries_are_kept_if_the_others_continued_without_them() {
     // from it.
     group.kill(leader);
     group.start(leader, Start::Resume).await.unwrap();
-    warns(&group, leader, Some("this manager still has them")).await;
+    warns(&group, leader, Some("this manager still has those entries")).await;
     group.kill(leader);
     group.start(leader, Start::ForceNew).await.unwrap();
     let manager = group.sites[leader].manager();
@@ -171,7 +171,7 @@ async fn acknowledged_entries_are_not_replaced_by_a_snapshot_without_them() {
         manager.raft.rotate_dek(dek(2)).await.unwrap();
     }
     group.start(leader, Start::Resume).await.unwrap();
-    warns(&group, leader, Some("this manager still has them")).await;
+    warns(&group, leader, Some("this manager still has those entries")).await;
     let manager = group.sites[leader].manager();
     assert!(manager.read(|state| state.secret("precious").is_some()));
     group.end().await;
@@ -190,8 +190,8 @@ async fn a_manager_whose_log_was_removed_hands_its_state_to_another() {
     let Err(ProposeError::NoSpace { reason }) = refused else {
         panic!("{refused:?}");
     };
-    assert!(reason.contains("do not restart it"), "{reason}");
-    warns(&group, 0, Some("join another manager first")).await;
+    assert!(reason.contains("before you restart it"), "{reason}");
+    warns(&group, 0, Some("First join another manager")).await;
     // The new manager joins, becomes the leader, and acknowledges writes again.
     group.sites.push(Site::new(2));
     let remotes = vec![group.sites[0].addr()];

@@ -267,7 +267,7 @@ async fn a_certificate_that_violates_the_profile_is_not_stored() {
     assert!(
         status
             .err
-            .starts_with("the certificate's extKeyUsage is not"),
+            .starts_with("the certificate's extKeyUsage does not match"),
         "{}",
         status.err
     );

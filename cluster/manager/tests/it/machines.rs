@@ -106,7 +106,7 @@ async fn a_replayed_or_stolen_proof_is_refused() {
         ..proof.clone()
     };
     let moved = send(&its, moved).await.unwrap_err();
-    assert!(moved.message().contains("other hardware"), "{moved}");
+    assert!(moved.message().contains("hardware differs"), "{moved}");
     let stranger = NodeKey::generate().unwrap();
     assert!(send(&its, request(&world, &its, &stranger)).await.is_err());
     assert_eq!(send(&its, proof).await.unwrap(), SECRET);
@@ -118,7 +118,7 @@ async fn a_replayed_or_stolen_proof_is_refused() {
         SECRET
     );
     let often = send(&its, request(&world, &its, &key)).await.unwrap_err();
-    assert!(often.message().contains("2 times within a day"), "{often}");
+    assert!(often.message().contains("unlocks per day (2)"), "{often}");
     manager.shutdown(DEADLINE).await;
 }
 

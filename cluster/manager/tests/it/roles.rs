@@ -127,7 +127,7 @@ async fn a_binary_below_the_clusters_feature_level_does_not_start() {
         Err(error) => chain(&error),
     };
     let words = format!(
-        "the cluster has feature level {FEATURE_LEVEL} and this binary reads up to {}",
+        "the cluster is at feature level {FEATURE_LEVEL}, but this binary only supports up to {}",
         FEATURE_LEVEL - 1
     );
     assert!(refused.contains(&words), "{refused}");

@@ -226,7 +226,7 @@ async fn certificates_of_an_aborted_root_are_refused_by_every_manager() {
         };
         let refused = again.dispatcher().heartbeat(beat).await.unwrap_err();
         assert_eq!(refused.code(), Code::PermissionDenied, "{refused}");
-        assert!(refused.message().contains("former issuer"), "{refused}");
+        assert!(refused.message().contains("previous issuer"), "{refused}");
         let renewal = IssueNodeCertificateRequest {
             csr: NodeKey::generate().unwrap().csr_pem().unwrap().into_bytes(),
             ..Default::default()
@@ -322,7 +322,7 @@ async fn a_limited_token_is_checked_against_the_callers_address() {
     let worker = dial(&group, &group.sites[follower].addr(), credentials).await;
     let _session = open_session(&worker).await.unwrap();
     let refused = join(&group, &joiner, &near).await.unwrap_err();
-    assert!(refused.message().contains("is spent"), "{refused}");
+    assert!(refused.message().contains("has no uses left"), "{refused}");
     at(&group, leader).read(|state| {
         assert_eq!(state.join_token("near").unwrap().spent, 1);
         let record = state.certificates_of(&node_id).next().unwrap();

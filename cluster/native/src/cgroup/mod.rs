@@ -327,7 +327,7 @@ mod tests {
         let dir = hierarchy("cpuset cpu hugetlb\n");
         let refused = Delegation::find(Some(dir.path())).unwrap_err();
         assert!(
-            refused.ends_with("lacks the controllers memory, pids"),
+            refused.ends_with("is missing the controllers memory, pids"),
             "{refused}"
         );
     }

@@ -325,7 +325,7 @@ pub(crate) mod tests {
         ] {
             assert!(SystemdReply::read(&mut &*bytes).is_err());
         }
-        assert!(error_message(&[9, 0, 0, 0, b'x']).contains("without a reason"));
+        assert!(error_message(&[9, 0, 0, 0, b'x']).contains("without giving a reason"));
     }
 
     /// The expected bytes match what `busctl` and systemd's own library write.

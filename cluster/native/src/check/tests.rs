@@ -64,7 +64,7 @@ fn assert_refused(change: impl FnOnce(&mut ContainerSpec), word: &str) {
 
 #[test]
 fn fields_that_native_tasks_lack_are_named() {
-    assert_refused(|spec| spec.tty = true, "a tty");
+    assert_refused(|spec| spec.tty = true, "a TTY");
     assert_refused(|spec| spec.open_stdin = true, "standard input");
     assert_refused(|spec| spec.hosts = vec!["1.2.3.4 a".into()], "extra hosts");
     assert_refused(|spec| spec.isolation = 1, "isolation");
@@ -73,7 +73,7 @@ fn fields_that_native_tasks_lack_are_named() {
             spec.sysctls.insert("kernel.msgmax".into(), "1".into());
             spec.tty = true;
         },
-        "a tty, sysctls",
+        "a TTY, sysctls",
     );
     let test = vec!["CMD".to_owned(), "true".to_owned()];
     let check = objects::HealthConfig {
@@ -101,7 +101,7 @@ fn fields_that_native_tasks_lack_are_named() {
 
 #[test]
 fn invalid_values_are_refused() {
-    assert_refused(|spec| spec.command = vec![], "no command");
+    assert_refused(|spec| spec.command = vec![], "no default command");
     assert_refused(|spec| spec.command = vec!["a\0".into()], "NUL");
     assert_refused(|spec| spec.image = "nginx".into(), "Docker Engine worker");
     assert_refused(|spec| spec.dir = "relative".into(), "working directory");
@@ -155,7 +155,7 @@ fn specs_that_every_node_rejects_are_refused_without_a_node() {
                 spec.user = "1001".into();
                 spec.capability_add = add("CHOWN");
             },
-            "for root only",
+            "only be added to tasks that run as root",
         ),
     ];
     for (change, word) in cases {
@@ -183,7 +183,7 @@ fn mounts_that_native_tasks_lack_are_refused() {
     };
     assert_refused(
         |spec| spec.mounts = vec![mount(mount::Type::Volume, "/data")],
-        "no volumes",
+        "not volumes",
     );
     assert_refused(
         |spec| spec.mounts = vec![mount(mount::Type::Bind, "/")],
@@ -242,7 +242,7 @@ fn without_root_tasks_have_a_single_uid() {
     assert_eq!((launch.identity.uid, launch.identity.groups.len()), (0, 0));
     for user in ["web", "0:4", "1001"] {
         let text = refusal(without(&with_spec(|spec| spec.user = user.into())));
-        assert!(text.contains("not root"), "{text}");
+        assert!(text.contains("not running as root"), "{text}");
     }
     assert!(refusal(without(&with_spec(|spec| spec.groups = vec!["adm".into()]))).contains("root"));
     let owned = task(|task| {

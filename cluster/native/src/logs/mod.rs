@@ -204,7 +204,10 @@ mod tests {
     #[test]
     fn a_newer_log_format_is_refused() {
         let error = check_magic(b"WXLOG\0\0\x02").unwrap_err();
-        assert!(error.contains("format 2, this program reads 1"), "{error}");
+        assert!(
+            error.contains("format 2, but this binary reads format 1"),
+            "{error}"
+        );
         assert!(check_magic(b"WXLOGS\0\x01").is_err());
     }
 

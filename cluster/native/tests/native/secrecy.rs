@@ -253,7 +253,7 @@ async fn a_killed_shim_leaves_nothing(setting: Setting) {
             running
                 .notes()
                 .iter()
-                .any(|note| note.contains("pid namespace"))
+                .any(|note| note.contains("PID namespace"))
         );
         pids_with(&word).into_iter().for_each(kill);
     } else {

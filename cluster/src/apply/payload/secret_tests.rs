@@ -92,7 +92,7 @@ fn templates_wait_until_all_managers_accept_them() {
     old.set_cluster(cluster);
     for op in [secret(), config()] {
         let refusal = run(&mut old, op).unwrap_err().to_string();
-        assert!(refusal.contains("needs feature level 4"), "{refusal}");
+        assert!(refusal.contains("requires feature level 4"), "{refusal}");
     }
     for op in [secret(), config()] {
         run(&mut state, op).unwrap();

@@ -164,7 +164,7 @@ fn a_refused_join_has_a_reason() {
     assert!(refused(&mut state, 1, "", 2000).contains("unknown address"));
     join(&mut state, 1, "198.51.100.77", 2000).unwrap();
     session(&mut state, 1, 2001);
-    assert!(refused(&mut state, 2, "198.51.100.77", 2002).contains("is spent"));
+    assert!(refused(&mut state, 2, "198.51.100.77", 2002).contains("has no uses left"));
 
     let mut state = with_token(token(1));
     let mut cluster = state.cluster().unwrap().as_ref().clone();
@@ -174,7 +174,7 @@ fn a_refused_join_has_a_reason() {
         expected_version: 0,
     };
     apply(&mut state, 2000, Op::UpdateCluster(rotate)).unwrap();
-    assert!(refused(&mut state, 1, HOST, 2000).contains("was replaced"));
+    assert!(refused(&mut state, 1, HOST, 2000).contains("has since been replaced"));
     let revoke = RevokeJoinToken {
         token_id: "t1".into(),
     };
@@ -202,13 +202,13 @@ fn each_node_takes_one_use() {
     assert_eq!(standing(&state, 2001), LimitedTokenStatus::Reserved);
     let text = refused(&mut state, 2, OTHER, 2100);
     assert!(
-        text.contains("under way") && text.contains("in 500 s"),
+        text.contains("in progress") && text.contains("in 500 s"),
         "{text}"
     );
     session(&mut state, 1, 2200);
     assert_eq!(standing(&state, 2201), LimitedTokenStatus::Spent);
     for address in [HOST, OTHER] {
-        assert!(refused(&mut state, 2, address, 9_000_000 / 2000).contains("is spent"));
+        assert!(refused(&mut state, 2, address, 9_000_000 / 2000).contains("has no uses left"));
     }
     let record = state.certificate(&[1]).unwrap();
     assert_eq!(record.token.as_deref(), Some("t1"));
@@ -237,7 +237,7 @@ fn with_free_uses_no_reservation_is_taken_over() {
     assert!(state.node("n1").is_some());
     join(&mut state, 3, HOST, 2001).unwrap();
     assert!(state.node("n1").is_none() && state.node("n2").is_some());
-    assert!(refused(&mut state, 4, OTHER, 2002).contains("under way"));
+    assert!(refused(&mut state, 4, OTHER, 2002).contains("in progress"));
 }
 
 #[test]
@@ -292,7 +292,7 @@ fn a_repeated_join_with_the_same_key_keeps_its_reservation() {
     assert_eq!(state.join_token("t1").unwrap().reservations[0].serial, [2]);
     session(&mut state, 1, 2002);
     let refusal = apply(&mut state, 2003, again(3)).unwrap_err().to_string();
-    assert!(refusal.contains("is spent"), "{refusal}");
+    assert!(refusal.contains("has no uses left"), "{refusal}");
 }
 
 #[test]

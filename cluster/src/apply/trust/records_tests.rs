@@ -251,10 +251,7 @@ fn invalid_revocations_are_refused() {
         (revoke(&[1], MANAGER, false), "not found"),
         (revoke(&[], "nobody", false), "node nobody not found"),
         (revoke(&[], "", false), "serial or node"),
-        (
-            revoke(&[], MANAGER, false),
-            "has no certificate that counts",
-        ),
+        (revoke(&[], MANAGER, false), "has no valid certificate"),
     ] {
         let refusal = run(&mut state, op).unwrap_err().to_string();
         assert!(refusal.contains(text), "{refusal}");
@@ -269,7 +266,7 @@ fn invalid_revocations_are_refused() {
     let refusal = run(&mut state, revoke(&[1], "", false))
         .unwrap_err()
         .to_string();
-    assert!(refusal.contains("was revoked before"), "{refusal}");
+    assert!(refusal.contains("is already revoked"), "{refusal}");
 }
 
 #[test]
@@ -357,7 +354,7 @@ fn the_newest_certificate_of_a_manager_needs_force_and_a_quorum() {
     let refusal = run(&mut state, revoke(&[2], "", true))
         .unwrap_err()
         .to_string();
-    assert!(refusal.contains("no quorum"), "{refusal}");
+    assert!(refusal.contains("would not form a quorum"), "{refusal}");
     // The other managers don't depend on this manager's previous certificate.
     run(&mut state, revoke(&[1], "", false)).unwrap();
     run(&mut state, observe(vec![manager("m3", up)])).unwrap();
@@ -400,7 +397,7 @@ fn records_begin_at_level_three_with_existing_certificates() {
     let refusal = run(&mut state, revoke(&[2], "", false))
         .unwrap_err()
         .to_string();
-    assert!(refusal.contains("needs feature level 3"), "{refusal}");
+    assert!(refusal.contains("requires feature level 3"), "{refusal}");
     let mut cluster = state.cluster().unwrap().as_ref().clone();
     cluster.feature_level = 3;
     let raise = UpdateCluster {

@@ -312,7 +312,7 @@ mod tests {
     #[test]
     fn strangers_and_former_managers_are_not_unlocked() {
         let mut state = enrolled(&[]);
-        assert!(unlock(&mut state, 1001, b"other", "192.0.2.1").contains("not on record"));
+        assert!(unlock(&mut state, 1001, b"other", "192.0.2.1").contains("not enrolled"));
         let mut demoted = enrolled(&[]);
         change(&mut demoted, |node| {
             node.spec
@@ -323,7 +323,7 @@ mod tests {
         assert!(unlock(&mut demoted, 1001, KEY, "192.0.2.1").contains("no longer a manager"));
         let mut removed = enrolled(&[]);
         removed.set_node(MANAGER, None);
-        assert!(unlock(&mut removed, 1001, KEY, "192.0.2.1").contains("not on record"));
+        assert!(unlock(&mut removed, 1001, KEY, "192.0.2.1").contains("not enrolled"));
         run(&mut state, Op::SetPeerUnlock(SetPeerUnlock::default())).unwrap();
         assert!(unlock(&mut state, 1001, KEY, "192.0.2.1").contains("--enable"));
         assert!(state.node(MANAGER).unwrap().machine.is_none());
@@ -355,11 +355,15 @@ mod tests {
     #[test]
     fn only_known_addresses_are_unlocked() {
         let mut state = enrolled(&[]);
-        assert!(unlock(&mut state, 1001, KEY, "192.0.2.2").contains("192.0.2.2 is not an address"));
+        assert!(
+            unlock(&mut state, 1001, KEY, "192.0.2.2").contains("from 192.0.2.2 are not allowed")
+        );
         assert_eq!(unlock(&mut state, 1001, KEY, "192.0.2.1"), "");
         assert_eq!(unlock(&mut state, 1001, KEY, "2001:db8::1"), "");
         let mut state = enrolled(&["10.0.0.0/8"]);
-        assert!(unlock(&mut state, 1001, KEY, "192.0.2.1").contains("not an address"));
+        assert!(
+            unlock(&mut state, 1001, KEY, "192.0.2.1").contains("are not allowed for this manager")
+        );
         assert_eq!(unlock(&mut state, 1001, KEY, "::ffff:10.1.2.3"), "");
     }
 
@@ -387,7 +391,7 @@ mod tests {
         // Enrolling again doesn't reset the count.
         run(&mut state, enrol(MANAGER)).unwrap();
         assert_eq!(unlock(&mut state, 1002, KEY, "192.0.2.1"), "");
-        assert!(unlock(&mut state, 1003, KEY, "192.0.2.1").contains("2 times within a day"));
+        assert!(unlock(&mut state, 1003, KEY, "192.0.2.1").contains("unlocks per day (2)"));
         assert_eq!(unlock(&mut state, 1001 + 24 * HOUR, KEY, "192.0.2.1"), "");
         let node = state.node(MANAGER).unwrap();
         assert_eq!(node.machine.as_ref().unwrap().unlocks.len(), 2);

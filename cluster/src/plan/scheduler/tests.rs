@@ -133,7 +133,7 @@ fn bare(id: &str) -> Node {
 }
 
 const NATIVE_ONLY: &str = "only native tasks (image host) supported on 1 node; to run containers on \
-    such a node, run `waxseal engine attach` there";
+    such a node, run `waxseal engine attach` on it";
 
 #[test]
 fn no_node_fits() {
@@ -200,27 +200,27 @@ fn no_node_fits() {
         (
             one(policy("nonroot")),
             image("host"),
-            also_manager("native tasks of this user not allowed on 1 node"),
+            also_manager("native tasks not allowed for this user on 1 node"),
         ),
         (
             one(policy("nonroot")),
             web(|spec| container(spec).user = "0:5".to_owned()),
-            also_manager("native tasks of this user not allowed on 1 node"),
+            also_manager("native tasks not allowed for this user on 1 node"),
         ),
         (
             one(policy("unheard-of")),
             web(|spec| container(spec).user = "1000".to_owned()),
-            also_manager("native tasks of this user not allowed on 1 node"),
+            also_manager("native tasks not allowed for this user on 1 node"),
         ),
         (
             one(native_node("n1")),
             limited(|limits| limits.memory_bytes = 1),
-            also_manager("limits of native tasks not enforceable on 1 node"),
+            also_manager("resource limits for native tasks not supported on 1 node"),
         ),
         (
             one(native_node("n1")),
             web(|spec| container(spec).pids_limit = 5),
-            also_manager("limits of native tasks not enforceable on 1 node"),
+            also_manager("resource limits for native tasks not supported on 1 node"),
         ),
         (
             one(native_node("n1")),
@@ -297,7 +297,7 @@ fn no_node_fits() {
         (
             one(native_node("n1")),
             web(|spec| container(spec).env = vec!["A={{.Task.ID}}".to_owned()]),
-            also_manager("templates not supported (update waxseal there) on 1 node"),
+            also_manager("templates not supported (upgrade waxseal) on 1 node"),
         ),
         (
             one(native_node("n1")),
@@ -458,8 +458,8 @@ fn a_task_that_would_harm_a_node_is_rejected() {
     let status = task.status.as_ref().unwrap();
     assert_eq!(
         status.err,
-        "environment variable A of the task is no template that can be expanded: line 1: \
-         malformed template: an action without its end"
+        "the task's environment variable A is not a valid template: line 1: \
+         malformed template: unclosed action"
     );
     assert!(task.node_id.is_empty());
     // The task is retried after the restart delay, not in a tight loop.

@@ -165,7 +165,10 @@ fn a_failure_stops_the_change_or_takes_it_back() {
         let history = state.history(Kind::Secret, "s1").unwrap();
         assert_eq!(history.present, present, "{action}");
         let problem = &history.versions.last().unwrap().problem;
-        assert!(problem.contains("web.1.t1 failed with it"), "{problem}");
+        assert!(
+            problem.contains("web.1.t1 failed with this version"),
+            "{problem}"
+        );
         assert!(follows(&mut state, 1005).is_empty(), "{action}");
         assert_eq!(wanted_version(state.task("t2").unwrap(), "s1"), 1);
     }

@@ -148,11 +148,10 @@ mod tests {
                 fs::write(&target, content).unwrap();
             }
             let refused = NewFile::begin(&dir.path().join("one")).unwrap_err();
-            assert!(
-                refused
-                    .to_string()
-                    .contains("one.unfinished can't be replaced")
-            );
+            assert!(refused.to_string().contains(&format!(
+                "cannot replace {}",
+                dir.path().join("one.unfinished").display()
+            )));
         }
         assert_eq!(fs::read(&target).unwrap(), b"kept");
     }

@@ -219,7 +219,7 @@ mod tests {
             let now = node(state, "01", true);
             assert_eq!(outcome_of(&before, Some(&now), false), None, "{state}");
             let over = outcome_of(&before, Some(&now), true).unwrap();
-            assert!(over.reason.unwrap().contains("not answered"));
+            assert!(over.reason.unwrap().contains("hasn't responded"));
         }
     }
 
@@ -229,7 +229,7 @@ mod tests {
         let reason =
             |now: Option<&NodeCertificate>| outcome_of(&before, now, false).unwrap().line();
         assert!(reason(None).contains("removed"));
-        assert!(reason(Some(&node("marked", "01", false))).contains("when it is back"));
+        assert!(reason(Some(&node("marked", "01", false))).contains("when it reconnects"));
         assert!(reason(Some(&node("failed", "02", true))).contains("no signer"));
         let mut expired = node("marked", "01", false);
         expired.standing = Some("its certificate expired".to_owned());

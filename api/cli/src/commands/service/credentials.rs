@@ -430,7 +430,7 @@ mod tests {
     #[tokio::test]
     async fn an_error_names_the_failed_helper() {
         let refused = |why: &str| {
-            format!("docker-credential-x gives no credentials for r.example:5000: {why}")
+            format!("failed to get credentials for r.example:5000 from docker-credential-x: {why}")
         };
         for (script, why) in [
             ("echo secret >&2; exit 1", "exit status: 1"),

@@ -249,7 +249,7 @@ fn issuer_rules_survive_a_restart_and_damage_is_an_error() {
         std::fs::write(&path, text).unwrap();
         let refused = keys.issuers(&world.trust()).unwrap_err().to_string();
         assert!(
-            refused.contains("swarm-issuers cannot be read"),
+            refused.contains(&format!("cannot read {}", path.display())),
             "{refused}"
         );
     }
