@@ -40,7 +40,7 @@ pub use objects::timestamps::{date_time, timestamp};
 pub use refusal::Refusal;
 pub use state::State;
 pub use state::certificates::{
-    Record, Revoked, SUPERSEDED_GRACE_SECS, SerialKey, Standing, serial_of,
+    CertificateStatus, Record, Revoked, SUPERSEDED_GRACE_SECS, SerialKey, serial_of,
 };
 pub use state::change::{Applied, Change, ChangeRecord};
 pub use state::credentials::MAX_REGISTRY_AUTH_BYTES;

@@ -40,41 +40,41 @@ pub(crate) struct Args {
     )]
     pub(crate) hosts: Vec<String>,
     #[command(subcommand)]
-    pub(crate) verb: Verb,
+    pub(crate) command: Command,
 }
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Verb {
+pub(crate) enum Command {
     Daemon(Box<daemon::Args>),
     Demo(demo::Args),
     Status(status::Args),
     #[command(subcommand)]
-    Swarm(swarm::Verb),
+    Swarm(swarm::Command),
     Unlock(unlock::Args),
     UnlockKey(unlock_key::Args),
     #[command(subcommand)]
-    Node(node::Verb),
+    Node(node::Command),
     #[command(subcommand)]
-    Ca(ca::Verb),
+    Ca(ca::Command),
     #[command(subcommand)]
-    Manager(manager::Verb),
+    Manager(manager::Command),
     #[command(subcommand)]
-    Backup(backup::Verb),
+    Backup(backup::Command),
     #[command(subcommand)]
-    Cert(cert::Verb),
+    Cert(cert::Command),
     #[command(subcommand)]
-    JoinToken(Box<join_token::Verb>),
+    JoinToken(Box<join_token::Command>),
     #[command(subcommand)]
-    Secret(secret::Verb),
+    Secret(secret::Command),
     /// Manage configs, which tasks see as files
     #[command(subcommand, mut_subcommands = secret::config_help)]
-    Config(secret::Verb),
+    Config(secret::Command),
     #[command(subcommand)]
-    Service(service::Verb),
+    Service(service::Command),
     #[command(subcommand)]
-    Network(network::Verb),
+    Network(network::Command),
     #[command(subcommand)]
-    Engine(engine::Verb),
+    Engine(engine::Command),
     Events(events::Args),
     Version(version::Args),
     Completions(completions::Args),
@@ -82,29 +82,32 @@ pub(crate) enum Verb {
     Manual(manual::Args),
 }
 
-impl Verb {
+impl Command {
     /// Runs a command that connects to a daemon.
     pub(crate) async fn run(self, socket: Socket) -> Result<(), Failure> {
         let client = Client::new(socket);
         match self {
-            Verb::Status(args) => status::run(&client, args).await,
-            Verb::Swarm(verb) => swarm::run(&client, verb).await,
-            Verb::Unlock(args) => unlock::run(&client, args).await,
-            Verb::UnlockKey(args) => unlock_key::run(&client, args).await,
-            Verb::Node(verb) => node::run(&client, verb).await,
-            Verb::Ca(verb) => ca::run(&client, verb).await,
-            Verb::Manager(verb) => manager::run(&client, verb).await,
-            Verb::Backup(verb) => backup::run(&client, verb).await,
-            Verb::Cert(verb) => cert::run(&client, verb).await,
-            Verb::JoinToken(verb) => join_token::run(&client, *verb).await,
-            Verb::Secret(verb) => secret::run(&client, secret::SECRET, verb).await,
-            Verb::Config(verb) => secret::run(&client, secret::CONFIG, verb).await,
-            Verb::Service(verb) => service::run(&client, verb).await,
-            Verb::Network(verb) => network::run(&client, verb).await,
-            Verb::Engine(verb) => engine::run(&client, verb).await,
-            Verb::Events(args) => events::run(&client, args).await,
-            Verb::Version(args) => version::run(&client, args).await,
-            Verb::Daemon(_) | Verb::Demo(_) | Verb::Completions(_) | Verb::Manual(_) => {
+            Command::Status(args) => status::run(&client, args).await,
+            Command::Swarm(command) => swarm::run(&client, command).await,
+            Command::Unlock(args) => unlock::run(&client, args).await,
+            Command::UnlockKey(args) => unlock_key::run(&client, args).await,
+            Command::Node(command) => node::run(&client, command).await,
+            Command::Ca(command) => ca::run(&client, command).await,
+            Command::Manager(command) => manager::run(&client, command).await,
+            Command::Backup(command) => backup::run(&client, command).await,
+            Command::Cert(command) => cert::run(&client, command).await,
+            Command::JoinToken(command) => join_token::run(&client, *command).await,
+            Command::Secret(command) => secret::run(&client, secret::SECRET, command).await,
+            Command::Config(command) => secret::run(&client, secret::CONFIG, command).await,
+            Command::Service(command) => service::run(&client, command).await,
+            Command::Network(command) => network::run(&client, command).await,
+            Command::Engine(command) => engine::run(&client, command).await,
+            Command::Events(args) => events::run(&client, args).await,
+            Command::Version(args) => version::run(&client, args).await,
+            Command::Daemon(_)
+            | Command::Demo(_)
+            | Command::Completions(_)
+            | Command::Manual(_) => {
                 Err(Failure::usage("this command does not connect to a daemon"))
             }
         }

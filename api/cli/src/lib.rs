@@ -26,7 +26,7 @@ use waxseal_ca::{Clock, SystemClock};
 use waxseal_daemon::{Disk, OsDisk};
 
 use crate::{
-    args::{Args, Verb},
+    args::{Args, Command},
     commands::{completions, manual},
     failure::{Failure, runtime_failure},
 };
@@ -81,12 +81,12 @@ pub fn main_on(underlay: fn() -> Underlay) -> ExitCode {
 fn run(args: Args, underlay: fn() -> Underlay) -> Result<(), Failure> {
     // Clients also handle secrets and unlock keys, but only the daemon requires this to succeed.
     let hardened = waxseal_mount::harden::harden_process();
-    match args.verb {
-        Verb::Daemon(daemon) => daemon::run(*daemon, args.hosts, underlay(), hardened),
-        Verb::Demo(demo) => demo::run(demo, &args.hosts),
-        Verb::Completions(shell) => completions::run(&shell, command()),
-        Verb::Manual(manual) => manual::run(&manual, command()),
-        verb => block_on(verb.run(flags::socket(args.hosts)?)),
+    match args.command {
+        Command::Daemon(daemon) => daemon::run(*daemon, args.hosts, underlay(), hardened),
+        Command::Demo(demo) => demo::run(demo, &args.hosts),
+        Command::Completions(shell) => completions::run(&shell, command()),
+        Command::Manual(manual) => manual::run(&manual, command()),
+        command => block_on(command.run(flags::socket(args.hosts)?)),
     }
 }
 

@@ -90,8 +90,8 @@ impl DaemonContext {
     }
 
     /// Records that this node is a member, so that a later start can detect missing files.
-    pub(crate) fn note_member(&self, is_manager: bool) {
-        if let Err(error) = self.root.note_member(Some(is_manager)) {
+    pub(crate) fn record_role(&self, is_manager: bool) {
+        if let Err(error) = self.root.record_role(Some(is_manager)) {
             tracing::warn!(%error, "failed to record this node's membership, so a later start can't detect missing \
                  files");
         }

@@ -23,7 +23,7 @@ use crate::{
         extract::Json,
         respond,
         routes::{Extracted, HandlerInputs, Routes, doc},
-        shared::Shared,
+        state::ApiState,
         version::ApiVersion,
     },
 };
@@ -91,7 +91,7 @@ impl Extracted for RegistryAuth {
 }
 
 async fn inspect(
-    State(api): State<Shared>,
+    State(api): State<ApiState>,
     Path(path): Path<String>,
     RegistryAuth(auth): RegistryAuth,
 ) -> Result<Response, ApiError> {
@@ -176,7 +176,7 @@ struct Login {
 }
 
 async fn log_in(
-    State(api): State<Shared>,
+    State(api): State<ApiState>,
     Json(credentials): Json<RegistryCredentials>,
 ) -> Result<Response, ApiError> {
     let accepted = api.registry.log_in(credentials.normalized());

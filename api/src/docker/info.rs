@@ -16,7 +16,7 @@ use crate::{
         event_hub::Hub,
         extract::NamedVersion,
         respond,
-        shared::Shared,
+        state::ApiState,
         version::ApiVersion,
     },
     json::{common::Time, swarm::Swarm},
@@ -173,7 +173,7 @@ struct ManagerView {
 
 /// Handles `GET /info`, which works in every node state.
 pub(crate) async fn info(
-    State(api): State<Shared>,
+    State(api): State<ApiState>,
     NamedVersion(version): NamedVersion,
 ) -> Result<Response, ApiError> {
     let daemon = api.node.daemon();

@@ -6,7 +6,7 @@
 
 use std::{fmt::Write as _, time::Duration};
 
-use axum::{extract::State as Shares, response::Response};
+use axum::{extract::State as AppState, response::Response};
 use bytes::{BufMut, Bytes, BytesMut};
 use futures::{
     FutureExt, StreamExt,
@@ -26,7 +26,7 @@ use crate::{
         extract::{Id, Params},
         respond,
         routes::{Routes, doc},
-        shared::Shared,
+        state::ApiState,
         version::ApiVersion,
     },
 };
@@ -85,7 +85,7 @@ pub(crate) fn routes() -> Routes {
 }
 
 async fn of_service(
-    Shares(api): Shares<Shared>,
+    AppState(api): AppState<ApiState>,
     version: ApiVersion,
     Id(id): Id,
     params: Params,
@@ -99,7 +99,7 @@ async fn of_service(
 }
 
 async fn of_task(
-    Shares(api): Shares<Shared>,
+    AppState(api): AppState<ApiState>,
     version: ApiVersion,
     Id(id): Id,
     params: Params,
@@ -119,7 +119,7 @@ fn has_tty(spec: Option<&TaskSpec>) -> bool {
 /// Requests log lines and streams them to the client. If the client disconnects, the body is
 /// dropped, which cancels the log request.
 async fn stream_logs(
-    api: &Shared,
+    api: &ApiState,
     version: ApiVersion,
     tty: bool,
     mut query: Query,

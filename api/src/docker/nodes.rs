@@ -18,7 +18,7 @@ use crate::{
         filters::Filters,
         respond,
         routes::{Routes, doc},
-        shared::Shared,
+        state::ApiState,
     },
     json::{
         enums::JsonName,
@@ -58,7 +58,7 @@ pub(crate) fn routes() -> Routes {
         )
 }
 
-async fn list(State(api): State<Shared>, params: Params) -> Result<Response, ApiError> {
+async fn list(State(api): State<ApiState>, params: Params) -> Result<Response, ApiError> {
     let filters = params.filters(FILTERS)?;
     check_filter_values(&filters)?;
     let now = timestamp(api.node.now());
@@ -83,7 +83,7 @@ fn certificate_message(
     node: &objects::Node,
     now: &prost_types::Timestamp,
 ) -> Option<String> {
-    reclaim::standing(node, state.cluster()?, now)
+    reclaim::status_message(node, state.cluster()?, now)
 }
 
 /// Rejects invalid `role` and `membership` filter values.
@@ -126,7 +126,7 @@ fn passes(filters: &Filters, node: &objects::Node) -> bool {
         && filters.word("membership", membership)
 }
 
-async fn inspect(State(api): State<Shared>, Id(id): Id) -> Result<Response, ApiError> {
+async fn inspect(State(api): State<ApiState>, Id(id): Id) -> Result<Response, ApiError> {
     let node = api.find(KIND, &id, |state, id| state.find_node(id)).await?;
     let now = timestamp(api.node.now());
     let standing = api
@@ -136,7 +136,7 @@ async fn inspect(State(api): State<Shared>, Id(id): Id) -> Result<Response, ApiE
 }
 
 async fn update(
-    State(api): State<Shared>,
+    State(api): State<ApiState>,
     Id(id): Id,
     params: Params,
     Caller(actor): Caller,
@@ -171,7 +171,7 @@ async fn update(
 }
 
 async fn remove(
-    State(api): State<Shared>,
+    State(api): State<ApiState>,
     Id(id): Id,
     params: Params,
     Caller(actor): Caller,

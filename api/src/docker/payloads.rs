@@ -23,7 +23,7 @@ use crate::{
         filters::Filters,
         respond,
         routes::{Routes, doc},
-        shared::Shared,
+        state::ApiState,
         version::ApiVersion,
     },
     json::{
@@ -201,7 +201,10 @@ impl Payload for Config {
     }
 }
 
-async fn list<P: Payload>(State(api): State<Shared>, params: Params) -> Result<Response, ApiError> {
+async fn list<P: Payload>(
+    State(api): State<ApiState>,
+    params: Params,
+) -> Result<Response, ApiError> {
     let filters = params.filters(P::FILTERS)?;
     let payloads = api
         .read(move |state| {
@@ -228,7 +231,7 @@ struct IdResponse {
 }
 
 async fn create<P: Payload>(
-    State(api): State<Shared>,
+    State(api): State<ApiState>,
     version: ApiVersion,
     Caller(actor): Caller,
     Json(spec): Json<P::Spec>,
@@ -252,12 +255,15 @@ async fn create<P: Payload>(
     respond::json(StatusCode::CREATED, &IdResponse { id })
 }
 
-async fn inspect<P: Payload>(State(api): State<Shared>, Id(id): Id) -> Result<Response, ApiError> {
+async fn inspect<P: Payload>(
+    State(api): State<ApiState>,
+    Id(id): Id,
+) -> Result<Response, ApiError> {
     respond::ok(&api.find(P::KIND, &id, P::find).await?.view().json())
 }
 
 async fn remove<P: Payload>(
-    State(api): State<Shared>,
+    State(api): State<ApiState>,
     Id(id): Id,
     Caller(actor): Caller,
 ) -> Result<Response, ApiError> {
@@ -267,7 +273,7 @@ async fn remove<P: Payload>(
 }
 
 async fn update<P: Payload>(
-    State(api): State<Shared>,
+    State(api): State<ApiState>,
     Id(id): Id,
     params: Params,
     Caller(actor): Caller,

@@ -13,7 +13,7 @@ use crate::{
         error::ApiError,
         respond,
         routes::{Routes, doc},
-        shared::Shared,
+        state::ApiState,
         version::ApiVersion,
     },
     json::common::Time,
@@ -39,12 +39,12 @@ pub(crate) fn routes() -> Routes {
         )
 }
 
-async fn ping(State(api): State<Shared>) -> Response {
+async fn ping(State(api): State<ApiState>) -> Response {
     pong(api.node.membership(), "OK")
 }
 
 /// `HEAD` reports a content length of 0, not the length of the `GET` body.
-async fn head_ping(State(api): State<Shared>) -> Response {
+async fn head_ping(State(api): State<ApiState>) -> Response {
     let mut response = pong(api.node.membership(), "");
     response
         .headers_mut()
@@ -152,7 +152,7 @@ struct Details<'a> {
     os: &'a str,
 }
 
-async fn version(State(api): State<Shared>) -> Result<Response, ApiError> {
+async fn version(State(api): State<ApiState>) -> Result<Response, ApiError> {
     let daemon = api.node.daemon();
     let arch = go_arch(&daemon.architecture);
     let kernel_version = &daemon.kernel_version;

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use axum::{extract::State as Shares, response::Response};
+use axum::{extract::State as AppState, response::Response};
 use schemars::JsonSchema;
 use serde::Serialize;
 use waxseal_cluster::{
@@ -20,7 +20,7 @@ use crate::{
         filters::Filters,
         respond,
         routes::{Routes, doc},
-        shared::Shared,
+        state::ApiState,
         version::ApiVersion,
     },
     json::{
@@ -304,7 +304,7 @@ fn attachment(attachment: &NetworkAttachment) -> Option<NetworkAttachmentJson> {
 }
 
 async fn list(
-    Shares(api): Shares<Shared>,
+    AppState(api): AppState<ApiState>,
     version: ApiVersion,
     params: Params,
 ) -> Result<Response, ApiError> {
@@ -405,7 +405,7 @@ fn is_listed(state: &State, task: &Task, filters: &Filters) -> bool {
 }
 
 async fn inspect(
-    Shares(api): Shares<Shared>,
+    AppState(api): AppState<ApiState>,
     version: ApiVersion,
     Id(id): Id,
 ) -> Result<Response, ApiError> {

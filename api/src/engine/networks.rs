@@ -27,7 +27,7 @@ use super::{
 };
 use crate::{
     docker::networks::{CompleteList, name_conflict},
-    http::{error::ApiError, extract::Params, respond, shared::MAX_BODY_BYTES},
+    http::{error::ApiError, extract::Params, respond, state::MAX_BODY_BYTES},
     json::decode::{TrailingBytes, decode},
 };
 

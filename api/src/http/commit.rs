@@ -3,7 +3,7 @@
 //! Every request records its last committed change here. After that, its reads use this manager's
 //! own state, which doesn't need a leader. If a later step still fails, the error states that the
 //! change took effect. Handlers get both behaviors by using the methods of
-//! [`Api`](super::shared::Api).
+//! [`Api`](super::state::Api).
 
 use std::cell::Cell;
 

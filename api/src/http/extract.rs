@@ -26,7 +26,7 @@ use crate::{
     http::{
         error::ApiError,
         filters::Filters,
-        shared::{Api, MAX_BODY_BYTES, Shared},
+        state::{Api, ApiState, MAX_BODY_BYTES},
         version::ApiVersion,
     },
     json::decode::{DecodeError, TrailingBytes, decode},
@@ -284,10 +284,10 @@ fn unescape(text: &str) -> Result<String, ApiError> {
 /// token, or key.
 pub(crate) struct Json<T>(pub(crate) T);
 
-impl<T: DeserializeOwned + Default> FromRequest<Shared> for Json<T> {
+impl<T: DeserializeOwned + Default> FromRequest<ApiState> for Json<T> {
     type Rejection = ApiError;
 
-    async fn from_request(request: Request<Body>, api: &Shared) -> Result<Json<T>, ApiError> {
+    async fn from_request(request: Request<Body>, api: &ApiState) -> Result<Json<T>, ApiError> {
         let (parts, body) = request.into_parts();
         let modern = RequestInfo::from_parts(&parts).version.is_modern();
         let (bytes, _room) = read_json_body(api, &parts.headers, body, modern).await?;

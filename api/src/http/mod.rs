@@ -12,8 +12,8 @@ pub(crate) mod respond;
 pub(crate) mod routes;
 
 pub(crate) mod server;
-pub(crate) mod shared;
 pub(crate) mod socket;
+pub(crate) mod state;
 pub(crate) mod swarm_api;
 pub(crate) mod version;
 

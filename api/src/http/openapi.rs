@@ -16,7 +16,7 @@ use crate::{
     http::{
         APPLICATION_JSON,
         routes::{Operation, Routes, doc},
-        shared::Shared,
+        state::ApiState,
         version::ApiVersion,
     },
 };
@@ -32,7 +32,7 @@ pub(crate) fn routes() -> Routes {
     )
 }
 
-async fn document(State(api): State<Shared>) -> Response {
+async fn document(State(api): State<ApiState>) -> Response {
     let mut response = Response::new(api.openapi.clone().into());
     response
         .headers_mut()

@@ -19,7 +19,7 @@ use schemars::{JsonSchema, Schema, SchemaGenerator};
 
 use crate::http::{
     extract::{Caller, Id, Json, NamedVersion, Params},
-    shared::Shared,
+    state::ApiState,
     version::ApiVersion,
 };
 
@@ -28,7 +28,7 @@ pub(crate) type DeriveSchema = fn(&mut SchemaGenerator) -> Schema;
 
 /// Routes with their descriptions.
 pub(crate) struct Routes {
-    router: Router<Shared>,
+    router: Router<ApiState>,
     operations: Vec<Operation>,
 }
 
@@ -194,7 +194,7 @@ impl Routes {
         self
     }
 
-    pub(crate) fn into_parts(self) -> (Router<Shared>, Vec<Operation>) {
+    pub(crate) fn into_parts(self) -> (Router<ApiState>, Vec<Operation>) {
         (self.router, self.operations)
     }
 }
@@ -205,7 +205,7 @@ pub(crate) trait Endpoint<T> {
     fn erase(self) -> (BoxedHandler, HandlerInputs);
 }
 
-impl<T: Extracted, H: Handler<T, Shared, Future = ResponseFuture>> Endpoint<T> for H {
+impl<T: Extracted, H: Handler<T, ApiState, Future = ResponseFuture>> Endpoint<T> for H {
     fn erase(self) -> (BoxedHandler, HandlerInputs) {
         let mut takes = HandlerInputs::default();
         T::describe(&mut takes);
@@ -218,12 +218,12 @@ type ResponseFuture = BoxFuture<'static, Response>;
 
 /// One type for all handlers. Otherwise, axum's service layers are compiled again for every route.
 #[derive(Clone)]
-pub(crate) struct BoxedHandler(Arc<dyn Fn(Request, Shared) -> ResponseFuture + Send + Sync>);
+pub(crate) struct BoxedHandler(Arc<dyn Fn(Request, ApiState) -> ResponseFuture + Send + Sync>);
 
-impl Handler<(), Shared> for BoxedHandler {
+impl Handler<(), ApiState> for BoxedHandler {
     type Future = ResponseFuture;
 
-    fn call(self, request: Request, api: Shared) -> ResponseFuture {
+    fn call(self, request: Request, api: ApiState) -> ResponseFuture {
         (self.0)(request, api)
     }
 }

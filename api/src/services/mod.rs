@@ -18,7 +18,7 @@ mod warnings;
 
 use std::sync::Arc;
 
-use axum::{extract::State as Shares, response::Response};
+use axum::{extract::State as AppState, response::Response};
 use http::StatusCode;
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -46,7 +46,7 @@ use crate::{
         filters::Filters,
         respond,
         routes::{Routes, doc},
-        shared::Shared,
+        state::ApiState,
         version::ApiVersion,
     },
     json::common::{new_id, random_bytes},
@@ -92,7 +92,7 @@ pub(crate) fn routes() -> Routes {
 }
 
 async fn list(
-    Shares(api): Shares<Shared>,
+    AppState(api): AppState<ApiState>,
     version: ApiVersion,
     params: Params,
 ) -> Result<Response, ApiError> {
@@ -143,7 +143,7 @@ fn is_listed(service: &Service, filters: &Filters) -> bool {
 }
 
 async fn inspect(
-    Shares(api): Shares<Shared>,
+    AppState(api): AppState<ApiState>,
     version: ApiVersion,
     Id(id): Id,
     params: Params,
@@ -186,7 +186,7 @@ impl Warnings {
 }
 
 async fn create(
-    Shares(api): Shares<Shared>,
+    AppState(api): AppState<ApiState>,
     Caller(actor): Caller,
     version: ApiVersion,
     RegistryAuth(auth): RegistryAuth,
@@ -316,7 +316,7 @@ impl Auth {
 }
 
 async fn update(
-    Shares(api): Shares<Shared>,
+    AppState(api): AppState<ApiState>,
     Caller(actor): Caller,
     Id(id): Id,
     params: Params,
@@ -395,7 +395,7 @@ fn plan_update(
 }
 
 async fn remove(
-    Shares(api): Shares<Shared>,
+    AppState(api): AppState<ApiState>,
     Caller(actor): Caller,
     Id(id): Id,
 ) -> Result<Response, ApiError> {

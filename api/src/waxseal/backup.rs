@@ -36,7 +36,7 @@ use crate::{
         extract::{Caller, Json},
         respond,
         routes::{Routes, doc},
-        shared::Shared,
+        state::ApiState,
     },
     json::common::time_text,
 };
@@ -84,7 +84,7 @@ struct Source {
 }
 
 async fn create(
-    State(api): State<Shared>,
+    State(api): State<ApiState>,
     Json(body): Json<BackupRequest>,
 ) -> Result<Response, Problem> {
     if body.recipients.len() > MAX_RECIPIENTS {
@@ -168,7 +168,7 @@ async fn create(
 }
 
 /// Records a stored backup. Only the client can confirm that the backup reached its disk.
-async fn record(State(api): State<Shared>, Caller(actor): Caller) -> Result<Response, Problem> {
+async fn record(State(api): State<ApiState>, Caller(actor): Caller) -> Result<Response, Problem> {
     api.propose(actor, Op::RecordBackup(RecordBackup {}))
         .await?;
     Ok(respond::empty(StatusCode::OK))
@@ -239,7 +239,7 @@ fn sealed_header(recipients: Vec<Recipient>) -> Result<(Vec<u8>, FileKey, [u8; 1
     Ok((seal_header(&key, &sealed_for), key, salt))
 }
 
-async fn restore(State(api): State<Shared>, request: Request<Body>) -> Result<Response, Problem> {
+async fn restore(State(api): State<ApiState>, request: Request<Body>) -> Result<Response, Problem> {
     let body = request.into_body().into_data_stream();
     let body = body.map(|part| part.map_err(io::Error::other)).boxed();
     // A restore blocks the node, so don't let an idle client hold it up.

@@ -9,7 +9,7 @@ use waxseal_api_types::{
     certificates::{Certificate, Certificates, Revocation, RevokeRequest, Revoked},
 };
 use waxseal_cluster::{
-    Lookup, Record, Standing, State as ClusterState, hostname,
+    CertificateStatus, Lookup, Record, State as ClusterState, hostname,
     objects::{CertificateOrigin, NodeRole, RevokeCertificates, command::Op},
 };
 
@@ -20,7 +20,7 @@ use crate::{
         filters::Filters,
         respond,
         routes::{Routes, doc},
-        shared::Shared,
+        state::ApiState,
     },
     json::common::{hex, time_text},
 };
@@ -54,7 +54,7 @@ pub(crate) fn routes() -> Routes {
 }
 
 /// Lists certificates, newest first, up to `?limit=`.
-async fn list(State(api): State<Shared>, params: Params) -> Result<Response, Problem> {
+async fn list(State(api): State<ApiState>, params: Params) -> Result<Response, Problem> {
     let filters = params.filters(FILTERS)?;
     let limit = match params.text("limit") {
         "" => DEFAULT_SHOWN,
@@ -98,7 +98,7 @@ async fn list(State(api): State<Shared>, params: Params) -> Result<Response, Pro
     Ok(respond::ok(&list)?)
 }
 
-async fn inspect(State(api): State<Shared>, Id(serial): Id) -> Result<Response, Problem> {
+async fn inspect(State(api): State<ApiState>, Id(serial): Id) -> Result<Response, Problem> {
     let now = api.node.now().unix_timestamp();
     let wanted = serial.clone();
     let lookup = api
@@ -112,7 +112,7 @@ async fn inspect(State(api): State<Shared>, Id(serial): Id) -> Result<Response, 
 }
 
 async fn revoke(
-    State(api): State<Shared>,
+    State(api): State<ApiState>,
     Caller(actor): Caller,
     Json(body): Json<RevokeRequest>,
 ) -> Result<Response, Problem> {
@@ -166,14 +166,14 @@ fn revocation(state: &ClusterState, op: &RevokeCertificates, now: i64) -> Revoca
     if op.serials.is_empty() {
         records.extend(state.certificates_of(&op.node_id));
     }
-    records.retain(|record| record.standing(now) == Standing::Revoked);
+    records.retain(|record| record.status_at(now) == CertificateStatus::Revoked);
     let mut cut_off: Vec<String> = records
         .iter()
         .map(|record| record.node_id.to_string())
         .filter(|node_id| {
             let mut left = state.certificates_of(node_id);
             state.node(node_id).is_some()
-                && !left.any(|record| record.standing(now) == Standing::Valid)
+                && !left.any(|record| record.status_at(now) == CertificateStatus::Valid)
         })
         .collect();
     cut_off.dedup();
@@ -195,7 +195,7 @@ fn describe(state: &ClusterState, record: &Record, now: i64) -> Certificate {
         node_id: record.node_id.to_string(),
         hostname: node.map_or(String::new(), |node| hostname(node).to_owned()),
         role: role(record.role).to_owned(),
-        standing: record.standing(now).as_str().to_owned(),
+        standing: record.status_at(now).as_str().to_owned(),
         origin: origin(record.origin).to_owned(),
         address: record.address.map(|address| address.to_string()),
         token: record.token.as_deref().map(str::to_owned),
@@ -245,7 +245,9 @@ impl<'a> NodeSelector<'a> {
 
 fn passes(filters: &Filters, record: &Record, now: i64) -> bool {
     filters.any("role", |wanted| role(record.role) == wanted)
-        && filters.any("standing", |wanted| record.standing(now).as_str() == wanted)
+        && filters.any("standing", |wanted| {
+            record.status_at(now).as_str() == wanted
+        })
         && filters.any("origin", |wanted| origin(record.origin) == wanted)
         && filters.any("token", |wanted| {
             let token = record.token.as_deref();

@@ -10,7 +10,7 @@ use crate::http::{
     extract::{Caller, Id},
     respond,
     routes::{Routes, doc},
-    shared::Shared,
+    state::ApiState,
 };
 
 pub(crate) fn routes() -> Routes {
@@ -22,7 +22,7 @@ pub(crate) fn routes() -> Routes {
 }
 
 async fn adopt(
-    State(api): State<Shared>,
+    State(api): State<ApiState>,
     Id(id): Id,
     Caller(actor): Caller,
 ) -> Result<Response, Problem> {

@@ -14,7 +14,7 @@ use crate::{
         error::{ApiError, LOCKED, Problem, problem},
         respond,
         routes::{Routes, doc},
-        shared::Shared,
+        state::ApiState,
     },
 };
 
@@ -48,7 +48,7 @@ impl Cause {
     }
 }
 
-async fn healthz(State(api): State<Shared>) -> Result<Response, Problem> {
+async fn healthz(State(api): State<ApiState>) -> Result<Response, Problem> {
     let mut local = api.node.local();
     let warnings = std::mem::take(&mut local.warnings);
     let mut health = Health {

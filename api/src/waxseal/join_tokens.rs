@@ -23,7 +23,7 @@ use crate::{
         extract::{Caller, Id, Json},
         respond,
         routes::{Routes, doc},
-        shared::Shared,
+        state::ApiState,
     },
     json::common::{Meta, new_id, timestamp_text},
 };
@@ -49,7 +49,7 @@ pub(crate) fn routes() -> Routes {
         )
 }
 
-async fn list(State(api): State<Shared>) -> Result<Response, Problem> {
+async fn list(State(api): State<ApiState>) -> Result<Response, Problem> {
     let now = api.node.now().unix_timestamp();
     let tokens = api
         .read(move |state| {
@@ -65,7 +65,7 @@ async fn list(State(api): State<Shared>) -> Result<Response, Problem> {
 }
 
 async fn create(
-    State(api): State<Shared>,
+    State(api): State<ApiState>,
     Caller(actor): Caller,
     Json(body): Json<JoinTokenRequest>,
 ) -> Result<Response, Problem> {
@@ -125,7 +125,7 @@ async fn create(
 }
 
 async fn revoke(
-    State(api): State<Shared>,
+    State(api): State<ApiState>,
     Id(id): Id,
     Caller(actor): Caller,
 ) -> Result<Response, Problem> {
@@ -163,7 +163,7 @@ fn describe(state: &ClusterState, token: &LimitedToken, now: i64) -> JoinToken {
             NodeRole::Manager => "manager",
         }
         .to_owned(),
-        standing: match token.standing(now) {
+        standing: match token.status_at(now) {
             standing if is_current || !standing.is_live() => standing.as_str(),
             _ => "replaced root",
         }

@@ -24,7 +24,7 @@ use crate::{
         extract::Json,
         respond,
         routes::{Routes, doc},
-        shared::Shared,
+        state::ApiState,
     },
 };
 
@@ -53,7 +53,7 @@ pub(super) fn quorum(group: &ManagerGroup) -> Quorum {
 /// Each manager's hostname and status by node ID, as recorded in the state by the leader.
 type RecordedManagers = BTreeMap<String, (String, Option<ManagerStatus>)>;
 
-async fn list(State(api): State<Shared>) -> Result<Response, Problem> {
+async fn list(State(api): State<ApiState>) -> Result<Response, Problem> {
     let Some(group) = api.node.managers() else {
         // If there is no manager, return the same error as other routes.
         api.read(|_| ()).await?;
@@ -118,7 +118,7 @@ fn reachability(certain: bool, status: Option<&ManagerStatus>) -> &'static str {
 /// Adds another manager's address, for when the known addresses no longer work. Returns 202, after
 /// which this manager starts connecting to the address.
 async fn peer(
-    State(api): State<Shared>,
+    State(api): State<ApiState>,
     Json(body): Json<PeerRequest>,
 ) -> Result<Response, Problem> {
     let addr = normalize_remote_addr(&body.addr)?;

@@ -16,7 +16,7 @@ use crate::{
         extract::{Caller, Json, Params},
         respond,
         routes::{Routes, doc},
-        shared::Shared,
+        state::ApiState,
     },
     json::common::{random_bytes, time_text},
 };
@@ -49,14 +49,14 @@ pub(crate) fn routes() -> Routes {
         )
 }
 
-async fn mtu(State(api): State<Shared>) -> Result<Response, Problem> {
+async fn mtu(State(api): State<ApiState>) -> Result<Response, Problem> {
     let mtu = api.read(|state| state.cluster().map_or(0, |cluster| cluster.network_mtu));
     let mtu = Some(mtu.await?);
     Ok(respond::ok(&NetworkMtu { mtu })?)
 }
 
 async fn set_mtu(
-    State(api): State<Shared>,
+    State(api): State<ApiState>,
     Caller(actor): Caller,
     Json(body): Json<NetworkMtu>,
 ) -> Result<Response, Problem> {
@@ -71,7 +71,7 @@ async fn set_mtu(
     Ok(respond::empty(StatusCode::OK))
 }
 
-async fn progress(State(api): State<Shared>) -> Result<Response, Problem> {
+async fn progress(State(api): State<ApiState>) -> Result<Response, Problem> {
     let progress = api.read(|state| {
         let cluster = state.cluster();
         let keys = cluster.and_then(|cluster| cluster.network_keys.as_ref());
@@ -88,7 +88,7 @@ async fn progress(State(api): State<Shared>) -> Result<Response, Problem> {
 /// Rotates the keys once or, with `all`, retires every key in use. If the cluster's feature level
 /// doesn't support `all`, it rotates once and reports that in the response.
 async fn rotate(
-    State(api): State<Shared>,
+    State(api): State<ApiState>,
     Caller(actor): Caller,
     params: Params,
 ) -> Result<Response, Problem> {
@@ -108,7 +108,7 @@ async fn rotate(
 }
 
 /// Engines handle one rotation at a time, so all connected ones must have confirmed the last.
-async fn single_rotation(api: &Shared) -> Result<Op, Problem> {
+async fn single_rotation(api: &ApiState) -> Result<Op, Problem> {
     let random: [u8; 2 * KEY_BYTES] = random_bytes()?;
     let (gossip, ipsec) = random.split_at(KEY_BYTES);
     let keys = [gossip.to_vec(), ipsec.to_vec()];

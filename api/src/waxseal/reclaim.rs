@@ -24,7 +24,7 @@ use crate::{
         extract::{Caller, Id, Json},
         respond,
         routes::{Routes, doc},
-        shared::Shared,
+        state::ApiState,
     },
     json::common::{hex, timestamp_text},
 };
@@ -55,7 +55,7 @@ pub(crate) fn routes() -> Routes {
         )
 }
 
-async fn list(State(api): State<Shared>) -> Result<Response, Problem> {
+async fn list(State(api): State<ApiState>) -> Result<Response, Problem> {
     let now = timestamp(api.node.now());
     let listed = api
         .read(move |state| {
@@ -102,7 +102,7 @@ fn rejoining_node(node: &Node, now: &prost_types::Timestamp) -> Option<Returning
 }
 
 async fn set_window(
-    State(api): State<Shared>,
+    State(api): State<ApiState>,
     Caller(actor): Caller,
     Json(body): Json<ReturnWindowRequest>,
 ) -> Result<Response, Problem> {
@@ -121,7 +121,7 @@ async fn set_window(
 
 /// Approves a waiting node, which retries its request within seconds.
 async fn approve(
-    State(api): State<Shared>,
+    State(api): State<ApiState>,
     Id(id): Id,
     Caller(actor): Caller,
     Json(body): Json<ApproveRequest>,
@@ -177,7 +177,7 @@ async fn approve(
 }
 
 async fn approve_restored(
-    State(api): State<Shared>,
+    State(api): State<ApiState>,
     Caller(actor): Caller,
 ) -> Result<Response, Problem> {
     let waiting = |state: &waxseal_cluster::State| {
@@ -195,7 +195,7 @@ async fn approve_restored(
 }
 
 /// Rejects the change if some managers are too old to record it.
-async fn check_level(api: &Shared) -> Result<(), Problem> {
+async fn check_level(api: &ApiState) -> Result<(), Problem> {
     if api.read(reclaim::supports_rejoin_records).await? {
         return Ok(());
     }

@@ -23,7 +23,7 @@ use crate::{
         extract::{Caller, Id},
         respond,
         routes::{Routes, doc},
-        shared::Shared,
+        state::ApiState,
     },
     json::common::{hex, timestamp_text},
 };
@@ -42,11 +42,11 @@ pub(crate) fn routes() -> Routes {
         )
 }
 
-async fn list(State(api): State<Shared>) -> Result<Response, Problem> {
+async fn list(State(api): State<ApiState>) -> Result<Response, Problem> {
     let now = timestamp(api.node.now());
     let listed: Vec<_> = api
         .read(move |state| {
-            let standing = |node: &Node| reclaim::standing(node, state.cluster()?, &now);
+            let standing = |node: &Node| reclaim::status_message(node, state.cluster()?, &now);
             let nodes = state.nodes();
             nodes
                 .map(|node| newest(node, standing(node)))
@@ -87,7 +87,7 @@ fn newest(node: &Node, standing: Option<String>) -> NodeCertificate {
 
 /// Requests a renewal. Returns 202, even if a renewal was already in progress.
 async fn renew(
-    State(api): State<Shared>,
+    State(api): State<ApiState>,
     Id(id): Id,
     Caller(actor): Caller,
 ) -> Result<Response, Problem> {

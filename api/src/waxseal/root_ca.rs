@@ -28,7 +28,7 @@ use crate::{
         extract::{Caller, Json},
         respond,
         routes::{Routes, doc},
-        shared::Shared,
+        state::ApiState,
     },
     json::{
         common::{time_text, timestamp_text},
@@ -62,7 +62,7 @@ pub(crate) fn routes() -> Routes {
         )
 }
 
-async fn status(State(api): State<Shared>) -> Result<Response, Problem> {
+async fn status(State(api): State<ApiState>) -> Result<Response, Problem> {
     let now = api.node.now();
     let status = api.read(move |state| status_of(state, now)).await?;
     let status = status.ok_or_else(|| ApiError::from(ClusterError::Preparing))?;
@@ -393,7 +393,7 @@ fn options(body: &RotateRequest, now: OffsetDateTime) -> Result<RotationOptions,
 
 /// Starts a rotation or changes the deadline of the current one. Returns 202.
 async fn rotate(
-    State(api): State<Shared>,
+    State(api): State<ApiState>,
     Caller(actor): Caller,
     Json(body): Json<RotateRequest>,
 ) -> Result<Response, Problem> {
@@ -415,7 +415,7 @@ async fn rotate(
 ///
 /// # Errors
 /// Returns the same errors as an update to the cluster settings.
-pub(crate) async fn rotate_to(api: &Shared, actor: Actor, cert: String) -> Result<(), ApiError> {
+pub(crate) async fn rotate_to(api: &ApiState, actor: Actor, cert: String) -> Result<(), ApiError> {
     let edit = Edit::Rotate {
         cert,
         key: Concealed::default(),
@@ -436,7 +436,7 @@ enum Edit {
 }
 
 async fn apply_edit(
-    api: &Shared,
+    api: &ApiState,
     cluster: &mut ClusterObject,
     edit: &Edit,
 ) -> Result<(), ApiError> {
@@ -492,13 +492,13 @@ fn active_rotation(cluster: &mut ClusterObject) -> Result<&mut RootRotation, Api
 }
 
 /// Aborts a rotation and keeps the current root. Returns 202.
-async fn abort(State(api): State<Shared>, Caller(actor): Caller) -> Result<Response, Problem> {
+async fn abort(State(api): State<ApiState>, Caller(actor): Caller) -> Result<Response, Problem> {
     change(&api, actor, &Edit::Abort).await?;
     Ok(respond::empty(StatusCode::ACCEPTED))
 }
 
 /// Applies an edit to the current cluster object, retrying on a version conflict.
-async fn change(api: &Shared, actor: Actor, edit: &Edit) -> Result<(), ApiError> {
+async fn change(api: &ApiState, actor: Actor, edit: &Edit) -> Result<(), ApiError> {
     for _ in 0..MAX_ATTEMPTS {
         let old = api.cluster_object().await?;
         let mut new = ClusterObject::clone(&old);

@@ -21,7 +21,7 @@ use crate::{
         error::{LOCKED, Problem},
         respond,
         routes::{Routes, doc},
-        shared::Shared,
+        state::ApiState,
     },
     json::common::time_text,
     waxseal::managers::quorum,
@@ -38,7 +38,7 @@ pub(crate) fn routes() -> Routes {
     )
 }
 
-async fn status(State(api): State<Shared>) -> Result<Response, Problem> {
+async fn status(State(api): State<ApiState>) -> Result<Response, Problem> {
     let mut local = api.node.local();
     if local.state == LocalNodeState::Locked && local.error.is_empty() {
         LOCKED.clone_into(&mut local.error);
@@ -108,7 +108,7 @@ async fn status(State(api): State<Shared>) -> Result<Response, Problem> {
 }
 
 /// Returns the cluster's health, or `None` if it can't be read in time.
-async fn health(api: &Shared, two_swarms: bool) -> Option<Health> {
+async fn health(api: &ApiState, two_swarms: bool) -> Option<Health> {
     let now = api.node.now();
     let look = api.read(move |state| Health::from_state(state, now, two_swarms));
     tokio::time::timeout(STATE_TIMEOUT, look).await.ok()?.ok()

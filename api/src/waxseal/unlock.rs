@@ -27,7 +27,7 @@ use crate::{
         extract::{Caller, Json},
         respond,
         routes::{Routes, doc},
-        shared::Shared,
+        state::ApiState,
     },
     json::{
         common::{time_text, timestamp_text},
@@ -71,7 +71,7 @@ pub(crate) fn routes() -> Routes {
         )
 }
 
-async fn unlocks(State(api): State<Shared>) -> Result<Response, Problem> {
+async fn unlocks(State(api): State<ApiState>) -> Result<Response, Problem> {
     let entries = api.node.unlocks().into_iter().map(|entry| Unlocked {
         at: time_text(entry.at),
         way: entry.way,
@@ -81,7 +81,7 @@ async fn unlocks(State(api): State<Shared>) -> Result<Response, Problem> {
 }
 
 async fn add_share(
-    State(api): State<Shared>,
+    State(api): State<ApiState>,
     Json(body): Json<ShareRequest>,
 ) -> Result<Response, Problem> {
     let added = api.node.unlock_with_share(body.share.in_one_line()).await;
@@ -89,7 +89,7 @@ async fn add_share(
 }
 
 async fn split_key(
-    State(api): State<Shared>,
+    State(api): State<ApiState>,
     Caller(actor): Caller,
     Json(body): Json<SplitRequest>,
 ) -> Result<Response, Problem> {
@@ -129,14 +129,14 @@ fn unlock_key(cluster: &ClusterObject) -> Result<(UnlockKey, u64), ApiError> {
     Ok((key, record.epoch))
 }
 
-async fn warnings(State(api): State<Shared>) -> Result<Response, Problem> {
+async fn warnings(State(api): State<ApiState>) -> Result<Response, Problem> {
     let warnings = api
         .read(waxseal_cluster::trust::unlock_key::warnings)
         .await?;
     Ok(respond::ok(&warnings)?)
 }
 
-async fn peers(State(api): State<Shared>) -> Result<Response, Problem> {
+async fn peers(State(api): State<ApiState>) -> Result<Response, Problem> {
     let now = timestamp(api.node.now());
     let shown = api.read(move |state| {
         let cluster = state.cluster();
@@ -170,7 +170,7 @@ async fn peers(State(api): State<Shared>) -> Result<Response, Problem> {
 }
 
 async fn set_peers(
-    State(api): State<Shared>,
+    State(api): State<ApiState>,
     Caller(actor): Caller,
     Json(body): Json<PeerUnlockRequest>,
 ) -> Result<Response, Problem> {

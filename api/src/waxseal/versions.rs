@@ -18,7 +18,7 @@ use crate::{
         extract::{Caller, Id, Json, Params},
         respond,
         routes::{Routes, doc},
-        shared::Shared,
+        state::ApiState,
     },
     json::common::{random_bytes, timestamp_text},
     waxseal::task_versions::{name_of, restored_tasks, task_version},
@@ -71,7 +71,7 @@ pub(crate) fn routes() -> Routes {
 /// Lists objects unused for at least `seconds`, measured from creation if they were never used.
 async fn unused(
     kind: Kind,
-    State(api): State<Shared>,
+    State(api): State<ApiState>,
     params: Params,
 ) -> Result<Response, Problem> {
     let seconds = params
@@ -114,7 +114,7 @@ async fn unused(
 
 async fn update(
     kind: Kind,
-    State(api): State<Shared>,
+    State(api): State<ApiState>,
     Caller(actor): Caller,
     Json(request): Json<VersionsRequest>,
 ) -> Result<Response, Problem> {
@@ -172,7 +172,7 @@ async fn update(
     Ok(respond::ok(&current.collect::<Vec<_>>())?)
 }
 
-async fn id_of(api: &Shared, kind: Kind, input: &str) -> Result<String, ApiError> {
+async fn id_of(api: &ApiState, kind: Kind, input: &str) -> Result<String, ApiError> {
     Ok(match kind {
         Kind::Secret => {
             let found = api.find("secret", input, ClusterState::find_secret).await?;
@@ -187,7 +187,7 @@ async fn id_of(api: &Shared, kind: Kind, input: &str) -> Result<String, ApiError
 
 async fn inspect(
     kind: Kind,
-    State(api): State<Shared>,
+    State(api): State<ApiState>,
     Id(input): Id,
 ) -> Result<Response, Problem> {
     let id = id_of(&api, kind, &input).await?;
@@ -236,6 +236,6 @@ fn versions(state: &ClusterState, kind: Kind, id: String) -> Option<Versions> {
     })
 }
 
-async fn list_restored_tasks(State(api): State<Shared>) -> Result<Response, Problem> {
+async fn list_restored_tasks(State(api): State<ApiState>) -> Result<Response, Problem> {
     Ok(respond::ok(&api.read(restored_tasks).await?)?)
 }

@@ -16,7 +16,7 @@ pub struct DurationHistogram {
 
 impl DurationHistogram {
     /// Records a duration.
-    pub fn note(&self, took: Duration) {
+    pub fn record(&self, took: Duration) {
         let bound = BOUNDS_MILLIS
             .iter()
             .position(|millis| took <= Duration::from_millis(*millis));
@@ -58,7 +58,7 @@ mod tests {
     fn a_bucket_counts_all_durations_up_to_its_bound() {
         let durations = DurationHistogram::default();
         for millis in [5, 6, 400, 60_000] {
-            durations.note(Duration::from_millis(millis));
+            durations.record(Duration::from_millis(millis));
         }
         let up_to: Vec<_> = durations.up_to().map(|(_, count)| count).collect();
         assert_eq!(up_to, [1, 2, 2, 2, 2, 2, 3, 3, 3, 3, 3]);

@@ -33,10 +33,10 @@ const SUFFIX: &str = ".snap";
 
 /// The snapshots in a directory. Cheap to clone. All methods block.
 #[derive(Debug, Clone)]
-pub struct SnapshotStore(Arc<Shared>);
+pub struct SnapshotStore(Arc<StoreState>);
 
 #[derive(Debug)]
-struct Shared {
+struct StoreState {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
     owner: Owner,
@@ -135,7 +135,7 @@ impl SnapshotStore {
             }
         }
         let next_number = newest.map_or(1, |(number, _)| number + 1);
-        Ok(Self(Arc::new(Shared {
+        Ok(Self(Arc::new(StoreState {
             disk: options.disk.clone(),
             dir: options.dir.clone(),
             owner: options.owner.clone(),
@@ -372,7 +372,7 @@ impl SnapshotDraft {
 #[derive(Debug)]
 struct Draft {
     /// The store that created this draft.
-    store: Weak<Shared>,
+    store: Weak<StoreState>,
     disk: Arc<dyn Disk>,
     path: PathBuf,
     file: Arc<dyn DiskFile>,
@@ -385,7 +385,7 @@ struct Draft {
 }
 
 impl Draft {
-    fn create(shared: &Arc<Shared>, reserved_bytes: u64) -> Result<Self, StoreError> {
+    fn create(shared: &Arc<StoreState>, reserved_bytes: u64) -> Result<Self, StoreError> {
         let snapshot_id: [u8; 16] = random()?;
         let number = u64::from_be_bytes(random()?);
         let mut name = snapshot_name(number);

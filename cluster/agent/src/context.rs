@@ -206,7 +206,7 @@ impl AgentContext {
         self.newest_csr.lock().clone()
     }
 
-    pub(crate) fn note_csr(&self, csr_pem: &str) {
+    pub(crate) fn record_csr(&self, csr_pem: &str) {
         *self.newest_csr.lock() = Some(csr_pem.to_owned());
     }
 }

@@ -226,7 +226,7 @@ impl GateContext {
         &self,
         request: &Request<T>,
     ) -> Result<CertificateOrigin, Status> {
-        let identity = Peer::of(request)?.member()?;
+        let identity = Peer::from_request(request)?.member()?;
         let record = self.record.lock();
         let is = |id: &str| !id.is_empty() && identity.node_id == id;
         match identity.role {

@@ -210,7 +210,7 @@ impl Gate {
     pub fn follow_node(&self, node: &Node, keys: Vec<EncryptionKey>) {
         self.context.cluster.send_modify(|cluster| {
             cluster.node = Some(Arc::new(node.clone()));
-            cluster.keys.note(keys);
+            cluster.keys.record(keys);
         });
     }
 
@@ -227,7 +227,7 @@ impl Gate {
     }
 
     /// Stops all of this node's containers. Returns false if there were none.
-    pub fn end_all(&self) -> bool {
+    pub fn stop_all(&self) -> bool {
         let assigned = self.context.cluster.borrow().assigned.clone();
         let had_tasks = assigned.is_none_or(|set| !set.tasks.is_empty());
         if had_tasks {

@@ -3,7 +3,7 @@
 use tonic::{Request, Status};
 use waxseal_ca::{NodeIdentity, PublicKeyDigest, Role};
 use waxseal_cluster::{
-    Record, Standing, State, awaits_approval, is_closed_issuer,
+    CertificateStatus, Record, State, awaits_approval, is_closed_issuer,
     objects::{Node, NodeRole},
     requires_certificate_record,
 };
@@ -17,7 +17,7 @@ use crate::context::Core;
 /// Returns `Unauthenticated` if there is no certificate, or `PermissionDenied` if the node belongs
 /// to a different cluster, was removed, or has a different role in its record.
 pub(crate) fn member<T>(core: &Core, request: &Request<T>) -> Result<NodeIdentity, Status> {
-    let identity = Peer::of(request)?.member()?.clone();
+    let identity = Peer::from_request(request)?.member()?.clone();
     core.read(|state| check_member(state, &core.cluster_id, core.clock.now(), &identity))?;
     Ok(identity)
 }
@@ -27,7 +27,7 @@ pub(crate) fn member<T>(core: &Core, request: &Request<T>) -> Result<NodeIdentit
 /// # Errors
 /// See [`member`]. Also returns `PermissionDenied` for a worker.
 pub(crate) fn manager<T>(core: &Core, request: &Request<T>) -> Result<NodeIdentity, Status> {
-    let identity = Peer::of(request)?.member()?.clone();
+    let identity = Peer::from_request(request)?.member()?.clone();
     let now = core.clock.now();
     core.read(|state| check_manager(state, &core.cluster_id, now, &identity))?;
     Ok(identity)
@@ -95,7 +95,7 @@ pub(crate) fn retain(
     let record = state.certificate(identity.serial.as_bytes());
     let is_replaced = record.is_some_and(|record| {
         *record.node_id == *identity.node_id
-            && record.standing(now.unix_timestamp()) == Standing::Superseded
+            && record.status_at(now.unix_timestamp()) == CertificateStatus::Superseded
             && !has_retired_issuer(state, record)
     });
     let is_manager = |node: &Node| node.role() == NodeRole::Manager;
@@ -180,22 +180,24 @@ pub(crate) fn check_certificate(
     if has_retired_issuer(state, record) {
         return over();
     }
-    match record.standing(now.unix_timestamp()) {
+    match record.status_at(now.unix_timestamp()) {
         _ if *record.node_id != **node_id => Err(denied(format!(
             "the certificate for node {node_id} has a serial number that belongs to another node"
         ))),
-        Standing::Revoked => Err(denied(format!(
+        CertificateStatus::Revoked => Err(denied(format!(
             "certificate {} for node {node_id} was revoked; run `docker swarm leave --force` on \
              that node, then use a token to join it as a new node",
             identity.serial
         ))),
-        Standing::Superseded => Err(denied(format!(
+        CertificateStatus::Superseded => Err(denied(format!(
             "certificate {} for node {node_id} was superseded by a newer one, so this host may be \
              a copy or may have been restored from a backup; run `docker swarm leave --force` on \
              it, then join it again",
             identity.serial
         ))),
-        Standing::Requested | Standing::Valid | Standing::Expired => Ok(()),
+        CertificateStatus::Requested | CertificateStatus::Valid | CertificateStatus::Expired => {
+            Ok(())
+        }
     }
 }
 

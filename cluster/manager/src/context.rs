@@ -41,8 +41,8 @@ impl Core {
         let begun = Instant::now();
         let answer = read(&state);
         drop(state);
-        self.timings.lookups.note(begun.elapsed());
-        self.timings.reads.note(asked.elapsed());
+        self.timings.lookups.record(begun.elapsed());
+        self.timings.reads.record(asked.elapsed());
         answer
     }
 
@@ -58,7 +58,7 @@ impl Core {
         async move {
             let begun = Instant::now();
             let outcome = leader_client.propose(encoded?).await;
-            timings.commands.note(begun.elapsed());
+            timings.commands.record(begun.elapsed());
             outcome
         }
     }
@@ -83,7 +83,7 @@ impl Core {
         async move {
             let begun = Instant::now();
             let proposed = leader_client.propose_as_leader(encoded?).await;
-            timings.commands.note(begun.elapsed());
+            timings.commands.record(begun.elapsed());
             proposed.map_err(ProposeError::from)
         }
     }

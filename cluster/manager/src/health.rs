@@ -52,7 +52,7 @@ impl RaftNode {
                 vote_file_written_at = Instant::now();
             }
             // A failed log reports its own error.
-            let _ = self.log.tend(note);
+            let _ = self.log.flush_committed(note);
             if checked_at.is_some_and(|at| at.elapsed() < CHECK_INTERVAL) {
                 continue;
             }
@@ -120,7 +120,7 @@ impl RaftNode {
         let looking = self
             .monitor
             .work
-            .spawn_blocking(move || log.look_for_files());
+            .spawn_blocking(move || log.check_files_exist());
         let Ok(found) = looking.await else { return };
         match found {
             Err(_) => self.conditions.begin(Condition::LogRemoved),

@@ -15,7 +15,7 @@ use waxseal_cluster::{State, Vault};
 use waxseal_raft_store::{Disk, LogStore, StoreError, StoreOptions};
 
 use crate::{
-    ca::{OwnCertificate, OwnNode, certify_for_now},
+    ca::{OwnCertificate, OwnNode, certify_temporarily},
     consensus::{RaftId, TypeConfig, failure::Monitor, state_machine::StateMachine},
     error::StartError,
     memory_vault::PageVault,
@@ -113,11 +113,11 @@ impl LogContent {
         })
     }
 
-    /// See [`crate::Manager::certify_for_now`].
+    /// See [`crate::Manager::certify_temporarily`].
     ///
     /// # Errors
     /// Fails in the same cases as that method.
-    pub fn certify_for_now(
+    pub fn certify_temporarily(
         &self,
         tls: &Arc<LiveTls>,
         csr_pem: &[u8],
@@ -126,7 +126,7 @@ impl LogContent {
             cluster_id: &self.owner.cluster_id,
             node_id: &self.owner.node_id,
         };
-        self.state(|state| certify_for_now(state, own, tls, csr_pem))
+        self.state(|state| certify_temporarily(state, own, tls, csr_pem))
     }
 }
 

@@ -22,7 +22,7 @@ use waxseal_wire::{
 };
 
 use crate::{
-    ca::{ExternalConfigError, ExternalSigner, OwnCertificate, OwnNode, certify_for_now},
+    ca::{ExternalConfigError, ExternalSigner, OwnCertificate, OwnNode, certify_temporarily},
     consensus::node::RaftNode,
     context::Core,
     election::{Leader, leader::CLOCK_WARNING},
@@ -115,13 +115,16 @@ impl Manager {
     ///
     /// # Errors
     /// Returns `PermissionDenied` if the node isn't a manager or its certificate was revoked.
-    pub fn certify_for_now(&self, csr_pem: &[u8]) -> Option<Result<OwnCertificate, tonic::Status>> {
+    pub fn certify_temporarily(
+        &self,
+        csr_pem: &[u8],
+    ) -> Option<Result<OwnCertificate, tonic::Status>> {
         let own = OwnNode {
             cluster_id: &self.core.cluster_id,
             node_id: &self.core.node_id,
         };
         self.core
-            .read(|state| certify_for_now(state, own, &self.tls, csr_pem))
+            .read(|state| certify_temporarily(state, own, &self.tls, csr_pem))
     }
 
     /// Waits until [`Manager::read`] reflects everything that any manager acknowledged before the

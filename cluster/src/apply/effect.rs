@@ -12,7 +12,7 @@ pub(crate) struct Effect {
 
 impl Effect {
     /// Adds the changes from one part of a command. A part without changes is counted as skipped.
-    pub(crate) fn note(&mut self, changes: Vec<Change>) {
+    pub(crate) fn record(&mut self, changes: Vec<Change>) {
         self.skipped += usize::from(changes.is_empty());
         self.changes.extend(changes);
     }

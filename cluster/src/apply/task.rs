@@ -36,7 +36,7 @@ impl State {
                 Some(task_change::Change::Remove(id)) => self.remove_task(&id),
                 None => Vec::new(),
             };
-            effect.note(done);
+            effect.record(done);
         }
         effect
     }
@@ -46,7 +46,7 @@ impl State {
         let mut effect = Effect::default();
         for report in op.reports {
             let done = self.report_task(&op.node_id, report, stamp);
-            effect.note(done);
+            effect.record(done);
         }
         effect
     }

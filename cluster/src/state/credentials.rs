@@ -80,7 +80,7 @@ impl Credentials {
     }
 
     pub(crate) fn drop_unused(&mut self, handle: &str) {
-        if self.users.of(handle).next().is_none() {
+        if self.users.get(handle).next().is_none() {
             self.sealed.0.remove(handle);
         }
     }

@@ -37,7 +37,7 @@ pub(crate) struct Groups(BTreeMap<String, BTreeSet<String>>);
 
 impl Groups {
     /// Returns the IDs with this key, in sorted order.
-    pub(crate) fn of(&self, key: &str) -> impl Iterator<Item = &str> {
+    pub(crate) fn get(&self, key: &str) -> impl Iterator<Item = &str> {
         self.0.get(key).into_iter().flatten().map(String::as_str)
     }
 
@@ -75,7 +75,7 @@ pub(crate) enum User {
 pub(crate) struct Users(BTreeMap<String, BTreeSet<User>>);
 
 impl Users {
-    pub(crate) fn of(&self, id: &str) -> impl Iterator<Item = &User> {
+    pub(crate) fn get(&self, id: &str) -> impl Iterator<Item = &User> {
         self.0.get(id).into_iter().flatten()
     }
 

@@ -29,7 +29,7 @@ impl State {
         }
         let named = self
             .hostnames
-            .of(input)
+            .get(input)
             .filter_map(|id| self.nodes.get(id))
             .filter(|_| !input.is_empty());
         choose(named).unwrap_or_else(|| by_prefix(&self.nodes, input, |node| node))

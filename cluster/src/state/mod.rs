@@ -164,7 +164,7 @@ impl State {
 
     /// Returns the node whose latest certificate request contains the key with this digest.
     pub fn node_by_public_key(&self, digest: &[u8]) -> Option<&Arc<Node>> {
-        self.node(self.node_keys.of(&names::digest_hex(digest)).next()?)
+        self.node(self.node_keys.get(&names::digest_hex(digest)).next()?)
     }
 
     /// Returns true if a node was removed and one of its certificates could still be valid.
@@ -305,14 +305,14 @@ impl State {
     /// Returns the tasks assigned to a node, ordered by ID.
     pub fn tasks_of_node(&self, node_id: &str) -> impl Iterator<Item = &Arc<Task>> {
         self.tasks_by_node
-            .of(node_id)
+            .get(node_id)
             .filter_map(|id| self.tasks.get(id))
     }
 
     /// Returns a service's tasks, ordered by ID.
     pub fn tasks_of_service(&self, service_id: &str) -> impl Iterator<Item = &Arc<Task>> {
         self.tasks_by_service
-            .of(service_id)
+            .get(service_id)
             .filter_map(|id| self.tasks.get(id))
     }
 }

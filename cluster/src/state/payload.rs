@@ -71,8 +71,8 @@ impl State {
     /// The services and tasks that use a secret or config.
     pub(crate) fn users_of(&self, kind: Kind, id: &str) -> impl Iterator<Item = &User> {
         match kind {
-            Kind::Secret => self.secret_users.of(id),
-            Kind::Config => self.config_users.of(id),
+            Kind::Secret => self.secret_users.get(id),
+            Kind::Config => self.config_users.get(id),
         }
     }
 

@@ -133,7 +133,7 @@ impl LimitedTokenStatus {
 
 impl LimitedToken {
     /// Returns the token's status at `now` (seconds since the Unix epoch).
-    pub fn standing(&self, now: i64) -> LimitedTokenStatus {
+    pub fn status_at(&self, now: i64) -> LimitedTokenStatus {
         if self.revoked_at.is_some() {
             LimitedTokenStatus::Revoked
         } else if self.spent >= self.uses {
@@ -166,7 +166,7 @@ impl LimitedToken {
     /// Returns when the token stopped allowing joins, or `None` if it is still live.
     pub(crate) fn dead_since(&self, now: i64) -> Option<i64> {
         let updated = self.meta.as_ref().and_then(|meta| meta.updated_at);
-        match self.standing(now) {
+        match self.status_at(now) {
             LimitedTokenStatus::Open | LimitedTokenStatus::Reserved => None,
             LimitedTokenStatus::Expired => self.expires_at.as_ref().map(|end| end.seconds),
             LimitedTokenStatus::Spent | LimitedTokenStatus::Revoked => updated.map(|at| at.seconds),

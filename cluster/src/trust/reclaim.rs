@@ -8,7 +8,7 @@ use prost_types::Timestamp;
 use time::OffsetDateTime;
 
 use crate::{
-    Record, Standing,
+    CertificateStatus, Record,
     objects::{
         Cluster, Node, NodeState, PendingReturn, PossibleClone,
         nodes::node_state,
@@ -109,7 +109,7 @@ pub fn may_rejoin_with(node: &Node, serial: &[u8]) -> bool {
 
 /// Returns a message for the operator, including the command to run, if a node's certificate is no
 /// longer valid or may have been copied. Returns `None` if the node is healthy.
-pub fn standing(node: &Node, cluster: &Cluster, now: &Timestamp) -> Option<String> {
+pub fn status_message(node: &Node, cluster: &Cluster, now: &Timestamp) -> Option<String> {
     let copied = possible_clone(node, now).map(|clone| {
         let addr = &clone.addr;
         let what = if may_rejoin_with(node, &clone.serial) {
@@ -178,11 +178,11 @@ fn invalidity_reason(node: &Node, cluster: &Cluster, now: &Timestamp) -> Option<
 pub fn is_revoked(state: &State, node: &Node, now: OffsetDateTime) -> bool {
     let newest = node.certificate.as_ref();
     let newest = newest.and_then(|newest| state.certificate(&newest.serial));
-    let standing = |record: &Record| record.standing(now.unix_timestamp());
-    newest.is_some_and(|newest| standing(newest) == Standing::Revoked)
+    let standing = |record: &Record| record.status_at(now.unix_timestamp());
+    newest.is_some_and(|newest| standing(newest) == CertificateStatus::Revoked)
         && !state
             .certificates_of(&node.id)
-            .any(|record| standing(record) == Standing::Valid)
+            .any(|record| standing(record) == CertificateStatus::Valid)
 }
 
 #[cfg(test)]
@@ -235,7 +235,7 @@ mod tests {
     }
 
     fn message(node: &Node) -> String {
-        standing(node, &cluster(), &NOW).unwrap_or_default()
+        status_message(node, &cluster(), &NOW).unwrap_or_default()
     }
 
     #[test]
@@ -249,7 +249,7 @@ mod tests {
         let root = rotating.root_ca.as_mut().unwrap();
         root.root_rotation = Some(RootRotation::default());
         let before = down(&[], b"former", 2_000);
-        assert_eq!(standing(&before, &rotating, &NOW), None);
+        assert_eq!(status_message(&before, &rotating, &NOW), None);
     }
 
     #[test]

@@ -37,7 +37,7 @@ impl Peer {
     ///
     /// # Errors
     /// Returns `Internal` if the request didn't come through an [`Acceptor`](crate::Acceptor).
-    pub fn of<T>(request: &Request<T>) -> Result<&Peer, Status> {
+    pub fn from_request<T>(request: &Request<T>) -> Result<&Peer, Status> {
         request
             .extensions()
             .get::<Arc<Peer>>()

@@ -25,7 +25,7 @@ const BAR_WIDTH: usize = 32;
 
 /// Rotate the cluster's root certificate
 #[derive(Debug, Subcommand)]
-pub(crate) enum Verb {
+pub(crate) enum Command {
     /// Replace the root certificate; all nodes renew their certificates, then the join tokens
     /// change
     Rotate(Box<RotateArgs>),
@@ -117,10 +117,10 @@ fn issuer_line(issuer: &OpenIssuer) -> String {
     format!("Certificates from {what} ({digest}) are accepted{end} until {held_by}")
 }
 
-pub(crate) async fn run(client: &Client, verb: Verb) -> Result<(), Failure> {
-    match verb {
-        Verb::Rotate(args) => rotate(client, *args).await,
-        Verb::Status(args) => status(client, &args).await,
+pub(crate) async fn run(client: &Client, command: Command) -> Result<(), Failure> {
+    match command {
+        Command::Rotate(args) => rotate(client, *args).await,
+        Command::Status(args) => status(client, &args).await,
     }
 }
 

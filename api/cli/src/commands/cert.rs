@@ -18,7 +18,7 @@ const SHORT_SERIAL_DIGITS: usize = 16;
 
 /// List and revoke node certificates
 #[derive(Debug, Subcommand)]
-pub(crate) enum Verb {
+pub(crate) enum Command {
     /// List certificates, newest first
     #[command(visible_alias = "list")]
     Ls(ListArgs),
@@ -81,11 +81,11 @@ pub(crate) struct RevokeArgs {
     force: bool,
 }
 
-pub(crate) async fn run(client: &Client, verb: Verb) -> Result<(), Failure> {
-    match verb {
-        Verb::Ls(args) => list(client, args).await,
-        Verb::Inspect(args) => inspect(client, args).await,
-        Verb::Revoke(args) => revoke(client, args).await,
+pub(crate) async fn run(client: &Client, command: Command) -> Result<(), Failure> {
+    match command {
+        Command::Ls(args) => list(client, args).await,
+        Command::Inspect(args) => inspect(client, args).await,
+        Command::Revoke(args) => revoke(client, args).await,
     }
 }
 

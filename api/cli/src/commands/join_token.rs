@@ -23,7 +23,7 @@ const ROUTE: &str = "/waxseal/v1/join-tokens";
 
 /// Manage join tokens that expire or admit only certain nodes
 #[derive(Debug, Subcommand)]
-pub(crate) enum Verb {
+pub(crate) enum Command {
     /// Create a token and print the join command; the token is shown only once
     Create(CreateArgs),
     /// List limited join tokens
@@ -74,11 +74,11 @@ pub(crate) struct RevokeArgs {
     ids: Vec<String>,
 }
 
-pub(crate) async fn run(client: &Client, verb: Verb) -> Result<(), Failure> {
-    match verb {
-        Verb::Create(args) => create(client, args).await,
-        Verb::Ls(args) => list(client, args).await,
-        Verb::Revoke(args) => remove_each(client, ROUTE, &args.ids, "").await,
+pub(crate) async fn run(client: &Client, command: Command) -> Result<(), Failure> {
+    match command {
+        Command::Create(args) => create(client, args).await,
+        Command::Ls(args) => list(client, args).await,
+        Command::Revoke(args) => remove_each(client, ROUTE, &args.ids, "").await,
     }
 }
 

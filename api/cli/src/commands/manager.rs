@@ -14,7 +14,7 @@ const ROUTE: &str = "/waxseal/v1/managers";
 
 /// List managers, or give this node a manager's new address
 #[derive(Debug, Subcommand)]
-pub(crate) enum Verb {
+pub(crate) enum Command {
     /// List the managers, the leader, and the quorum; works even without a leader
     #[command(visible_alias = "list")]
     Ls(ListArgs),
@@ -56,10 +56,10 @@ fn standing(manager: &Manager) -> &str {
     }
 }
 
-pub(crate) async fn run(client: &Client, verb: Verb) -> Result<(), Failure> {
-    match verb {
-        Verb::Ls(args) => list(client, args).await,
-        Verb::Peer(args) => peer(client, args).await,
+pub(crate) async fn run(client: &Client, command: Command) -> Result<(), Failure> {
+    match command {
+        Command::Ls(args) => list(client, args).await,
+        Command::Peer(args) => peer(client, args).await,
     }
 }
 

@@ -19,13 +19,13 @@ use crate::{
 #[command(args_conflicts_with_subcommands = true)]
 pub(crate) struct Args {
     #[command(subcommand)]
-    verb: Option<Verb>,
+    command: Option<Command>,
     #[command(flatten)]
     key: UnlockKeyArgs,
 }
 
 #[derive(Debug, Subcommand)]
-enum Verb {
+enum Command {
     Split(SplitArgs),
     Peers(PeersArgs),
     Log(LogArgs),
@@ -96,11 +96,11 @@ struct LogArgs {
 }
 
 pub(crate) async fn run(client: &Client, args: Args) -> Result<(), Failure> {
-    match args.verb {
+    match args.command {
         None => unlock_key(client, args.key).await,
-        Some(Verb::Split(args)) => split(client, &args).await,
-        Some(Verb::Peers(args)) => peers(client, args).await,
-        Some(Verb::Log(args)) => log(client, &args).await,
+        Some(Command::Split(args)) => split(client, &args).await,
+        Some(Command::Peers(args)) => peers(client, args).await,
+        Some(Command::Log(args)) => log(client, &args).await,
     }
 }
 

@@ -63,7 +63,7 @@ impl Daemon {
             _ => {}
         }
         // From this point on, missing files are expected.
-        let noted = self.context.root.note_member(None);
+        let noted = self.context.root.record_role(None);
         noted.map_err(|error| {
             ClusterError::Internal(format!("cannot write to the data directory: {error}"))
         })?;

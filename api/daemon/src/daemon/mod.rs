@@ -104,7 +104,7 @@ impl Daemon {
             agent: Some(member.status()),
             ..View::bare(self.after(LocalNodeEvent::Ready))
         };
-        self.context.note_member(member.local_manager.is_manager());
+        self.context.record_role(member.local_manager.is_manager());
         self.watch_local_manager(&member.local_manager);
         self.assign_engine(&member.node_file);
         self.set_view(view);

@@ -147,7 +147,7 @@ impl DataRoot {
     ///
     /// # Errors
     /// Fails if the marker can't be written.
-    pub(crate) fn note_member(&self, is_manager: Option<bool>) -> io::Result<()> {
+    pub(crate) fn record_role(&self, is_manager: Option<bool>) -> io::Result<()> {
         let path = self.path.join(MEMBER);
         match is_manager {
             None => remove_file_if_exists(&path),
@@ -291,13 +291,13 @@ mod tests {
         let root = DataRoot::open(dir.path()).unwrap();
         assert_eq!(root.read_role_marker(), None);
         for is_manager in [true, false, false, true] {
-            root.note_member(Some(is_manager)).unwrap();
+            root.record_role(Some(is_manager)).unwrap();
             assert_eq!(root.read_role_marker(), Some(is_manager));
         }
         std::fs::remove_dir_all(root.swarm()).unwrap();
         assert!(root.read_role_marker().is_some());
-        root.note_member(None).unwrap();
-        root.note_member(None).unwrap();
+        root.record_role(None).unwrap();
+        root.record_role(None).unwrap();
         assert_eq!(root.read_role_marker(), None);
     }
 

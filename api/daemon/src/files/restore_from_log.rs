@@ -64,7 +64,7 @@ pub(crate) async fn restore_certificates(
         Some(credentials) => credentials,
         None => {
             let tls = LiveTls::new(Arc::new(trust.clone()), None, Arc::clone(&context.clock));
-            let certified = content.certify_for_now(&tls, csr_pem.as_bytes());
+            let certified = content.certify_temporarily(&tls, csr_pem.as_bytes());
             let Some(Ok(certified)) = certified else {
                 return Err(lost.into());
             };

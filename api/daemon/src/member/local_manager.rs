@@ -113,7 +113,7 @@ impl LocalManager {
     }
 
     /// Returns the error from the last start attempt, if it failed.
-    pub(crate) fn trouble(&self) -> Option<String> {
+    pub(crate) fn start_error(&self) -> Option<String> {
         self.trouble.lock().clone()
     }
 
@@ -338,7 +338,7 @@ impl LocalCa for LocalManager {
     }
 
     fn issue_temporary(&self, csr_pem: &str) -> Option<Result<SelfIssuedChain, tonic::Status>> {
-        let certified = self.manager()?.certify_for_now(csr_pem.as_bytes())?;
+        let certified = self.manager()?.certify_temporarily(csr_pem.as_bytes())?;
         Some(certified.map(own_chain))
     }
 }

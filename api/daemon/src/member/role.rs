@@ -49,7 +49,7 @@ impl LocalManager {
         let mut keys = self.keys.lock().await;
         keys.save_trust(trust.pem())?;
         keys.become_manager(credentials.chain_pem(), credentials.key(), raft, unlock)?;
-        self.context.note_member(true);
+        self.context.record_role(true);
         Ok(())
     }
 
@@ -79,7 +79,7 @@ impl LocalManager {
             file.manager = false;
             file.renewal_due = false;
         })?;
-        self.context.note_member(false);
+        self.context.record_role(false);
         Ok(())
     }
 

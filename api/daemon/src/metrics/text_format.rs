@@ -111,8 +111,8 @@ mod tests {
     #[test]
     fn a_histogram_has_the_buckets_of_dockerd() {
         let durations = DurationHistogram::default();
-        durations.note(Duration::from_millis(20));
-        durations.note(Duration::from_secs(60));
+        durations.record(Duration::from_millis(20));
+        durations.record(Duration::from_secs(60));
         let mut page = Page::default();
         page.histogram("x_seconds", "How long", &durations);
         let text = page.finish();

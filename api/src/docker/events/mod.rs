@@ -17,7 +17,7 @@ use crate::http::{
     extract::Params,
     respond,
     routes::{Routes, doc},
-    shared::Shared,
+    state::ApiState,
     version::ApiVersion,
 };
 
@@ -53,7 +53,7 @@ pub(crate) fn routes() -> Routes {
 }
 
 async fn events(
-    State(api): State<Shared>,
+    State(api): State<ApiState>,
     version: ApiVersion,
     form: EventFormat,
     params: Params,

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, net::IpAddr};
 
-use axum::{extract::State as Shares, response::Response};
+use axum::{extract::State as AppState, response::Response};
 use http::StatusCode;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -21,7 +21,7 @@ use crate::{
         error::{ApiError, Code, NOT_A_MANAGER},
         extract::{Caller, Json},
         respond,
-        shared::Shared,
+        state::ApiState,
         version::ApiVersion,
     },
     json::common::{Labels, new_id},
@@ -94,7 +94,7 @@ pub(super) struct CreatedJson {
 }
 
 pub(super) async fn create(
-    Shares(api): Shares<Shared>,
+    AppState(api): AppState<ApiState>,
     Caller(actor): Caller,
     version: ApiVersion,
     Json(request): Json<CreateJson>,
@@ -253,7 +253,7 @@ fn check_labels(request: &CreateJson) -> Result<(), ApiError> {
 }
 
 /// Fails if this node is not a manager, as Docker Engine does.
-fn check_role(api: &Shared) -> Result<(), ApiError> {
+fn check_role(api: &ApiState) -> Result<(), ApiError> {
     let local = api.node.local();
     match local.state {
         LocalNodeState::Inactive => Err(ApiError::internal(NOT_A_MANAGER)),

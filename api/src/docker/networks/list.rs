@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use axum::{extract::State as Shares, response::Response};
+use axum::{extract::State as AppState, response::Response};
 use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 use waxseal_cluster::{
     State, date_time, network_name,
@@ -22,7 +22,7 @@ use crate::{
         extract::{Caller, Params},
         filters::Filters,
         respond,
-        shared::Shared,
+        state::ApiState,
         version::ApiVersion,
     },
     json::common::{Labels, no_labels},
@@ -37,7 +37,7 @@ const PRUNE_FILTERS: [&str; 3] = ["label", "label!", "until"];
 pub(crate) struct CompleteList;
 
 pub(super) async fn list(
-    Shares(api): Shares<Shared>,
+    AppState(api): AppState<ApiState>,
     version: ApiVersion,
     params: Params,
 ) -> Result<Response, ApiError> {
@@ -130,7 +130,7 @@ fn labels(network: &Network) -> &Labels {
 
 /// Removes all unused networks except the ingress network.
 pub(super) async fn prune(
-    Shares(api): Shares<Shared>,
+    AppState(api): AppState<ApiState>,
     Caller(actor): Caller,
     params: Params,
 ) -> Result<Response, ApiError> {

@@ -11,7 +11,7 @@ pub(crate) mod predefined;
 
 use std::sync::Arc;
 
-use axum::{extract::State as Shares, response::Response};
+use axum::{extract::State as AppState, response::Response};
 use http::StatusCode;
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -28,7 +28,7 @@ use crate::{
         extract::{Caller, Id, NamedVersion, Params},
         respond,
         routes::{Routes, doc},
-        shared::Shared,
+        state::ApiState,
         version::ApiVersion,
     },
 };
@@ -100,7 +100,7 @@ pub(crate) fn resolve(state: &State, spec: &mut ServiceSpec) -> Result<(), ApiEr
 }
 
 /// Returns true on a manager. Other nodes don't have the cluster's networks.
-fn has_networks(api: &Shared) -> bool {
+fn has_networks(api: &ApiState) -> bool {
     let local = api.node.local();
     match local.state {
         LocalNodeState::Inactive | LocalNodeState::Error => false,
@@ -110,7 +110,7 @@ fn has_networks(api: &Shared) -> bool {
 }
 
 async fn inspect(
-    Shares(api): Shares<Shared>,
+    AppState(api): AppState<ApiState>,
     version: ApiVersion,
     NamedVersion(named): NamedVersion,
     Id(id): Id,
@@ -135,7 +135,7 @@ async fn inspect(
 }
 
 async fn remove(
-    Shares(api): Shares<Shared>,
+    AppState(api): AppState<ApiState>,
     Caller(actor): Caller,
     Id(id): Id,
 ) -> Result<Response, ApiError> {

@@ -9,7 +9,7 @@ use axum::response::Response;
 
 use super::json::NetworkJson;
 use crate::{
-    http::{error::ApiError, respond, shared::Shared, version::ApiVersion},
+    http::{error::ApiError, respond, state::ApiState, version::ApiVersion},
     json::common::Time,
 };
 
@@ -47,7 +47,7 @@ pub(crate) fn find(input: &str) -> Option<Predefined> {
 }
 
 /// Returns the cluster's creation time, if known. Predefined networks report it as their own.
-pub(super) async fn created(api: &Shared) -> Option<Time> {
+pub(super) async fn created(api: &ApiState) -> Option<Time> {
     let created = api.store.read(|state| {
         let meta = state.cluster().and_then(|cluster| cluster.meta.as_ref());
         Time::from_timestamp(meta.and_then(|meta| meta.created_at.as_ref()))
@@ -57,7 +57,7 @@ pub(super) async fn created(api: &Shared) -> Option<Time> {
 
 /// Inspects a predefined network, defaulting to the local scope.
 pub(super) async fn inspect(
-    api: &Shared,
+    api: &ApiState,
     version: ApiVersion,
     scope: &str,
     network: Predefined,

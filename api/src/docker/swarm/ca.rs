@@ -14,7 +14,7 @@ use super::signer::{Signers, external_cas_of};
 use crate::{
     http::{
         error::{ApiError, Code},
-        shared::Shared,
+        state::ApiState,
     },
     json::swarm::Concealed,
 };
@@ -38,7 +38,7 @@ pub(crate) fn parse_requested_ca(
 /// # Errors
 /// Returns the same messages as Docker Engine. After an error, the object must be discarded.
 pub(crate) async fn change_root(
-    api: &Shared,
+    api: &ApiState,
     cluster: &mut ClusterObject,
     wanted: &RequestedCa,
     options: RotationOptions,
@@ -137,7 +137,7 @@ pub(super) fn ca_change_error(refusal: &ChangeRefusal) -> ApiError {
 
 /// Checks that the cluster's feature level is high enough for the change.
 async fn check_level(
-    api: &Shared,
+    api: &ApiState,
     cluster: &ClusterObject,
     change: &Change,
     is_supported: bool,

@@ -17,7 +17,7 @@ use super::{
 };
 use crate::{
     cluster::{ClusterError, InitRequest},
-    http::{error::ApiError, shared::Shared},
+    http::{error::ApiError, state::ApiState},
     json::swarm::{InitBody, Spec},
 };
 
@@ -55,7 +55,7 @@ impl ForcedSettings {
     /// Applies the settings once this node is the cluster's only manager and leader.
     pub(super) async fn apply(
         &self,
-        api: &Shared,
+        api: &ApiState,
         actor: &Actor,
         node_id: &str,
     ) -> Result<(), ApiError> {
@@ -96,7 +96,7 @@ impl ForcedSettings {
         )))
     }
 
-    async fn update_cluster(&self, api: &Shared, actor: &Actor) -> Result<(), ApiError> {
+    async fn update_cluster(&self, api: &ApiState, actor: &Actor) -> Result<(), ApiError> {
         for _ in 0..MAX_ATTEMPTS {
             let old = api.cluster_object().await?;
             let Some((spec, root)) = self.merged(&old)? else {
@@ -114,7 +114,7 @@ impl ForcedSettings {
 
     async fn update_node(
         &self,
-        api: &Shared,
+        api: &ApiState,
         actor: &Actor,
         node_id: &str,
     ) -> Result<(), ApiError> {

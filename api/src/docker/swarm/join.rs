@@ -20,7 +20,7 @@ use crate::{
         error::ApiError,
         extract::{Caller, Json},
         respond,
-        shared::Shared,
+        state::ApiState,
     },
     json::swarm::{InitBody, JoinBody, Spec},
     waxseal::root_ca::rotate_to,
@@ -28,7 +28,7 @@ use crate::{
 
 /// Handles `POST /swarm/init`. All validation happens before the first change.
 pub(super) async fn init(
-    State(api): State<Shared>,
+    State(api): State<ApiState>,
     Caller(actor): Caller,
     Json(mut body): Json<InitBody>,
 ) -> Result<Response, ApiError> {
@@ -146,7 +146,7 @@ fn signing_ca(spec: &Spec) -> Result<CaConfig, ApiError> {
 
 /// Handles `POST /swarm/join`.
 pub(super) async fn join(
-    State(api): State<Shared>,
+    State(api): State<ApiState>,
     Json(body): Json<JoinBody>,
 ) -> Result<Response, ApiError> {
     check_not_in_swarm(&api.node.local())?;

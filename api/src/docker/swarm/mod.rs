@@ -23,7 +23,7 @@ use crate::{
         extract::{Json, Params},
         respond,
         routes::{Routes, doc},
-        shared::Shared,
+        state::ApiState,
     },
     json::swarm::{Swarm, UnlockBody},
 };
@@ -66,12 +66,12 @@ pub(crate) fn routes() -> Routes {
         .post("/swarm/unlock", doc("Unlock this manager").empty(), unlock)
 }
 
-async fn inspect(State(api): State<Shared>) -> Result<Response, ApiError> {
+async fn inspect(State(api): State<ApiState>) -> Result<Response, ApiError> {
     let cluster = api.cluster_object().await?;
     respond::ok(&Swarm::with_tokens(&cluster, api.node.now()))
 }
 
-async fn leave(State(api): State<Shared>, params: Params) -> Result<Response, ApiError> {
+async fn leave(State(api): State<ApiState>, params: Params) -> Result<Response, ApiError> {
     match api.node.leave(params.lenient_bool("force")).await {
         Ok(()) => {
             api.hub.forget();
@@ -90,7 +90,7 @@ struct Shown<'a> {
     unlock_key: &'a str,
 }
 
-async fn unlock_key(State(api): State<Shared>) -> Result<Response, ApiError> {
+async fn unlock_key(State(api): State<ApiState>) -> Result<Response, ApiError> {
     let cluster = api.cluster_object().await?;
     let text = match cluster.unlock_key.as_ref() {
         Some(record) if !record.key.is_empty() => {
@@ -106,7 +106,7 @@ async fn unlock_key(State(api): State<Shared>) -> Result<Response, ApiError> {
 }
 
 async fn unlock(
-    State(api): State<Shared>,
+    State(api): State<ApiState>,
     Json(body): Json<UnlockBody>,
 ) -> Result<Response, ApiError> {
     match api.node.unlock(body.unlock_key.in_one_line()).await {

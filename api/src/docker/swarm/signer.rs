@@ -13,7 +13,7 @@ use crate::{
     cluster::ClusterError,
     http::{
         error::{ApiError, Code},
-        shared::Shared,
+        state::ApiState,
     },
     json::swarm::ExternalCa,
 };
@@ -89,7 +89,7 @@ pub(super) fn external_cas_of(cluster: &ClusterObject) -> Vec<objects::ExternalC
 
 /// A cluster's external CAs, according to its new settings.
 pub(super) struct Signers<'a> {
-    pub(super) api: &'a Shared,
+    pub(super) api: &'a ApiState,
     pub(super) cas: Vec<objects::ExternalCa>,
     /// The trusted root, as PEM.
     pub(super) current: Vec<u8>,

@@ -20,7 +20,7 @@ use crate::{
         error::ApiError,
         extract::{Caller, Json, Params},
         respond,
-        shared::Shared,
+        state::ApiState,
     },
     json::swarm::Spec,
 };
@@ -54,7 +54,7 @@ impl Rotate {
 
 /// Handles `POST /swarm/update`. The body contains the complete settings.
 pub(super) async fn update(
-    State(api): State<Shared>,
+    State(api): State<ApiState>,
     params: Params,
     Caller(actor): Caller,
     Json(mut spec): Json<Spec>,
@@ -98,7 +98,7 @@ pub(super) async fn update(
 
 /// Returns the cluster object with new settings and the resulting root, tokens, and unlock key.
 pub(super) async fn with_settings(
-    api: &Shared,
+    api: &ApiState,
     old: &ClusterObject,
     spec: ClusterSpec,
     wanted: &RequestedCa,

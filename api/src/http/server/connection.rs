@@ -34,7 +34,6 @@ use crate::{
             request_line::{EscapedFlag, EscapedLine},
             service::EngineService,
         },
-        shared::Shared,
         socket::{
             raw_answer::{self, RawHandoffReceiver, Traffic},
             splice,
@@ -42,6 +41,7 @@ use crate::{
             unix,
             upgrade::AfterUpgrade,
         },
+        state::ApiState,
     },
 };
 
@@ -67,7 +67,7 @@ type Halves = (
 
 #[derive(Clone)]
 pub(crate) struct ConnectionServer {
-    pub(crate) api: Shared,
+    pub(crate) api: ApiState,
     pub(crate) service: EngineService,
 }
 
@@ -271,7 +271,7 @@ mod tests {
 
     use super::*;
     use crate::{
-        http::{server::service::ApiBackend, shared::Api, swarm_api::SwarmApi},
+        http::{server::service::ApiBackend, state::Api, swarm_api::SwarmApi},
         testing::FakeCluster,
     };
 

@@ -30,7 +30,7 @@ use crate::{
         extract::Peer,
         openapi,
         routes::Routes,
-        shared::{Api, Shared},
+        state::{Api, ApiState},
         swarm_api::{SwarmApi, fallback, node_start::NodeStart},
     },
     services,
@@ -48,7 +48,7 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// An Engine API server backed by a [`Cluster`].
 pub struct Server {
-    api: Shared,
+    api: ApiState,
     service: EngineService,
     whole: Option<Arc<CombinedApi>>,
 }

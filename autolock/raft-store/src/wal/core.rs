@@ -178,7 +178,7 @@ impl Core {
         }
         let mut has_new = false;
         for entry in entries {
-            has_new |= state.leaders.note(entry.log_id());
+            has_new |= state.leaders.record(entry.log_id());
         }
         if has_new {
             self.save_leaders(&state)?;
@@ -212,7 +212,7 @@ impl Core {
         let mut state = self.lock();
         self.check_writable(&state)?;
         // A log ID past the end of the log comes from a snapshot.
-        if state.index.last() < Some(log_id) && state.leaders.note(log_id) {
+        if state.index.last() < Some(log_id) && state.leaders.record(log_id) {
             self.save_leaders(&state)?;
         }
         state.index.purge(log_id);
@@ -281,7 +281,7 @@ impl Core {
 
     /// Writes the deferred commit record. If `note` is set, also saves the log's end position in
     /// the vote file.
-    pub(crate) fn tend(&self, note: bool) -> Result<(), StoreError> {
+    pub(crate) fn flush_committed(&self, note: bool) -> Result<(), StoreError> {
         let mut state = self.lock();
         self.check_writable(&state)?;
         // On a full disk, the remaining space is reserved for openraft's internal records.
@@ -305,7 +305,7 @@ impl Core {
     }
 
     /// See [`LogStore::contradiction`](super::LogStore::contradiction).
-    pub(crate) fn contradiction(
+    pub(crate) fn find_conflict(
         &self,
         mut entries: impl Iterator<Item = LogId<u64>>,
     ) -> Option<LogId<u64>> {
@@ -332,7 +332,10 @@ impl Core {
 
     /// Checks that the log's files are still in place. `snapshot` holds the latest snapshot's path
     /// and whether that file is in place.
-    pub(crate) fn look_for_files(&self, snapshot: Option<(PathBuf, bool)>) -> Result<(), LogFull> {
+    pub(crate) fn check_files_exist(
+        &self,
+        snapshot: Option<(PathBuf, bool)>,
+    ) -> Result<(), LogFull> {
         let segments = self.lock().segments.clone();
         let lost = segments
             .iter()
@@ -364,7 +367,7 @@ impl Core {
         if tail.is_in_place(&*self.disk) {
             Ok(())
         } else {
-            self.look_for_files(None)
+            self.check_files_exist(None)
         }
     }
 

@@ -17,13 +17,13 @@ impl Leaders {
     pub(crate) fn from_entries(entries: impl Iterator<Item = LogId<u64>>) -> Self {
         let mut leaders = Self::default();
         for entry in entries {
-            leaders.note(entry);
+            leaders.record(entry);
         }
         leaders
     }
 
     /// Records the latest entry. Returns true if it is the first entry from a new leader.
-    pub(crate) fn note(&mut self, entry: LogId<u64>) -> bool {
+    pub(crate) fn record(&mut self, entry: LogId<u64>) -> bool {
         if self
             .0
             .last()
@@ -65,11 +65,11 @@ mod tests {
         let mut leaders =
             Leaders::from_entries([log(1, 0), log(1, 1), log(3, 2), log(3, 3)].into_iter());
         assert_eq!(leaders.iter().collect::<Vec<_>>(), [log(1, 0), log(3, 2)]);
-        assert!(!leaders.note(log(3, 4)) && leaders.note(log(4, 5)));
+        assert!(!leaders.record(log(3, 4)) && leaders.record(log(4, 5)));
         assert!(leaders.truncate(2) && !leaders.truncate(2));
         assert_eq!(leaders.iter().collect::<Vec<_>>(), [log(1, 0)]);
         for term in 2..200 {
-            leaders.note(log(term, term));
+            leaders.record(log(term, term));
         }
         assert_eq!(leaders.iter().count(), MAX_LEADERS);
         assert_eq!(leaders.iter().last(), Some(log(199, 199)));

@@ -84,8 +84,8 @@ impl<C: StoreConfig> LogStore<C> {
     ///
     /// # Errors
     /// Returns [`LogFull::Removed`] if a file is gone.
-    pub fn look_for_files(&self) -> Result<(), LogFull> {
-        self.core.look_for_files(self.snapshots.latest_file())
+    pub fn check_files_exist(&self) -> Result<(), LogFull> {
+        self.core.check_files_exist(self.snapshots.latest_file())
     }
 
     /// Writes the deferred commit record. Call this regularly, because a manager never discards an
@@ -94,8 +94,8 @@ impl<C: StoreConfig> LogStore<C> {
     ///
     /// # Errors
     /// Returns [`StoreError::Stopped`] if the log has stopped.
-    pub fn tend(&self, note: bool) -> Result<(), StoreError> {
-        self.core.tend(note)
+    pub fn flush_committed(&self, note: bool) -> Result<(), StoreError> {
+        self.core.flush_committed(note)
     }
 
     /// Clears [`Recovery::doubted`](crate::Recovery::doubted) by recording that the log contains
@@ -122,8 +122,8 @@ impl<C: StoreConfig> LogStore<C> {
 
     /// Compares a leader's `entries` with the locally committed entries. A mismatch means that the
     /// leader is missing acknowledged entries; in that case, returns the last committed entry.
-    pub fn contradiction(&self, entries: impl Iterator<Item = LogId<u64>>) -> Option<LogId<u64>> {
-        self.core.contradiction(entries)
+    pub fn find_conflict(&self, entries: impl Iterator<Item = LogId<u64>>) -> Option<LogId<u64>> {
+        self.core.find_conflict(entries)
     }
 
     /// Returns whether the next segment's file is being allocated, during which

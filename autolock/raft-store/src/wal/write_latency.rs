@@ -17,7 +17,7 @@ pub(crate) struct WriteLatency {
 }
 
 impl WriteLatency {
-    pub(crate) fn note(&self, took: Duration) {
+    pub(crate) fn record(&self, took: Duration) {
         let micros = u64::try_from(took.as_micros()).unwrap_or(u64::MAX).max(1);
         let next = self.next.fetch_add(1, Ordering::Relaxed);
         let slot = usize::try_from(next % SAMPLES as u64).unwrap_or(0);
@@ -46,16 +46,16 @@ mod tests {
     fn a_single_slow_write_does_not_change_the_median() {
         let latency = WriteLatency::default();
         for _ in 0..MIN_SAMPLES - 1 {
-            latency.note(Duration::from_secs(9));
+            latency.record(Duration::from_secs(9));
         }
         assert_eq!(latency.median(), None, "too few");
         for _ in 0..SAMPLES {
-            latency.note(Duration::from_millis(2));
+            latency.record(Duration::from_millis(2));
         }
-        latency.note(Duration::from_secs(9));
+        latency.record(Duration::from_secs(9));
         assert_eq!(latency.median(), Some(Duration::from_millis(2)));
         for _ in 0..SAMPLES {
-            latency.note(Duration::from_millis(600));
+            latency.record(Duration::from_millis(600));
         }
         assert_eq!(latency.median(), Some(Duration::from_millis(600)));
     }

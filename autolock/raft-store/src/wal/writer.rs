@@ -288,8 +288,8 @@ impl Writer {
             .write_all_at(bytes, offset.into())
             .and_then(|()| file.sync_data());
         let took = begun.elapsed();
-        self.progress.latency.note(took);
-        self.progress.syncs.note(took);
+        self.progress.latency.record(took);
+        self.progress.syncs.record(took);
         written.map_err(|err| StoreError::io(&segment.path, "write", err))?;
         let written_bytes = &self.progress.written_bytes;
         written_bytes.fetch_add(bytes.len() as u64, Ordering::Relaxed);

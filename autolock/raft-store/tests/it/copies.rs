@@ -127,9 +127,9 @@ fn a_copy_that_lacks_more_than_the_last_minutes_is_refused() {
         }
         let committed = Some(log_id(1, busy.next - 1));
         run(busy.log.save_committed(committed)).unwrap();
-        busy.log.tend(true).unwrap();
+        busy.log.flush_committed(true).unwrap();
         std::thread::sleep(Duration::from_millis(100));
-        busy.log.tend(true).unwrap();
+        busy.log.flush_committed(true).unwrap();
         busy.write(false);
         for entry in fs::read_dir(dir.path()).unwrap() {
             let entry = entry.unwrap();
@@ -203,7 +203,7 @@ fn files_removed_during_use_are_detected() {
     let mut busy = Busy::start(&dir, MINUTES);
     busy.write(true);
     busy.log.check_place().unwrap();
-    busy.log.look_for_files().unwrap();
+    busy.log.check_files_exist().unwrap();
     // Nothing is lost if the files are moved away and back.
     let away = root.path().join("away");
     fs::rename(&dir, &away).unwrap();
@@ -212,18 +212,18 @@ fn files_removed_during_use_are_detected() {
         Err(LogFull::Removed { .. })
     ));
     fs::rename(&away, &dir).unwrap();
-    busy.log.look_for_files().unwrap();
+    busy.log.check_files_exist().unwrap();
     assert_eq!(busy.log.lost_file(), None);
     // A different file with the same name is detected too.
     let vote = dir.join("vote");
     let bytes = fs::read(&vote).unwrap();
     fs::rename(&vote, dir.join("former")).unwrap();
     fs::write(&vote, bytes).unwrap();
-    assert!(busy.log.look_for_files().is_err());
+    assert!(busy.log.check_files_exist().is_err());
     fs::rename(dir.join("former"), &vote).unwrap();
-    busy.log.look_for_files().unwrap();
+    busy.log.check_files_exist().unwrap();
     fs::remove_dir_all(&dir).unwrap();
-    assert!(busy.log.look_for_files().is_err());
+    assert!(busy.log.check_files_exist().is_err());
     assert!(busy.log.lost_file().is_some());
     // openraft can still write, so that another manager can take over.
     run(append(&mut busy.log, [busy.next], 500)).unwrap();

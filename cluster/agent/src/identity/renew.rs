@@ -337,7 +337,7 @@ async fn renew_by_local_ca(context: &AgentContext) -> Result<bool, RenewError> {
     let Some(certified) = authority.issue(prepared.csr_pem()).await else {
         return Ok(false);
     };
-    context.note_csr(prepared.csr_pem());
+    context.record_csr(prepared.csr_pem());
     let SelfIssuedChain {
         chain_pem,
         root_pem,
@@ -393,7 +393,7 @@ async fn reclaim(
 async fn renew(context: &AgentContext) -> Result<(), RenewError> {
     // 1. Request a certificate for a new key, authenticating with the old certificate.
     let prepared = PreparedRequest::new()?;
-    context.note_csr(prepared.csr_pem());
+    context.record_csr(prepared.csr_pem());
     let (channel, chain) = request_from_any(context, &prepared).await?;
     // 2. Verify the certificate. The roots may have changed.
     let (credentials, trust) = check(context, &channel, chain, prepared).await?;

@@ -331,7 +331,7 @@ impl SessionLoop {
 
     /// Stops all tasks. Returns false if there were none.
     fn end_all_tasks(&self) -> bool {
-        let had_containers = self.context.containers.end_all();
+        let had_containers = self.context.containers.stop_all();
         let had_native = self.assigned.send_if_modified(|assigned| {
             let had_tasks = assigned.as_ref().is_none_or(|set| !set.tasks.is_empty());
             *assigned = Some(AssignedSet::default());

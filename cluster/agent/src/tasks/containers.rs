@@ -85,7 +85,7 @@ impl Containers {
 
     /// Stops all containers after the node is removed from its cluster. Returns false if there were
     /// none.
-    pub(crate) fn end_all(&self) -> bool {
-        self.gate.as_ref().is_some_and(|gate| gate.end_all())
+    pub(crate) fn stop_all(&self) -> bool {
+        self.gate.as_ref().is_some_and(|gate| gate.stop_all())
     }
 }

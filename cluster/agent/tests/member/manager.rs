@@ -445,7 +445,7 @@ impl NodeCa for Services {
     ) -> Result<Response<IssueNodeCertificateResponse>, Status> {
         use waxseal_ca::Clock;
         let features = announced_features(&request)?;
-        let caller = Peer::of(&request)?.identity.clone();
+        let caller = Peer::from_request(&request)?.identity.clone();
         let message = request.into_inner();
         if caller.is_none() && message.token != self.token.as_bytes() {
             let text = "A valid join token is necessary to join this cluster";
@@ -530,7 +530,7 @@ impl Dispatcher for Services {
         &self,
         request: Request<SessionRequest>,
     ) -> Result<Response<Self::SessionStream>, Status> {
-        let identity = Peer::of(&request)?.member()?.clone();
+        let identity = Peer::from_request(&request)?.member()?.clone();
         let mut state = self.state.lock();
         if let Some(refusal) = &state.refusal {
             return Err(refusal.clone());

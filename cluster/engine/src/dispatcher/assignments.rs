@@ -36,7 +36,9 @@ impl PartialEq for PayloadIdentity {
 impl<'a> EngineAssignments<'a> {
     pub(super) fn new(assigned: &'a AssignedSet, statuses: &Statuses) -> EngineAssignments<'a> {
         let tasks = assigned.tasks.values();
-        let statuses = tasks.map(|task| (&*task.id, statuses.of(task))).collect();
+        let statuses = tasks
+            .map(|task| (&*task.id, statuses.latest(task)))
+            .collect();
         EngineAssignments { assigned, statuses }
     }
 }
@@ -167,7 +169,7 @@ mod tests {
         assert!(sent().eq(["old", "new"]));
         statuses.end_started_attachments(&assigned);
         assert!(sent().eq(["new"]));
-        let old = statuses.of(&assigned.tasks["old"]);
+        let old = statuses.latest(&assigned.tasks["old"]);
         assert_eq!(old.state(), TaskState::Complete);
     }
 }

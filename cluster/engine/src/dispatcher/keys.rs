@@ -18,7 +18,7 @@ pub(crate) struct KeySets {
 
 impl KeySets {
     /// Records the keys from a message, unless they are the same as the latest set.
-    pub(crate) fn note(&mut self, keys: Vec<EncryptionKey>) {
+    pub(crate) fn record(&mut self, keys: Vec<EncryptionKey>) {
         if keys.is_empty() || self.sets.back().is_some_and(|last| **last == *keys) {
             return;
         }
@@ -73,9 +73,9 @@ mod tests {
         assert_eq!(next(&sets, None), None);
         assert_eq!(next(&sets, Some(3)), None);
         for time in [10, 10, 11, 12] {
-            sets.note(set(time));
+            sets.record(set(time));
         }
-        sets.note(Vec::new());
+        sets.record(Vec::new());
         assert_eq!(next(&sets, None), Some((3, 12)), "a new engine takes any");
         assert_eq!(next(&sets, Some(1)), Some((2, 11)));
         assert_eq!(next(&sets, Some(2)), Some((3, 12)));
@@ -87,7 +87,7 @@ mod tests {
     fn after_a_long_absence_the_oldest_set_that_is_left_comes_next() {
         let mut sets = KeySets::default();
         for time in 1..=100 {
-            sets.note(set(time));
+            sets.record(set(time));
         }
         assert_eq!(next(&sets, Some(3)), Some((40, 40)));
     }
@@ -96,7 +96,7 @@ mod tests {
     fn an_engine_that_outlived_the_daemon_skips_no_set() {
         let mut sets = KeySets::default();
         for time in [11, 12] {
-            sets.note(set(time));
+            sets.record(set(time));
         }
         assert_eq!(next(&sets, Some(0)), Some((1, 11)));
         assert_eq!(next(&sets, None), Some((2, 12)), "a new engine");

@@ -145,7 +145,7 @@ impl dispatcher_server::Dispatcher for Dispatcher {
         let session = self.checked_session(&request, &request.get_ref().session_id)?;
         for update in request.into_inner().updates {
             if let Some(status) = update.status {
-                self.0.statuses.note(&update.task_id, status);
+                self.0.statuses.record(&update.task_id, status);
             }
         }
         session.has_reported.send_replace(true);

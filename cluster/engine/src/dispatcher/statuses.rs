@@ -36,7 +36,7 @@ struct StatusTable {
 impl Statuses {
     /// Records a status from the engine, or from the gate on its behalf. Ignores a status whose
     /// state is earlier than the last recorded state.
-    pub(crate) fn note(&self, task_id: &str, mut status: TaskStatus) {
+    pub(crate) fn record(&self, task_id: &str, mut status: TaskStatus) {
         let mut known = self.0.lock();
         match known.last.get(task_id) {
             Some(last) if last.state > status.state => return,
@@ -102,7 +102,7 @@ impl Statuses {
     /// Returns true if all of these tasks have finished.
     pub(crate) fn have_all_ended(&self, assigned: &AssignedSet) -> bool {
         let mut tasks = assigned.tasks.values();
-        tasks.all(|task| self.of(task).state >= i32::from(TaskState::Complete))
+        tasks.all(|task| self.latest(task).state >= i32::from(TaskState::Complete))
     }
 
     /// Sets the receiver for statuses. The cluster must then send its assignments again.
@@ -122,7 +122,7 @@ impl Statuses {
     }
 
     /// Returns the status to send with a task: the later of the engine's and the cluster's.
-    pub(crate) fn of(&self, task: &Task) -> TaskStatus {
+    pub(crate) fn latest(&self, task: &Task) -> TaskStatus {
         let known = self.0.lock();
         let last = known.last.get(&task.id);
         let recorded = task.status.clone().unwrap_or_default();
@@ -136,14 +136,14 @@ impl Statuses {
     /// with that process.
     pub(crate) fn end_started_attachments(&self, assigned: &AssignedSet) {
         for task in assigned.tasks.values().filter(|task| is_attachment(task)) {
-            let state = self.of(task).state();
+            let state = self.latest(task).state();
             if TaskState::Assigned < state && state <= TaskState::Running {
                 let ended = TaskStatus {
                     state: TaskState::Complete.into(),
                     message: "the Docker Engine restarted".to_owned(),
                     ..TaskStatus::default()
                 };
-                self.note(&task.id, ended);
+                self.record(&task.id, ended);
             }
         }
     }
@@ -154,8 +154,8 @@ impl Statuses {
         let assigned = self.0.lock().assigned.clone();
         let tasks = assigned.iter().flat_map(|set| set.tasks.values());
         for task in tasks.filter(|task| !is_attachment(task)) {
-            if self.of(task).state < i32::from(TaskState::Complete) {
-                self.note(&task.id, status.clone());
+            if self.latest(task).state < i32::from(TaskState::Complete) {
+                self.record(&task.id, status.clone());
             }
         }
     }
@@ -210,13 +210,13 @@ mod tests {
         let statuses = Statuses::default();
         // The manager doesn't know yet that the task has finished.
         let job = task("job", TaskState::Assigned);
-        statuses.note("job", status(TaskState::Complete));
-        assert_eq!(statuses.of(&job).state(), TaskState::Complete);
-        statuses.note("job", status(TaskState::Running));
-        assert_eq!(statuses.of(&job).state(), TaskState::Complete);
+        statuses.record("job", status(TaskState::Complete));
+        assert_eq!(statuses.latest(&job).state(), TaskState::Complete);
+        statuses.record("job", status(TaskState::Running));
+        assert_eq!(statuses.latest(&job).state(), TaskState::Complete);
         // After the daemon restarts, only the manager has the final state.
         let recorded = task("old", TaskState::Failed);
-        assert_eq!(statuses.of(&recorded).state(), TaskState::Failed);
+        assert_eq!(statuses.latest(&recorded).state(), TaskState::Failed);
     }
 
     #[test]
@@ -224,8 +224,8 @@ mod tests {
         let seen = Arc::new(Seen::default());
         let statuses = Statuses::default();
         statuses.receive(Some(Arc::clone(&seen) as Arc<dyn StatusReceiver>));
-        statuses.note("a", status(TaskState::Complete));
-        statuses.note("foreign", status(TaskState::Running));
+        statuses.record("a", status(TaskState::Complete));
+        statuses.record("foreign", status(TaskState::Running));
         assert!(seen.0.lock().is_empty());
         statuses.assign(set(&[task("a", TaskState::Running)]), false);
         statuses.assign(set(&[]), false);

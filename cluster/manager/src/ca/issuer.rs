@@ -140,7 +140,7 @@ impl Issuer {
     }
 
     /// Returns the issuer key digest to store in a certificate's record.
-    pub(crate) fn on_record(&self) -> Vec<u8> {
+    pub(crate) fn recorded_key(&self) -> Vec<u8> {
         if self.names_issuer {
             self.key.as_bytes().to_vec()
         } else {

@@ -19,5 +19,5 @@ pub(crate) use reclaim::{ReclaimService, RootPathService};
 pub(crate) use refusals::RejectionLimiter;
 pub(crate) use rotation::Rotation;
 pub use self_issue::OwnCertificate;
-pub(crate) use self_issue::{OwnNode, certify_for_now};
+pub(crate) use self_issue::{OwnNode, certify_temporarily};
 pub(crate) use service::{Ca, CaService, NodeCaService};

@@ -99,7 +99,7 @@ impl reclaim_server::Reclaim for ReclaimService {
         &self,
         request: Request<ReclaimRequest>,
     ) -> Result<Response<ReclaimResponse>, Status> {
-        let peer = Peer::of(&request)?.clone();
+        let peer = Peer::from_request(&request)?.clone();
         let outcome = self.0.reclaim(&peer, request.into_inner()).await?;
         Ok(Response::new(ReclaimResponse {
             outcome: Some(outcome),
@@ -110,7 +110,7 @@ impl reclaim_server::Reclaim for ReclaimService {
         &self,
         request: Request<WithdrawRequest>,
     ) -> Result<Response<WithdrawResponse>, Status> {
-        let identity = Peer::of(&request)?.member()?.clone();
+        let identity = Peer::from_request(&request)?.member()?.clone();
         let core = Arc::clone(&self.0.core);
         // Run in a separate task because the role change closes the caller's connection and this
         // call.
@@ -151,7 +151,7 @@ impl Ca {
                 Err(Halt::Changed) => {}
                 Err(Halt::Status(status)) => {
                     if !matches!(status.code(), Code::Unavailable | Code::Aborted) {
-                        self.refusals.note(address, Instant::now());
+                        self.refusals.record(address, Instant::now());
                     }
                     return Err(status);
                 }

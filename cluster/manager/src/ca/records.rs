@@ -1,7 +1,7 @@
 //! Disconnects nodes that are still connected with their previous certificate.
 
 use waxseal_ca::Serial;
-use waxseal_cluster::{Record, Standing, State, objects::Node};
+use waxseal_cluster::{CertificateStatus, Record, State, objects::Node};
 use waxseal_wire::Connections;
 
 use super::Ca;
@@ -56,12 +56,12 @@ fn outdated_connections(state: &State, node: &Node, now: i64) -> Option<Outdated
     let newest = records.find(|record| record.is_issued())?;
     let age = now.saturating_sub(newest.requested_at);
     let is_due = (MOVE_AFTER_SECS..MOVE_WITHIN_SECS).contains(&age);
-    if newest.used_at != 0 || !is_due || newest.standing(now) != Standing::Valid {
+    if newest.used_at != 0 || !is_due || newest.status_at(now) != CertificateStatus::Valid {
         return None;
     }
     let serial = |record: &Record| Serial::from_bytes(&record.serial).ok();
     let older: Vec<Serial> = records
-        .filter(|record| record.standing(now) == Standing::Valid)
+        .filter(|record| record.status_at(now) == CertificateStatus::Valid)
         .filter_map(|record| serial(record))
         .collect();
     (!older.is_empty()).then_some(())?;

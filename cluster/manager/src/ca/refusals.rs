@@ -30,7 +30,7 @@ impl RejectionLimiter {
             .filter(|wait| !wait.is_zero())
     }
 
-    pub(crate) fn note(&self, address: IpAddr, now: Instant) {
+    pub(crate) fn record(&self, address: IpAddr, now: Instant) {
         let address = host_of(address);
         let mut table = self.forgiven_at.lock();
         if table.len() >= MAX_ADDRESSES && !table.contains_key(&address) {
@@ -75,7 +75,7 @@ mod tests {
         let now = Instant::now();
         for _ in 0..BURST {
             assert_eq!(refusals.wait(ADDRESS, now), None);
-            refusals.note(ADDRESS, now);
+            refusals.record(ADDRESS, now);
         }
         assert_eq!(refusals.wait(ADDRESS, now), Some(cost()));
         assert_eq!(refusals.wait(ADDRESS, now + cost()), None);
@@ -89,12 +89,12 @@ mod tests {
         let now = Instant::now();
         let address = |text: &str| text.parse::<IpAddr>().unwrap();
         for n in 0..BURST {
-            refusals.note(address(&format!("2001:db8::{n:x}")), now);
+            refusals.record(address(&format!("2001:db8::{n:x}")), now);
         }
         assert!(refusals.wait(address("2001:db8::ffff"), now).is_some());
         assert_eq!(refusals.wait(address("2001:db8:0:1::1"), now), None);
         for _ in 0..BURST {
-            refusals.note(address("::ffff:192.0.2.1"), now);
+            refusals.record(address("::ffff:192.0.2.1"), now);
         }
         assert!(refusals.wait(address("192.0.2.1"), now).is_some());
     }
@@ -104,7 +104,7 @@ mod tests {
         let refusals = RejectionLimiter::default();
         let now = Instant::now();
         for n in 0..u32::try_from(2 * MAX_ADDRESSES).unwrap() {
-            refusals.note(IpAddr::V4(n.into()), now);
+            refusals.record(IpAddr::V4(n.into()), now);
         }
         assert_eq!(refusals.forgiven_at.lock().len(), MAX_ADDRESSES);
     }

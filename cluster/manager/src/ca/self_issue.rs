@@ -86,7 +86,7 @@ pub(crate) struct OwnNode<'a> {
 ///
 /// The certificate isn't recorded, because that would require a leader. Fails if the node isn't a
 /// manager or its certificate was revoked.
-pub(crate) fn certify_for_now(
+pub(crate) fn certify_temporarily(
     state: &State,
     own: OwnNode<'_>,
     tls: &Arc<LiveTls>,

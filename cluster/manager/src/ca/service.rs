@@ -300,7 +300,7 @@ impl Ca {
                     "too many rejected joins from {address}; try again in {millis} ms"
                 ));
             }
-            self.refusals.note(address, now);
+            self.refusals.record(address, now);
         }
         tracing::info!(%address, %refusal, "certificate request rejected");
         issuance_status(refusal)
@@ -404,7 +404,7 @@ impl Ca {
         let signed = self.signed(issuer, node_id, role, &request, checked).await;
         let certificate = match signed {
             Ok(issued) => Certificate {
-                issuer: issuer.on_record(),
+                issuer: issuer.recorded_key(),
                 not_before: Some(timestamp(issued.identity.not_before)),
                 not_after: Some(timestamp(issued.identity.not_after)),
                 certificate: issued.pem.into_bytes(),
@@ -594,7 +594,7 @@ impl node_ca_server::NodeCa for NodeCaService {
         &self,
         request: Request<IssueNodeCertificateRequest>,
     ) -> Result<Response<IssueNodeCertificateResponse>, Status> {
-        let peer = Peer::of(&request)?.clone();
+        let peer = Peer::from_request(&request)?.clone();
         if request.get_ref().csr.is_empty() {
             return Err(Status::invalid_argument("InvalidArgument"));
         }
@@ -610,7 +610,7 @@ impl node_ca_server::NodeCa for NodeCaService {
         &self,
         request: Request<NodeCertificateStatusRequest>,
     ) -> Result<Response<NodeCertificateStatusResponse>, Status> {
-        let peer = Peer::of(&request)?.clone();
+        let peer = Peer::from_request(&request)?.clone();
         let node_id = request.into_inner().node_id;
         if node_id.is_empty() {
             return Err(Status::invalid_argument("InvalidArgument"));

@@ -66,7 +66,7 @@ impl RaftNetworkFactory<TypeConfig> for Network {
     type Network = Client;
 
     async fn new_client(&mut self, target: RaftId, node: &Member) -> Client {
-        self.peers.note(target, node);
+        self.peers.record(target, node);
         Client::new(target, self)
     }
 }

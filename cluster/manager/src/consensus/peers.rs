@@ -130,7 +130,7 @@ impl Peers {
     }
 
     /// Records a member or its new address.
-    pub(crate) fn note(&self, raft_id: RaftId, member: &Member) {
+    pub(crate) fn record(&self, raft_id: RaftId, member: &Member) {
         let mut table = self.table();
         let peer = table
             .entry(raft_id)

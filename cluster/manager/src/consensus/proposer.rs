@@ -190,7 +190,7 @@ impl Writer {
         let mut writing = Box::pin(async move {
             let begun = Instant::now();
             let written = raft.client_write(payload.clone()).await;
-            timings.entries.note(begun.elapsed());
+            timings.entries.record(begun.elapsed());
             written.map(|response| response.data).map_err(|error| {
                 let error = match error {
                     RaftError::APIError(

@@ -159,7 +159,7 @@ impl RaftService {
         let entries = rpc.entries.iter().map(|entry| entry.log_id);
         let found = raft_node
             .log
-            .contradiction(rpc.prev_log_id.into_iter().chain(entries));
+            .find_conflict(rpc.prev_log_id.into_iter().chain(entries));
         if let Some(committed) = found {
             raft_node
                 .conditions
@@ -274,7 +274,7 @@ impl RaftService {
         let (vote, meta) = codec::begin_in(begin)?;
         let last = meta.last_log_id;
         let theirs = leaders.iter().copied().chain(last);
-        if let Some(committed) = raft_node.log.contradiction(theirs) {
+        if let Some(committed) = raft_node.log.find_conflict(theirs) {
             raft_node
                 .conditions
                 .begin(Condition::Diverged(committed.index));
@@ -333,7 +333,9 @@ impl raft_server::Raft for RaftService {
         check_vote_sender(call.header.as_ref(), call.vote.as_ref())?;
         let (_, extensions, call) = request.into_parts();
         let caller = Request::from_parts(Default::default(), extensions, ());
-        let appended = self.append(call, Peer::of(&caller)?.sealing()?).await;
+        let appended = self
+            .append(call, Peer::from_request(&caller)?.sealing()?)
+            .await;
         appended.map(Response::new)
     }
 
@@ -392,7 +394,7 @@ impl raft_server::Raft for RaftService {
         let request = Request::from_parts(metadata, extensions, ());
         self.admit(&request, begin.header.as_ref(), Call::Leader)?;
         check_vote_sender(begin.header.as_ref(), begin.vote.as_ref())?;
-        let sealing = Peer::of(&request)?.sealing()?;
+        let sealing = Peer::from_request(&request)?.sealing()?;
         let installed = self.install(begin, parts, sealing).await;
         installed.map(Response::new)
     }
@@ -435,7 +437,7 @@ impl raft_server::Raft for RaftService {
         request: Request<ProbeRequest>,
     ) -> Result<Response<ProbeResponse>, Status> {
         let identity = self.admit(&request, request.get_ref().header.as_ref(), Call::Newcomer)?;
-        let host = Peer::of(&request)?.address.ip().to_canonical();
+        let host = Peer::from_request(&request)?.address.ip().to_canonical();
         let probe = request.into_inner();
         let from = probe.header.as_ref().map_or(0, |header| header.from);
         let raft_node = &self.raft_node;
@@ -495,7 +497,7 @@ impl raft_server::Raft for RaftService {
         request: Request<MoveRequest>,
     ) -> Result<Response<JoinResponse>, Status> {
         let identity = self.admit(&request, request.get_ref().header.as_ref(), Call::Newcomer)?;
-        let host = Peer::of(&request)?.address.ip().to_canonical();
+        let host = Peer::from_request(&request)?.address.ip().to_canonical();
         let moved = request.into_inner();
         let addr = validate_addr(&moved.addr)?;
         let arrival = arrival(moved.header, identity, addr, host);

@@ -40,7 +40,7 @@ struct Erasure {
 }
 
 impl Erasure {
-    fn note(&mut self, latest: Option<Instant>) {
+    fn record(&mut self, latest: Option<Instant>) {
         if self.removed.is_none() && latest > self.covered {
             self.removed = latest;
         }
@@ -92,7 +92,7 @@ impl RaftNode {
                 _ = tick.tick() => {}
                 () = stopped.cancelled() => return,
             }
-            erasure.note(*removed.borrow());
+            erasure.record(*removed.borrow());
             let (policy, older) = core.read(|state| {
                 let spec = state.cluster().and_then(|cluster| cluster.spec.as_ref());
                 snapshot_settings(spec.and_then(|spec| spec.raft.as_ref()))
@@ -204,24 +204,24 @@ mod tests {
         let mut erasure = Erasure::default();
         let begun = Instant::now() + ERASE_AFTER;
         let at = |secs| begun + Duration::from_secs(secs);
-        erasure.note(None);
+        erasure.record(None);
         assert!(!erasure.is_due(at(100)), "nothing was removed");
         // 1. The last removal of a burst is reported again after the snapshot, and is ignored.
         for latest in [0, 1, 1] {
-            erasure.note(Some(at(latest)));
+            erasure.record(Some(at(latest)));
         }
         assert!(!erasure.is_due(at(59)) && erasure.is_due(at(60)));
         erasure.begin(None, at(60));
-        erasure.note(Some(at(1)));
+        erasure.record(Some(at(1)));
         assert!(!erasure.is_due(at(1_000)));
         // 2. The next removal gets its own deadline.
-        erasure.note(Some(at(70)));
+        erasure.record(Some(at(70)));
         assert!(!erasure.is_due(at(129)) && erasure.is_due(at(130)));
         // 3. A snapshot may not cover a removal that was announced just as the snapshot started.
         let late = at(130) - MAX_ANNOUNCEMENT_LEAD / 2;
-        erasure.note(Some(late));
+        erasure.record(Some(late));
         erasure.begin(None, at(130));
-        erasure.note(Some(late));
+        erasure.record(Some(late));
         assert!(erasure.is_due(at(190)));
     }
 

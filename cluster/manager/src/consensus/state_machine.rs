@@ -119,7 +119,7 @@ impl StateMachine {
         for command in commands {
             outcomes.push(self.apply_command(command?, news)?);
         }
-        self.monitor.timings.applying.note(begun.elapsed());
+        self.monitor.timings.applying.record(begun.elapsed());
         Ok(outcomes)
     }
 
@@ -142,7 +142,7 @@ impl StateMachine {
             let mut state = self.state.write();
             let locked = Instant::now();
             let outcome = state.apply(command);
-            self.monitor.timings.locked.note(locked.elapsed());
+            self.monitor.timings.locked.record(locked.elapsed());
             check_level(&state, self.feature_level).map_err(ApplyError::Level)?;
             outcome
         };
@@ -373,7 +373,7 @@ impl Builder {
         let writing = move || write_snapshot(&snapshots, &state, &meta);
         let begun = Instant::now();
         let written = self.monitor.blocking(writing).await;
-        self.monitor.timings.snapshots.note(begun.elapsed());
+        self.monitor.timings.snapshots.record(begun.elapsed());
         written
     }
 }

@@ -10,7 +10,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use tonic::{Request, Status};
 use waxseal_ca::NodeIdentity;
-use waxseal_cluster::Standing;
+use waxseal_cluster::CertificateStatus;
 use waxseal_wire::Peer;
 
 use super::{
@@ -73,7 +73,7 @@ impl Dispatcher {
     /// Logs a caller whose session was rejected because the cluster has no record of it.
     pub(super) fn log_unknown<T>(&self, request: &Request<T>, rejection: &tonic::Status) {
         if rejection.code() == tonic::Code::NotFound
-            && let Ok(peer) = Peer::of(request)
+            && let Ok(peer) = Peer::from_request(request)
             && let Some(identity) = &peer.identity
         {
             let addr = peer.address.ip().to_canonical().to_string();
@@ -84,7 +84,7 @@ impl Dispatcher {
     /// Records a host that requests a session with a superseded certificate. Waxseal nodes and
     /// Docker Engines use their latest certificate, but a disk copied before the renewal lacks it.
     pub(super) fn record_superseded_use<T>(&self, request: &Request<T>) {
-        let Ok(peer) = Peer::of(request) else {
+        let Ok(peer) = Peer::from_request(request) else {
             return;
         };
         let Some(identity) = &peer.identity else {
@@ -94,7 +94,8 @@ impl Dispatcher {
         let is_replaced = self.core.read(|state| {
             let record = state.certificate(identity.serial.as_bytes());
             record.is_some_and(|record| {
-                *record.node_id == *identity.node_id && record.standing(now) == Standing::Superseded
+                *record.node_id == *identity.node_id
+                    && record.status_at(now) == CertificateStatus::Superseded
             })
         });
         if !is_replaced {

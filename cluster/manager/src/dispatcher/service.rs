@@ -172,7 +172,7 @@ impl dispatcher_server::Dispatcher for Dispatcher {
         let identity = authorize::member(&self.core, &request)
             .inspect_err(|status| self.log_unknown(&request, status))
             .inspect_err(|_| self.record_superseded_use(&request))?;
-        let caller = Caller::of(&request)?.address;
+        let caller = Caller::from_request(&request)?.address;
         let address = self.shown_address(&identity.node_id, caller);
         let description = description::sanitize(request.get_mut().description.take())?;
         // 2. Check that no other host holds the session, and rate-limit new sessions.

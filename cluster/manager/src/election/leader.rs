@@ -138,7 +138,7 @@ impl RaftNode {
     fn update_members<'a>(&self, members: impl Iterator<Item = (&'a RaftId, &'a Member)>) {
         let mut ids = Vec::new();
         for (raft_id, member) in members {
-            self.peers.note(*raft_id, member);
+            self.peers.record(*raft_id, member);
             ids.push(*raft_id);
         }
         self.peers.retain(&ids);

@@ -51,7 +51,7 @@ impl control_server::Control for ControlService {
     ) -> Result<Response<ProposeResponse>, Status> {
         self.check(&request, request.get_ref().incarnation)?;
         let sealed = std::mem::take(&mut request.get_mut().command);
-        let encoded = Peer::of(&request)?.sealing()?.open(sealed)?;
+        let encoded = Peer::from_request(&request)?.sealing()?.open(sealed)?;
         let encoded = self.core.leader_client.stamped(&encoded).map_err(|error| {
             Status::failed_precondition(format!("the command cannot be proposed: {error}"))
         })?;
@@ -115,7 +115,7 @@ impl control_server::Control for ControlService {
             .map_err(|error| Status::unavailable(error.to_string()))?;
         // Check again, because the caller may have been demoted in the meantime.
         self.check(&request, 0)?;
-        let sealing = Peer::of(&request)?.sealing()?;
+        let sealing = Peer::from_request(&request)?.sealing()?;
         let (mut unlock_key, version) = self.core.read(|state| {
             let cluster = state.cluster();
             let key = cluster.and_then(|cluster| cluster.unlock_key.clone());

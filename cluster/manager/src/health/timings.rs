@@ -46,7 +46,7 @@ impl Timings {
             if let Some(created) = created.and_then(date_time) {
                 // Command timestamps never decrease.
                 let took = (record.time - created).try_into().unwrap_or_default();
-                self.task_starts.note(took);
+                self.task_starts.record(took);
             }
         }
     }

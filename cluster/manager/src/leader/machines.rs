@@ -139,7 +139,7 @@ impl machines_server::Machines for Machines {
         &self,
         request: Request<UnlockMachineRequest>,
     ) -> Result<Response<UnlockMachineResponse>, Status> {
-        let peer = Peer::of(&request)?.clone();
+        let peer = Peer::from_request(&request)?.clone();
         let address: IpAddr = peer.address.ip();
         if let Some(wait) = self.refusals.wait(address, Instant::now()) {
             return Err(Status::resource_exhausted(format!(
@@ -157,7 +157,7 @@ impl machines_server::Machines for Machines {
                     status.code(),
                     Code::PermissionDenied | Code::FailedPrecondition
                 ) {
-                    self.refusals.note(address, Instant::now());
+                    self.refusals.record(address, Instant::now());
                 }
                 let reason = status.message();
                 tracing::info!(%node, %address, %reason, "rejected an unlock request from a locked manager");

@@ -17,7 +17,7 @@ use waxseal_ca::{
     Serial, generate_limited, rotation::NewRoot,
 };
 use waxseal_cluster::{
-    RotationOptions, Standing, abort_rotation,
+    CertificateStatus, RotationOptions, abort_rotation,
     objects::{
         Cluster, CreateJoinToken, IssuanceState, LimitedToken, NodeRole, RevokeCertificates,
         UpdateCluster, command::Op,
@@ -114,10 +114,13 @@ async fn a_revoked_certificate_is_disconnected_from_every_manager() {
     let origin = at(&group, leader).read(|state| {
         let record = state.certificate(credentials.identity().serial.as_bytes());
         let record = record.unwrap();
-        (record.standing(0), record.token.clone(), record.address)
+        (record.status_at(0), record.token.clone(), record.address)
     });
     let loopback = "127.0.0.1".parse().ok();
-    assert_eq!(origin, (Standing::Valid, Some("worker".into()), loopback));
+    assert_eq!(
+        origin,
+        (CertificateStatus::Valid, Some("worker".into()), loopback)
+    );
     // 2. The certificate is revoked through the other follower, which ends the session.
     let other = 3 - leader - follower;
     let begun = Instant::now();
@@ -412,7 +415,8 @@ async fn one_of_a_thousand_racing_joins_wins_across_a_change_of_leader() {
         let token = state.join_token("one").unwrap();
         assert_eq!((token.spent, token.reservations.len()), (1, 0));
         let live = state.certificates().filter(|record| {
-            record.token.as_deref() == Some("one") && record.standing(0) == Standing::Valid
+            record.token.as_deref() == Some("one")
+                && record.status_at(0) == CertificateStatus::Valid
         });
         assert_eq!(live.count(), 1);
     });

@@ -102,7 +102,7 @@ fn refused(state: &mut State, number: u8, address: &str, now: i64) -> String {
 }
 
 fn standing(state: &State, now: i64) -> LimitedTokenStatus {
-    state.join_token("t1").unwrap().standing(now)
+    state.join_token("t1").unwrap().status_at(now)
 }
 
 fn is_revoked(state: &State, number: u8) -> bool {

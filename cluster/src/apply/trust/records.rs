@@ -17,7 +17,7 @@ use crate::{
     state::{
         State,
         certificates::{
-            self, Record, Revoked, SUPERSEDED_GRACE_SECS, SerialKey, Standing, serial_of,
+            self, CertificateStatus, Record, Revoked, SUPERSEDED_GRACE_SECS, SerialKey, serial_of,
         },
         change::Change,
         feature_level::RECORDS_LEVEL,
@@ -78,7 +78,7 @@ impl State {
         let now = stamp.time.seconds;
         let records = self.certificates.of_node(&node.id);
         let live: Vec<&Arc<Record>> = records
-            .filter(|record| record.standing(now) == Standing::Valid)
+            .filter(|record| record.status_at(now) == CertificateStatus::Valid)
             .collect();
         let excess = (live.len() + 1).saturating_sub(MAX_LIVE_CERTIFICATES);
         let in_use = live.iter().rfind(|record| record.used_at != 0);
@@ -140,7 +140,7 @@ impl State {
         let now = stamp.time.seconds;
         self.check_serial(&node.id, asked)?;
         let records = self.certificates.of_node(&node.id);
-        let live = records.filter(|record| record.standing(now) == Standing::Valid);
+        let live = records.filter(|record| record.status_at(now) == CertificateStatus::Valid);
         if live.count() >= MAX_LIVE_CERTIFICATES {
             return Err(Refusal::Exhausted {
                 reason: format!(
@@ -381,7 +381,7 @@ impl State {
     /// Revokes all valid certificates of a node.
     pub(crate) fn revoke_all_for_node(&mut self, node_id: &str, revoked: &Revoked) -> Vec<Change> {
         let live = self.certificates.of_node(node_id);
-        let live = live.filter(|record| record.standing(revoked.at) == Standing::Valid);
+        let live = live.filter(|record| record.status_at(revoked.at) == CertificateStatus::Valid);
         let serials: Vec<SerialKey> = live.map(|record| record.serial).collect();
         let revoke = |serial| {
             self.change_record(serial, |record| {
@@ -434,7 +434,10 @@ impl State {
                 return Err(Refusal::missing("serial or node"));
             }
             let recorded = self.certificates.of_node(node_id).filter(|record| {
-                matches!(record.standing(now), Standing::Valid | Standing::Requested)
+                matches!(
+                    record.status_at(now),
+                    CertificateStatus::Valid | CertificateStatus::Requested
+                )
             });
             let mut records: Vec<_> = recorded.map(|record| Record::clone(record)).collect();
             let node = self.nodes.get(node_id);

@@ -79,8 +79,8 @@ fn with_worker() -> State {
     state
 }
 
-fn standing(state: &State, number: u8, now: i64) -> Option<Standing> {
-    Some(state.certificate(&serial(number))?.standing(now))
+fn standing(state: &State, number: u8, now: i64) -> Option<CertificateStatus> {
+    Some(state.certificate(&serial(number))?.status_at(now))
 }
 
 fn revoke(serials: &[u8], node_id: &str, force: bool) -> Op {
@@ -167,9 +167,12 @@ fn a_requested_renewal_ends_the_oldest_certificate() {
     apply(&mut state, 1100, Op::RequestCertificate(mark)).unwrap();
     renew(&mut state, 9, 1100);
     // The oldest certificate that isn't in use was superseded.
-    assert_eq!(standing(&state, 1, 1100), Some(Standing::Valid));
-    assert_eq!(standing(&state, 2, 1100), Some(Standing::Superseded));
-    assert_eq!(standing(&state, 3, 1100), Some(Standing::Valid));
+    assert_eq!(standing(&state, 1, 1100), Some(CertificateStatus::Valid));
+    assert_eq!(
+        standing(&state, 2, 1100),
+        Some(CertificateStatus::Superseded)
+    );
+    assert_eq!(standing(&state, 3, 1100), Some(CertificateStatus::Valid));
     assert!(request(&mut state, 10, 1200).is_err());
 }
 
@@ -180,17 +183,23 @@ fn a_superseded_certificate_is_valid_for_another_minute() {
     session(&mut state, 1, 1001);
     renew(&mut state, 2, 2000);
     // The new certificate has been issued, but isn't in use yet.
-    assert_eq!(standing(&state, 1, 9000), Some(Standing::Valid));
+    assert_eq!(standing(&state, 1, 9000), Some(CertificateStatus::Valid));
     session(&mut state, 1, 2001);
-    assert_eq!(standing(&state, 1, 9000), Some(Standing::Valid));
+    assert_eq!(standing(&state, 1, 9000), Some(CertificateStatus::Valid));
     session(&mut state, 2, 2002);
-    assert_eq!(standing(&state, 1, 2061), Some(Standing::Valid));
-    assert_eq!(standing(&state, 1, 2062), Some(Standing::Superseded));
+    assert_eq!(standing(&state, 1, 2061), Some(CertificateStatus::Valid));
+    assert_eq!(
+        standing(&state, 1, 2062),
+        Some(CertificateStatus::Superseded)
+    );
     // A session with the old certificate during that minute changes nothing.
     session(&mut state, 1, 2030);
     session(&mut state, 2, 2050);
-    assert_eq!(standing(&state, 1, 2062), Some(Standing::Superseded));
-    assert_eq!(standing(&state, 2, 9000), Some(Standing::Valid));
+    assert_eq!(
+        standing(&state, 1, 2062),
+        Some(CertificateStatus::Superseded)
+    );
+    assert_eq!(standing(&state, 2, 9000), Some(CertificateStatus::Valid));
     let record = state.certificate(&serial(1)).unwrap();
     assert_eq!((record.used_at, record.superseded_at), (1001, 2002));
 }
@@ -199,7 +208,10 @@ fn a_superseded_certificate_is_valid_for_another_minute() {
 fn only_issued_certificates_stay_on_record() {
     let mut state = with_worker();
     request(&mut state, 1, 1000).unwrap();
-    assert_eq!(standing(&state, 1, 1000), Some(Standing::Requested));
+    assert_eq!(
+        standing(&state, 1, 1000),
+        Some(CertificateStatus::Requested)
+    );
     request(&mut state, 2, 1001).unwrap();
     assert_eq!(standing(&state, 1, 1001), None);
     let failed = StoreCertificate {
@@ -277,7 +289,10 @@ fn a_revocation_is_final_and_names_its_actor() {
     let applied = run(&mut state, revoke(&[], "w1", false)).unwrap();
     assert_eq!(applied.changes.len(), 2);
     for number in [1, 2] {
-        assert_eq!(standing(&state, number, 1020), Some(Standing::Revoked));
+        assert_eq!(
+            standing(&state, number, 1020),
+            Some(CertificateStatus::Revoked)
+        );
     }
     let revoked = state
         .certificate(&serial(2))
@@ -290,7 +305,7 @@ fn a_revocation_is_final_and_names_its_actor() {
         ("test", "lost")
     );
     session(&mut state, 2, 1030);
-    assert_eq!(standing(&state, 2, 1030), Some(Standing::Revoked));
+    assert_eq!(standing(&state, 2, 1030), Some(CertificateStatus::Revoked));
 }
 
 #[test]
@@ -299,7 +314,7 @@ fn a_revoked_request_yields_a_revoked_certificate() {
     request(&mut state, 1, 1000).unwrap();
     run(&mut state, revoke(&[], "w1", false)).unwrap();
     store(&mut state, 1, 1001).unwrap();
-    assert_eq!(standing(&state, 1, 1001), Some(Standing::Revoked));
+    assert_eq!(standing(&state, 1, 1001), Some(CertificateStatus::Revoked));
 }
 
 #[test]
@@ -374,11 +389,11 @@ fn ended_certificates_are_forgotten_unless_a_node_holds_them() {
         apply(state, now, create_worker(&id)).unwrap();
     };
     touch(&mut state, 1000 + YEAR + week - 1);
-    assert_eq!(standing(&state, 1, 0), Some(Standing::Revoked));
+    assert_eq!(standing(&state, 1, 0), Some(CertificateStatus::Revoked));
     touch(&mut state, 1000 + YEAR + week);
     assert_eq!(standing(&state, 1, 0), None);
     touch(&mut state, end + 1);
-    assert_eq!(standing(&state, 2, end), Some(Standing::Expired));
+    assert_eq!(standing(&state, 2, end), Some(CertificateStatus::Expired));
     renew(&mut state, 3, end + 100);
     touch(&mut state, end + 101);
     assert_eq!(standing(&state, 2, end), None);
@@ -407,11 +422,14 @@ fn records_begin_at_level_three_with_existing_certificates() {
     run(&mut state, Op::UpdateCluster(raise)).unwrap();
     let mut other = state.clone();
     run(&mut other, revoke(&[2], "", false)).unwrap();
-    assert_eq!(standing(&other, 2, 1010), Some(Standing::Revoked));
+    assert_eq!(standing(&other, 2, 1010), Some(CertificateStatus::Revoked));
     renew(&mut state, 3, 1020);
-    assert_eq!(standing(&state, 2, 1020), Some(Standing::Valid));
+    assert_eq!(standing(&state, 2, 1020), Some(CertificateStatus::Valid));
     session(&mut state, 3, 1021);
-    assert_eq!(standing(&state, 2, 1081), Some(Standing::Superseded));
+    assert_eq!(
+        standing(&state, 2, 1081),
+        Some(CertificateStatus::Superseded)
+    );
 }
 
 #[test]

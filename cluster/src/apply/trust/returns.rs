@@ -57,7 +57,11 @@ impl State {
     ///
     /// # Errors
     /// Returns [`Refusal::Precondition`] if too many nodes are waiting.
-    pub(crate) fn note_return(&mut self, op: NoteReturn, stamp: &Stamp) -> Result<Effect, Refusal> {
+    pub(crate) fn record_return(
+        &mut self,
+        op: NoteReturn,
+        stamp: &Stamp,
+    ) -> Result<Effect, Refusal> {
         let node = self.existing_node(&op.node_id)?;
         let mut new = Node::clone(&node);
         if let Some(mut pending) = op.pending {

@@ -6,7 +6,7 @@ use crate::{Refusal, apply::effect::Effect, objects::NoteSigner, state::State};
 const MAX_ERROR_BYTES: usize = 1024;
 
 impl State {
-    pub(crate) fn note_signer(&mut self, op: NoteSigner) -> Result<Effect, Refusal> {
+    pub(crate) fn record_signer(&mut self, op: NoteSigner) -> Result<Effect, Refusal> {
         let old = self.cluster.as_deref().ok_or(Refusal::Stale)?;
         let mut trouble = op.trouble;
         if let Some(trouble) = &mut trouble {

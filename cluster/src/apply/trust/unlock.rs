@@ -34,7 +34,7 @@ impl State {
     ///
     /// # Errors
     /// Returns [`Refusal::Stale`] if the key was rotated in the meantime.
-    pub(crate) fn note_unlock_shares(
+    pub(crate) fn record_unlock_shares(
         &mut self,
         op: &NoteUnlockShares,
         stamp: &Stamp,
@@ -135,7 +135,7 @@ impl State {
     /// # Errors
     /// Returns [`Refusal::Precondition`] if peer unlocking is off or the node isn't a manager, or
     /// [`Refusal::Stale`] if the unlock key changed in the meantime.
-    pub(crate) fn enrol_machine(
+    pub(crate) fn enroll_machine(
         &mut self,
         op: EnrolMachine,
         stamp: &Stamp,

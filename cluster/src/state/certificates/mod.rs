@@ -12,7 +12,7 @@ use std::{
 };
 
 use record::SERIAL_BYTES;
-pub use record::{Record, Revoked, Standing, serial_of};
+pub use record::{CertificateStatus, Record, Revoked, serial_of};
 
 use crate::objects::{Certificate, CertificateOrigin, NodeRole, RequestSource};
 

@@ -63,7 +63,7 @@ pub struct Revoked {
 
 /// The status of a certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Standing {
+pub enum CertificateStatus {
     /// The certificate was requested but hasn't been signed yet.
     Requested,
     /// The certificate is accepted.
@@ -76,15 +76,15 @@ pub enum Standing {
     Expired,
 }
 
-impl Standing {
+impl CertificateStatus {
     /// Returns the status as a single word.
     pub fn as_str(self) -> &'static str {
         match self {
-            Standing::Requested => "requested",
-            Standing::Valid => "valid",
-            Standing::Superseded => "superseded",
-            Standing::Revoked => "revoked",
-            Standing::Expired => "expired",
+            CertificateStatus::Requested => "requested",
+            CertificateStatus::Valid => "valid",
+            CertificateStatus::Superseded => "superseded",
+            CertificateStatus::Revoked => "revoked",
+            CertificateStatus::Expired => "expired",
         }
     }
 }
@@ -125,17 +125,17 @@ impl Record {
     }
 
     /// Returns the certificate's status at `now`.
-    pub fn standing(&self, now: i64) -> Standing {
+    pub fn status_at(&self, now: i64) -> CertificateStatus {
         if self.revoked.is_some() {
-            Standing::Revoked
+            CertificateStatus::Revoked
         } else if !self.is_issued() {
-            Standing::Requested
+            CertificateStatus::Requested
         } else if now > self.not_after {
-            Standing::Expired
+            CertificateStatus::Expired
         } else if self.is_superseded(now) {
-            Standing::Superseded
+            CertificateStatus::Superseded
         } else {
-            Standing::Valid
+            CertificateStatus::Valid
         }
     }
 
@@ -285,15 +285,15 @@ mod tests {
     #[test]
     fn revocation_takes_precedence_over_other_states() {
         let mut record = record();
-        assert_eq!(record.standing(1000), Standing::Revoked);
+        assert_eq!(record.status_at(1000), CertificateStatus::Revoked);
         record.revoked = None;
-        assert_eq!(record.standing(13), Standing::Expired);
+        assert_eq!(record.status_at(13), CertificateStatus::Expired);
         record.not_after = 1000;
-        assert_eq!(record.standing(73), Standing::Valid);
-        assert_eq!(record.standing(74), Standing::Superseded);
+        assert_eq!(record.status_at(73), CertificateStatus::Valid);
+        assert_eq!(record.status_at(74), CertificateStatus::Superseded);
         record.superseded_at = 0;
-        assert_eq!(record.standing(1000), Standing::Valid);
+        assert_eq!(record.status_at(1000), CertificateStatus::Valid);
         record.not_after = 0;
-        assert_eq!(record.standing(1000), Standing::Requested);
+        assert_eq!(record.status_at(1000), CertificateStatus::Requested);
     }
 }

@@ -53,7 +53,7 @@ struct Services {
 
 /// Describes the caller and the headers that arrived with the call.
 fn describe_caller<T>(request: &Request<T>) -> Result<String, Status> {
-    let peer = Peer::of(request)?;
+    let peer = Peer::from_request(request)?;
     let node = peer.identity.as_ref().map_or("-", |id| id.node_id.as_str());
     let relayed_by = peer.relayed_by.as_deref().unwrap_or("-");
     let claims = [

@@ -46,7 +46,7 @@ impl Dispatcher for Echo {
         &self,
         request: Request<SessionRequest>,
     ) -> Result<Response<Self::SessionStream>, Status> {
-        let peer = Peer::of(&request)?;
+        let peer = Peer::from_request(&request)?;
         let session_id = peer.member()?.node_id.clone();
         let (sender, receiver) = tokio::sync::mpsc::channel(1);
         let message = SessionMessage {
@@ -65,7 +65,7 @@ impl Dispatcher for Echo {
         &self,
         request: Request<HeartbeatRequest>,
     ) -> Result<Response<HeartbeatResponse>, Status> {
-        Peer::of(&request)?.member()?;
+        Peer::from_request(&request)?.member()?;
         Ok(Response::new(HeartbeatResponse::default()))
     }
 

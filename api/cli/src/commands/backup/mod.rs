@@ -14,16 +14,16 @@ use crate::failure::Failure;
 
 /// Create, verify, and restore cluster backups
 #[derive(Debug, clap::Subcommand)]
-pub(crate) enum Verb {
+pub(crate) enum Command {
     Create(create::Args),
     Verify(verify::Args),
     Restore(restore::Args),
 }
 
-pub(crate) async fn run(client: &Client, verb: Verb) -> Result<(), Failure> {
-    match verb {
-        Verb::Create(args) => create::run(client, args).await,
-        Verb::Verify(args) => verify::run(&args),
-        Verb::Restore(args) => restore::run(client, args).await,
+pub(crate) async fn run(client: &Client, command: Command) -> Result<(), Failure> {
+    match command {
+        Command::Create(args) => create::run(client, args).await,
+        Command::Verify(args) => verify::run(&args),
+        Command::Restore(args) => restore::run(client, args).await,
     }
 }

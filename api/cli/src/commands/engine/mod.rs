@@ -18,7 +18,7 @@ pub(crate) use self::status::engine_text;
 
 /// Attach this host's Docker Engine to the daemon, or detach it
 #[derive(Debug, Subcommand)]
-pub(crate) enum Verb {
+pub(crate) enum Command {
     /// Show the engine's status, what serves the Docker socket, and which containers mount an old
     /// socket
     Status(status::Args),
@@ -40,11 +40,11 @@ pub(crate) enum Verb {
     Adopt(adopt::Args),
 }
 
-pub(crate) async fn run(client: &Client, verb: Verb) -> Result<(), Failure> {
-    match verb {
-        Verb::Status(args) => status::run(client, &args).await,
-        Verb::Attach(args) => attach::attach(client, &args).await,
-        Verb::Detach(args) => attach::detach(client, &args).await,
-        Verb::Adopt(args) => adopt::run(client, &args).await,
+pub(crate) async fn run(client: &Client, command: Command) -> Result<(), Failure> {
+    match command {
+        Command::Status(args) => status::run(client, &args).await,
+        Command::Attach(args) => attach::attach(client, &args).await,
+        Command::Detach(args) => attach::detach(client, &args).await,
+        Command::Adopt(args) => adopt::run(client, &args).await,
     }
 }

@@ -31,7 +31,7 @@ Examples:
 
 To create or remove a network, use `docker network create --driver overlay NAME` or
 `docker network rm`.")]
-pub(crate) enum Verb {
+pub(crate) enum Command {
     /// List networks
     #[command(visible_alias = "list")]
     Ls(ListArgs),
@@ -184,12 +184,12 @@ impl Service {
     }
 }
 
-pub(crate) async fn run(client: &Client, verb: Verb) -> Result<(), Failure> {
-    match verb {
-        Verb::Ls(args) => list(client, args).await,
-        Verb::Inspect(args) => inspect(client, args).await,
-        Verb::RotateKeys(args) => keys::rotate(client, args).await,
-        Verb::Mtu { mtu } => show_or_set_mtu(client, mtu).await,
+pub(crate) async fn run(client: &Client, command: Command) -> Result<(), Failure> {
+    match command {
+        Command::Ls(args) => list(client, args).await,
+        Command::Inspect(args) => inspect(client, args).await,
+        Command::RotateKeys(args) => keys::rotate(client, args).await,
+        Command::Mtu { mtu } => show_or_set_mtu(client, mtu).await,
     }
 }
 

@@ -32,7 +32,7 @@ longer trust it, rotate them:
 
 /// Manage cluster nodes
 #[derive(Debug, Subcommand)]
-pub(crate) enum Verb {
+pub(crate) enum Command {
     /// List nodes
     #[command(visible_alias = "list")]
     Ls(ListArgs),
@@ -152,22 +152,22 @@ fn clock_text(node: &Node) -> String {
     }
 }
 
-pub(crate) async fn run(client: &Client, verb: Verb) -> Result<(), Failure> {
-    match verb {
-        Verb::Ls(args) => list(client, args).await,
-        Verb::Inspect(args) => inspect(client, args).await,
-        Verb::Update(args) => update(client, args).await,
-        Verb::Promote(args) => change_roles(client, &args.nodes, "manager").await,
-        Verb::Demote(args) => change_roles(client, &args.nodes, "worker").await,
-        Verb::Rm(args) => {
+pub(crate) async fn run(client: &Client, command: Command) -> Result<(), Failure> {
+    match command {
+        Command::Ls(args) => list(client, args).await,
+        Command::Inspect(args) => inspect(client, args).await,
+        Command::Update(args) => update(client, args).await,
+        Command::Promote(args) => change_roles(client, &args.nodes, "manager").await,
+        Command::Demote(args) => change_roles(client, &args.nodes, "worker").await,
+        Command::Rm(args) => {
             let query = if args.force { "?force=1" } else { "" };
             remove_each(client, ROUTE, &args.nodes, query).await
         }
-        Verb::Ps(args) => ps(client, args).await,
-        Verb::Renew(args) => renew::run(client, args).await,
-        Verb::Returns(args) => returns::list(client, args).await,
-        Verb::Approve(args) => returns::approve(client, args).await,
-        Verb::ReturnWindow(args) => returns::window(client, args).await,
+        Command::Ps(args) => ps(client, args).await,
+        Command::Renew(args) => renew::run(client, args).await,
+        Command::Returns(args) => returns::list(client, args).await,
+        Command::Approve(args) => returns::approve(client, args).await,
+        Command::ReturnWindow(args) => returns::window(client, args).await,
     }
 }
 

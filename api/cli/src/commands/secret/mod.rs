@@ -24,7 +24,7 @@ pub(crate) use kind::{CONFIG, Kind, SECRET};
 
 /// Manage secrets, which only the tasks that use them can read
 #[derive(Debug, Subcommand)]
-pub(crate) enum Verb {
+pub(crate) enum Command {
     /// Create a secret from standard input or a file, never from the command line
     #[command(after_help = "Example: openssl rand -hex 16 | waxseal secret create db_password")]
     Create(CreateArgs),
@@ -48,7 +48,7 @@ pub(crate) enum Verb {
     Ps(ShowArgs),
 }
 
-/// Adapts the help of a [`Verb`], which describes secrets, to `waxseal config`.
+/// Adapts the help of a [`Command`], which describes secrets, to `waxseal config`.
 pub(crate) fn config_help(command: clap::Command) -> clap::Command {
     match command.get_name() {
         "create" => command
@@ -123,20 +123,20 @@ struct Driver<'a> {
     name: &'a str,
 }
 
-pub(crate) async fn run(client: &Client, kind: Kind, verb: Verb) -> Result<(), Failure> {
-    match verb {
-        Verb::Create(args) => create(client, kind, args).await,
-        Verb::Ls(args) => list(client, kind, args).await,
-        Verb::Inspect(args) => {
+pub(crate) async fn run(client: &Client, kind: Kind, command: Command) -> Result<(), Failure> {
+    match command {
+        Command::Create(args) => create(client, kind, args).await,
+        Command::Ls(args) => list(client, kind, args).await,
+        Command::Inspect(args) => {
             let read = async |name: &str| client.get_one(kind.route, name).await;
             inspect_each(&args.names, args.format, read, print).await
         }
-        Verb::Rm(args) => remove_each(client, kind.route, &args.names, "").await,
-        Verb::Update(args) => versions::update(client, kind, args).await,
-        Verb::History(args) => versions::history(client, kind, args).await,
-        Verb::Rollback(args) => versions::rollback(client, kind, args).await,
-        Verb::Prune(args) => versions::prune(client, kind, args).await,
-        Verb::Ps(args) => versions::tasks(client, kind, args).await,
+        Command::Rm(args) => remove_each(client, kind.route, &args.names, "").await,
+        Command::Update(args) => versions::update(client, kind, args).await,
+        Command::History(args) => versions::history(client, kind, args).await,
+        Command::Rollback(args) => versions::rollback(client, kind, args).await,
+        Command::Prune(args) => versions::prune(client, kind, args).await,
+        Command::Ps(args) => versions::tasks(client, kind, args).await,
     }
 }
 

@@ -26,7 +26,7 @@ pub(crate) const HOST_IMAGE: &str = "host";
 
 /// Manage services, which keep tasks running on the cluster
 #[derive(Debug, Subcommand)]
-pub(crate) enum Verb {
+pub(crate) enum Command {
     Create(Box<create::Args>),
     Ls(list::Args),
     Ps(list::PsArgs),
@@ -146,15 +146,15 @@ impl Service {
     }
 }
 
-pub(crate) async fn run(client: &Client, verb: Verb) -> Result<(), Failure> {
-    match verb {
-        Verb::Create(args) => create::run(client, *args).await,
-        Verb::Ls(args) => list::run(client, args).await,
-        Verb::Ps(args) => list::ps(client, args).await,
-        Verb::Inspect(args) => list::inspect(client, args).await,
-        Verb::Logs(args) => logs::run(client, args).await,
-        Verb::Update(args) => change::run(client, *args).await,
-        Verb::Scale(args) => change::scale(client, args).await,
-        Verb::Rm(args) => remove_each(client, ROUTE, &args.services, "").await,
+pub(crate) async fn run(client: &Client, command: Command) -> Result<(), Failure> {
+    match command {
+        Command::Create(args) => create::run(client, *args).await,
+        Command::Ls(args) => list::run(client, args).await,
+        Command::Ps(args) => list::ps(client, args).await,
+        Command::Inspect(args) => list::inspect(client, args).await,
+        Command::Logs(args) => logs::run(client, args).await,
+        Command::Update(args) => change::run(client, *args).await,
+        Command::Scale(args) => change::scale(client, args).await,
+        Command::Rm(args) => remove_each(client, ROUTE, &args.services, "").await,
     }
 }

@@ -20,7 +20,7 @@ pub(crate) use keys::{join_commands, waxseal_join_command};
 
 /// Create, join, leave, or update a cluster
 #[derive(Debug, Subcommand)]
-pub(crate) enum Verb {
+pub(crate) enum Command {
     Init(init::Args),
     Join(join::Args),
     JoinToken(keys::JoinTokenArgs),
@@ -57,19 +57,19 @@ pub(crate) struct LeaveArgs {
     force: bool,
 }
 
-pub(crate) async fn run(client: &Client, verb: Verb) -> Result<(), Failure> {
-    match verb {
-        Verb::Init(args) => init::run(client, args).await,
-        Verb::Join(args) => join::run(client, args).await,
-        Verb::JoinToken(args) => keys::join_token(client, args).await,
-        Verb::Update(args) => update::run(client, args).await,
-        Verb::Unlock(args) => unlock::run(client, args).await,
-        Verb::UnlockKey(args) => keys::unlock_key(client, args).await,
-        Verb::Leave(args) => {
+pub(crate) async fn run(client: &Client, command: Command) -> Result<(), Failure> {
+    match command {
+        Command::Init(args) => init::run(client, args).await,
+        Command::Join(args) => join::run(client, args).await,
+        Command::JoinToken(args) => keys::join_token(client, args).await,
+        Command::Update(args) => update::run(client, args).await,
+        Command::Unlock(args) => unlock::run(client, args).await,
+        Command::UnlockKey(args) => keys::unlock_key(client, args).await,
+        Command::Leave(args) => {
             leave(client, args.force).await?;
             output::line("this node has left the cluster")
         }
-        Verb::Inspect(args) => inspect::run(client, args).await,
+        Command::Inspect(args) => inspect::run(client, args).await,
     }
 }
 

@@ -29,7 +29,7 @@ pub(crate) struct LogThread(LogQueue);
 
 /// The sending end of the queue.
 #[derive(Clone, Debug)]
-pub(crate) struct LogQueue(Arc<Shared>);
+pub(crate) struct LogQueue(Arc<QueueState>);
 
 impl LogQueue {
     /// Closes the log and waits briefly for the queued lines to be written.
@@ -43,7 +43,7 @@ impl LogQueue {
 }
 
 #[derive(Debug, Default)]
-struct Shared {
+struct QueueState {
     queue: Mutex<Queue>,
     /// Notified when lines are queued or the queue is closed.
     arrived: Condvar,
@@ -70,7 +70,7 @@ impl Queue {
     }
 }
 
-impl Shared {
+impl QueueState {
     fn put(&self, line: &[u8]) {
         let mut queue = self.queue.lock();
         if queue.is_full() && !queue.is_stuck {
@@ -148,7 +148,7 @@ fn write_line(output: &mut impl Write, line: &[u8], is_cut: &mut bool) -> io::Re
 
 impl LogThread {
     pub(super) fn start() -> io::Result<LogThread> {
-        let shared = Arc::new(Shared::default());
+        let shared = Arc::new(QueueState::default());
         let queue = LogQueue(Arc::clone(&shared));
         let writer = std::thread::Builder::new().name("log".to_owned());
         // The thread is never joined because it may be stuck in a write.
@@ -235,8 +235,8 @@ mod tests {
         }
     }
 
-    fn closed(lines: &[&str]) -> Shared {
-        let shared = Shared::default();
+    fn closed(lines: &[&str]) -> QueueState {
+        let shared = QueueState::default();
         for line in lines {
             shared.put(line.as_bytes());
         }
@@ -266,7 +266,7 @@ mod tests {
 
     #[test]
     fn a_stopped_reader_does_not_block_logging() {
-        let shared = Shared::default();
+        let shared = QueueState::default();
         let line = vec![b'x'; 64 << 10];
         let begun = Instant::now();
         for _ in 0..1_000 {

@@ -132,7 +132,7 @@ impl Daemon {
         problems: &Problems,
     ) -> Vec<Warning> {
         let mut warnings = Vec::new();
-        if let Some(trouble) = view.local_manager.as_ref().and_then(|it| it.trouble()) {
+        if let Some(trouble) = view.local_manager.as_ref().and_then(|it| it.start_error()) {
             let message = format!("this node's manager is not running: {trouble}");
             warnings.push(WarningCode::ManagerNotRunning.warning(message));
         }

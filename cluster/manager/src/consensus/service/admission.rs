@@ -54,7 +54,7 @@ impl RaftService {
         call: Call,
     ) -> Result<NodeIdentity, Status> {
         let header = header.ok_or_else(|| Status::invalid_argument("the header is missing"))?;
-        let identity = Peer::of(request)?.member()?.clone();
+        let identity = Peer::from_request(request)?.member()?.clone();
         let me = &self.raft_node.me;
         // 1. The certificate must belong to a manager of this cluster.
         if identity.role != Role::Manager {

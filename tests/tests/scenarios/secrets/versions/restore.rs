@@ -59,7 +59,7 @@ fn a_task_keeps_data_that_is_newer_than_the_backup() -> Result<()> {
         worker.cli.ok(&["manager", "peer", &addr])?;
         let said = new.cli.ok(&["node", "approve", "--restored"])?;
         ensure!(
-            said.contains("until you decide") && said.contains("secret key"),
+            said.contains("until you choose a version") && said.contains("secret key"),
             "{said}"
         );
         ensure!(!said.contains("secret other"), "{said}");

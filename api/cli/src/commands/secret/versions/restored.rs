@@ -53,7 +53,7 @@ pub(crate) async fn report(client: &Client, waits: bool) -> Result<(), Failure> 
         &unchecked,
     )?;
     list(
-        "These running tasks hold newer data than the backup, and keep it until you decide:",
+        "These running tasks hold newer data than the backup, and keep it until you choose a version:",
         &newer,
     )?;
     let objects = newer

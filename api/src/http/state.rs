@@ -36,7 +36,7 @@ const READ_TIMED_OUT: &str = "context deadline exceeded";
 const PROPOSAL_TIMED_OUT: &str = "context deadline exceeded, so the change may or may not have taken effect; check before you \
      try again";
 
-pub(crate) type Shared = Arc<Api>;
+pub(crate) type ApiState = Arc<Api>;
 
 /// The cluster behind the API, and the limits on clients' concurrent resource use.
 pub(crate) struct Api {
